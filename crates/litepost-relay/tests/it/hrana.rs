@@ -192,13 +192,13 @@ async fn a_server_in_trouble_costs_no_event_an_attempt() {
     config(
         &desk,
         &server.url(),
-        "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }\ntimeout = \"2s\"",
-        ", batch_timeout_ms = 300",
+        "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }\ntimeout = \"10s\"",
+        ", batch_timeout_ms = 1500",
     );
     server.inject("INSERT INTO stock", HranaFault::Status(503, Some(1)));
     server.inject("INSERT INTO stock", HranaFault::Status(429, None));
     server.inject("INSERT INTO stock", HranaFault::Status(408, None));
-    server.inject("INSERT INTO stock", HranaFault::Slow(Duration::from_millis(900)));
+    server.inject("INSERT INTO stock", HranaFault::Slow(Duration::from_secs(3)));
     for n in 0..5 {
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[n]);
     }
