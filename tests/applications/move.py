@@ -17,6 +17,7 @@ def move(litepost, app, source, target):
     app.migrate(target)
     with app.serve(source):
         app.add("first")
+    run(*replicate, "--dry-run", "--overwrite", *app.flags)
     with background([*replicate, "--overwrite", *app.flags], lambda log: "following" in log):
         with app.serve(source):
             app.add("second")

@@ -23,7 +23,8 @@ const CONDITIONS: &str = "SELECT c.relname, k.name, k.key IS NOT NULL, k.filter,
         NULL AS key, conkey::int[] AS columns FROM pg_constraint WHERE contype = 'c' AND conrelid <> 0
       UNION ALL SELECT attrelid, conname,
         format('(SELECT %s FROM (SELECT %I AS value) AS litepost_domain) IS FALSE', pg_get_expr(conbin, 0), attname),
-        NULL, ARRAY[attnum::int] FROM pg_constraint JOIN pg_attribute ON atttypid = contypid WHERE contype = 'c'
+        NULL, ARRAY[attnum::int] FROM pg_constraint JOIN pg_attribute ON atttypid = contypid
+        WHERE contype = 'c' AND contypid <> 0
       UNION ALL SELECT indrelid, relname, format('(%s) AND num_nulls(%s) = 0', coalesce(pg_get_expr(indpred, indrelid), 'true'), parts),
         parts, ARRAY(SELECT refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = indexrelid
           AND refobjid = indrelid AND refobjsubid > 0)

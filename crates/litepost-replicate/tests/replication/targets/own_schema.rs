@@ -356,7 +356,7 @@ fn the_scan_finds_every_problem(server: &Server) {
 fn the_scan_evaluates_checks_and_partial_indexes(server: &Server) {
     let app = app(
         server,
-        "CREATE DOMAIN small AS int CHECK (VALUE < 10);
+        "CREATE DOMAIN small AS int CHECK (VALUE < 10); CREATE TABLE other (kept int, gone int); ALTER TABLE other DROP gone;
          CREATE TABLE t (id int PRIMARY KEY, n int CHECK (n >= 0), s small, mail text, live boolean, d int CHECK (6 / d > 0),
            extra int, at timestamp DEFAULT now(), CHECK (extra IS NOT NULL OR n <> 5), CHECK (n < 99 OR at IS NULL));
          CREATE UNIQUE INDEX live_mail ON t (mail) WHERE live; CREATE UNIQUE INDEX any_case ON t (lower(mail), n)",
