@@ -171,9 +171,6 @@ pub enum StoreError {
         /// The newest position that was read before.
         seq: Seq,
     },
-    /// The outbox is on another server than before, or its server was restarted.
-    #[error("the outbox's server was restarted or failed over")]
-    ServerChanged,
     /// The file is a copy of the one that was delivered from.
     #[error(
         "{} is a copy of the outbox (a restored backup, a clone, or a database that was moved or promoted); delivery is \
@@ -254,12 +251,6 @@ pub enum StoreError {
         /// What the driver or the server said.
         reason: String,
     },
-    /// Another session on the database server has kept a lock for too long.
-    #[error("{doing}: the outbox is locked by another session")]
-    Locked {
-        /// What was being done.
-        doing: &'static str,
-    },
     /// Anything else that the database server reports.
     #[error("{doing}: {message}")]
     Server {
@@ -267,6 +258,15 @@ pub enum StoreError {
         doing: &'static str,
         /// The server's message.
         message: String,
+    },
+    /// The outbox is on another server than before, or its server was restarted.
+    #[error("the outbox's server was restarted or failed over")]
+    ServerChanged,
+    /// Another session on the database server has kept a lock for too long.
+    #[error("{doing}: the outbox is locked by another session")]
+    Locked {
+        /// What was being done.
+        doing: &'static str,
     },
 }
 

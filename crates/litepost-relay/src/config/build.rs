@@ -7,8 +7,9 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, HeartbeatOptions,
-    LimitOptions, ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions,
+    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LimitOptions, ReplicaOptions, RetryOptions, ServerOptions,
+    SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -275,9 +276,9 @@ masked! {
 
 options! {
     AdminBuilder: AdminOptions, AdminLimitOptions, HeartbeatOptions;
-    AppBuilder: AppOptions, ChangeOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
+    AppBuilder: AppOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
-    ReplicaBuilder: ReplicaOptions;
+    ReplicaBuilder: ReplicaOptions, ConversionOptions;
     RetryBuilder: RetryOptions;
 }

@@ -99,7 +99,7 @@ impl Config {
         let mut all = HashMap::new();
         for app in self.apps.iter().filter(|app| matches!(app.outbox, Outbox::Database(_)) && app.postgres.is_none()) {
             let tables = app.changes.changes.as_ref().map_or(&[][..], |given| &given.value.0);
-            let format = app.changes.changes_format.as_ref().map(|given| given.value).unwrap_or_default();
+            let format = app.change_format.changes_format.as_ref().map(|given| given.value).unwrap_or_default();
             // A relay that only has replicas may run beside the one that declares the app's change events.
             if tables.is_empty() && !app.destinations.is_empty() && app.replicas.len() == app.destinations.len() {
                 continue;

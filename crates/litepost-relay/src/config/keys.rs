@@ -53,6 +53,7 @@ pub enum Scope {
 }
 
 /// A key, as the reference and the JSON Schema describe it.
+#[derive(Clone, Copy)]
 pub struct KeySpec {
     /// Its name.
     pub name: &'static str,
@@ -88,7 +89,7 @@ macro_rules! scope {
 macro_rules! keys {
     (
         $(#[doc = $about:literal])+
-        pub struct $name:ident / $builder:ident {
+        pub $(#[$open:ident])? struct $name:ident / $builder:ident {
             $(
                 $(#[doc = $doc:literal])+
                 #[default = $default:literal]
@@ -99,6 +100,7 @@ macro_rules! keys {
     ) => {
         $(#[doc = $about])+
         #[derive(Clone, Debug, Default, PartialEq)]
+        $(#[$open])?
         pub struct $name {
             $(
                 $(#[doc = $doc])+
@@ -163,6 +165,10 @@ macro_rules! keys {
     };
 }
 
+mod extensible;
+
+pub use self::extensible::*;
+
 pub(super) fn read_key<T: Kind>(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<T>> {
     let key = join(path, &entry.key);
     let node = entry.node.as_ref()?;
@@ -194,19 +200,6 @@ keys! {
 }
 
 keys! {
-    /// The heartbeat in `[admin]`.
-    pub struct HeartbeatKeys / HeartbeatOptions {
-        /// URL that `litepost run` requests regularly while it is ready, for a dead man's switch. Needs no `listen`. It
-        /// is a secret, and also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
-        #[default = "none"]
-        heartbeat_url: HeartbeatUrl,
-        /// Time between two requests to `heartbeat_url`.
-        #[default = "\"30s\""]
-        heartbeat_interval: Time<100>,
-    }
-}
-
-keys! {
     /// The limits in `[admin]`.
     pub struct AdminLimitKeys / AdminLimitOptions {
         /// Maximum size of a request body. A larger request gets status 413.
@@ -229,10 +222,6 @@ keys! {
         /// Directory with one outbox file per table, named `{db_dir}/{table}.db`. Set either `database` or `db_dir`.
         #[default = "none"]
         db_dir: String,
-        /// Lets a serverless PostgreSQL database suspend itself. When the outbox is idle, the relay disconnects for up to this
-        /// long, which delays new events by as much. See [PostgreSQL](postgres.md#idle-outboxes).
-        #[default = "\"never\""]
-        sleep: TimeOrNever,
     }
 }
 
@@ -253,9 +242,6 @@ keys! {
         /// `topic` and `exclude` columns. The relay and `litepost migrate` install and remove the triggers.
         #[default = "none"]
         changes: Changes,
-        /// The form of change events. `"debezium"` is what Debezium's readers accept, and starts with a snapshot.
-        #[default = "\"sqlite\""]
-        changes_format: litepost_replicate::changes::Format,
     }
 }
 
@@ -310,10 +296,6 @@ keys! {
         /// Column types in the target that replace those of the [type map](replication.md#types).
         #[default = "none"]
         types: ColumnTypes,
-        /// Allows [rounding](move-to-postgres.md#values-that-do-not-fit) values as the target would round the
-        /// application's own writes.
-        #[default = "false"]
-        round: bool,
         /// Allows replacing the rows of target tables that litepost did not create, or that were cut over.
         #[default = "false"]
         overwrite: bool,

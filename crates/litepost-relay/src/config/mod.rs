@@ -42,8 +42,9 @@ pub use admin::Admin;
 pub use admin_values::{Address, HeartbeatUrl, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, HeartbeatOptions,
-    LimitOptions, ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions,
+    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LimitOptions, ReplicaOptions, RetryOptions, ServerOptions,
+    SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};

@@ -20,7 +20,7 @@ impl AppSpec {
 /// Moves a PostgreSQL URL from `database` to [`AppSpec::postgres`]. Problems have no span, since the line may show a password.
 pub(super) fn take_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<Problem>) {
     parse_url(spec, folder, problems);
-    let Some(sleep) = spec.keys.sleep.as_ref().filter(|sleep| sleep.value.0.is_some()) else { return };
+    let Some(sleep) = spec.server.sleep.as_ref().filter(|sleep| sleep.value.0.is_some()) else { return };
     match &mut spec.postgres {
         Some(url) => url.sleep_ms = sleep.value.0,
         None => problems

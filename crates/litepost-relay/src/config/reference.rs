@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, HeartbeatKeys, KeySpec, LimitKeys,
-    ReplicaKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys,
+    HeartbeatKeys, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, Scope, ServerKeys, SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -25,8 +25,13 @@ executes the statements. It implies `type = \"python\"`, and `connection` holds 
 #[must_use]
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();
-    table(&mut page, "Keys of `[app.NAME]`", "", AppKeys::KEYS);
-    table(&mut page, "Change events", "In `[app.NAME]`. See [Replication](replication.md).", ChangeKeys::KEYS);
+    table(&mut page, "Keys of `[app.NAME]`", "", &[AppKeys::KEYS, ServerKeys::KEYS].concat());
+    table(
+        &mut page,
+        "Change events",
+        "In `[app.NAME]`. See [Replication](replication.md).",
+        &[ChangeKeys::KEYS, ChangeFormatKeys::KEYS].concat(),
+    );
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
     table(&mut page, "Size limits", "In `[app.NAME]`. See [Limits](limits.md).", LimitKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
@@ -39,7 +44,7 @@ pub fn reference() -> String {
         "A [replica](replication.md) has a `type` (`postgres`, `mysql`, `sqlite`, `libsql` or `turso`) and the `connection` of \
          that [destination](sinks.md), without `combine_statements`, `create` and `foreign_keys`. Of the keys of every level, only `lease`, \
          `timeout` and `freshness` apply.",
-        ReplicaKeys::KEYS,
+        &[ReplicaKeys::KEYS, ConversionKeys::KEYS].concat(),
     );
     let groups = [
         (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),

@@ -30,6 +30,7 @@ pub struct App {
     pub destinations: Vec<Destination>,
     pub(crate) level: Level,
     pub(crate) changes: super::keys::ChangeKeys,
+    pub(crate) change_format: super::keys::ChangeFormatKeys,
     /// Set if `database` has wildcards.
     pub(crate) pattern: Option<Pattern>,
     /// Set if `database` is a PostgreSQL URL.
@@ -193,6 +194,7 @@ fn app(
         destinations,
         level: spec.level.clone(),
         unrouted: spec.unrouted.clone(),
+        change_format: spec.change_format.clone(),
         limits: spec.limits.clone(),
         replicas,
     })

@@ -5,8 +5,8 @@
 use serde_json::{Map, Value, json};
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, HeartbeatKeys, KeySpec, LimitKeys,
-    ReplicaKeys, RetryKeys, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, ConversionKeys, Delivery, EventsTableKeys, HeartbeatKeys, KeySpec, ReplicaKeys,
+    RetryKeys, SinkKeys,
 };
 use super::replica;
 use crate::sink::SinkType;
@@ -116,7 +116,7 @@ fn app() -> Value {
     own.insert("sink".into(), family(false));
     own.insert("db".into(), family(true));
     own.insert("replica".into(), replicas());
-    let mut app = object(&[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS, ChangeKeys::KEYS], own);
+    let mut app = object(super::spec::APP_KEYS, own);
     app["oneOf"] = json!([{ "required": ["database"] }, { "required": ["db_dir"] }]);
     app
 }
@@ -165,7 +165,7 @@ fn replicas() -> Value {
     let names: Vec<&str> = replica::replica_types().collect();
     own.insert("type".into(), json!({ "enum": names, "description": "The type of the target database." }));
     own.insert("connection".into(), json!({ "type": "object" }));
-    let mut target = object(&[ReplicaKeys::KEYS], own);
+    let mut target = object(&[ReplicaKeys::KEYS, ConversionKeys::KEYS], own);
     target["required"] = json!(["type", "connection"]);
     by_name(target, replica::KINDS)
 }

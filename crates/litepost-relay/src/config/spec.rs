@@ -5,13 +5,24 @@
 use std::collections::HashMap;
 
 use super::keys::{
-    AppKeys, ChangeKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, SinkKeys,
-    UnroutedKeys, read_key,
+    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys,
+    ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
 use super::replica;
 use super::values;
+
+/// The tables of keys that `[app.NAME]` accepts.
+pub(super) const APP_KEYS: &[&[KeySpec]] = &[
+    AppKeys::KEYS,
+    ServerKeys::KEYS,
+    UnroutedKeys::KEYS,
+    LimitKeys::KEYS,
+    Delivery::KEYS,
+    ChangeKeys::KEYS,
+    ChangeFormatKeys::KEYS,
+];
 
 /// `[app.NAME]`.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +33,9 @@ pub(crate) struct AppSpec {
     pub(crate) keys: AppKeys,
     /// Set if `database` is a PostgreSQL URL.
     pub(crate) postgres: Option<crate::stores::PostgresUrl>,
+    pub(crate) server: ServerKeys,
     pub(crate) changes: ChangeKeys,
+    pub(crate) change_format: ChangeFormatKeys,
     pub(crate) unrouted: UnroutedKeys,
     pub(crate) limits: LimitKeys,
     pub(crate) level: Level,
@@ -55,6 +68,7 @@ pub(crate) struct TargetSpec {
     pub(crate) events: EventsTableKeys,
     /// Set for a replica.
     pub(crate) replica: Option<ReplicaKeys>,
+    pub(crate) conversion: ConversionKeys,
     pub(crate) tables: Vec<TableSpec>,
     pub(crate) connection: Vec<Entry>,
     pub(crate) connection_span: Option<Span>,
@@ -192,16 +206,12 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
             _ => {
                 let own = spec.keys.take(entry, &path, problems)
                     || spec.unrouted.take(entry, &path, problems)
+                    || spec.server.take(entry, &path, problems)
                     || spec.changes.take(entry, &path, problems)
+                    || spec.change_format.take(entry, &path, problems)
                     || spec.limits.take(entry, &path, problems);
                 if !own && !spec.level.take(entry, &path, problems) {
-                    unknown(
-                        entry,
-                        &path,
-                        &[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS, ChangeKeys::KEYS],
-                        &["sink", "db", "replica", "retry"],
-                        problems,
-                    );
+                    unknown(entry, &path, APP_KEYS, &["sink", "db", "replica", "retry"], problems);
                 }
             }
         }

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use litepost_relay::config::{App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose};
-use litepost_relay::config::{Replica, ReplicaBuilder, ReplicaOptions as _};
+use litepost_relay::config::{ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _};
 use litepost_relay::replica::{self, Options};
 use litepost_replicate::destination::Address;
 

@@ -1,0 +1,46 @@
+//! The tables of keys that can get further fields. Programs may build the released tables with literals, so those cannot.
+
+#[allow(clippy::wildcard_imports, reason = "the macro expands to many names of its own module")]
+use super::*;
+
+keys! {
+    /// The heartbeat in `[admin]`.
+    pub #[non_exhaustive] struct HeartbeatKeys / HeartbeatOptions {
+        /// URL that `litepost run` requests regularly while it is ready, for a dead man's switch. Needs no `listen`. It
+        /// is a secret, and also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
+        #[default = "none"]
+        heartbeat_url: HeartbeatUrl,
+        /// Time between two requests to `heartbeat_url`.
+        #[default = "\"30s\""]
+        heartbeat_interval: Time<100>,
+    }
+}
+
+keys! {
+    /// The keys of `[app.NAME]` for an outbox in PostgreSQL.
+    pub #[non_exhaustive] struct ServerKeys / ServerOptions {
+        /// Lets a serverless PostgreSQL database suspend itself. When the outbox is idle, the relay disconnects for up to this
+        /// long, which delays new events by as much. See [PostgreSQL](postgres.md#idle-outboxes).
+        #[default = "\"never\""]
+        sleep: TimeOrNever,
+    }
+}
+
+keys! {
+    /// The keys of `[app.NAME]` for the form of change events.
+    pub #[non_exhaustive] struct ChangeFormatKeys / ChangeFormatOptions {
+        /// The form of change events. `"debezium"` is what Debezium's readers accept, and starts with a snapshot.
+        #[default = "\"sqlite\""]
+        changes_format: litepost_replicate::changes::Format,
+    }
+}
+
+keys! {
+    /// The keys of `[app.NAME.replica.R]` for converting values.
+    pub #[non_exhaustive] struct ConversionKeys / ConversionOptions {
+        /// Allows [rounding](move-to-postgres.md#values-that-do-not-fit) values as the target would round the
+        /// application's own writes.
+        #[default = "false"]
+        round: bool,
+    }
+}
