@@ -6,8 +6,8 @@ use std::time::Duration;
 use litepost_core::{Lane, PipelineConfig, Split};
 use litepost_store::lanes::Start;
 
-use crate::pace::Pace;
 use crate::extra::ExtraSettings;
+use crate::pace::Pace;
 use crate::sink::SinkFactory;
 
 /// One destination of one file.

@@ -334,6 +334,12 @@ impl SinkContext {
         &self.log.lineage
     }
 
+    /// For a command that asks a destination outside a relay.
+    #[doc(hidden)]
+    pub fn set_lineage(&mut self, lineage: Lineage) {
+        self.log.lineage = lineage.into();
+    }
+
     /// Includes the lane's events that a watermark passes without applying them: dead letters, and blocked or scheduled events.
     #[doc(hidden)]
     #[must_use]

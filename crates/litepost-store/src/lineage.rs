@@ -7,7 +7,7 @@ mod signature;
 
 use std::collections::BTreeMap;
 
-use litepost_core::{Millis, Seq};
+use litepost_core::{Millis, Seq, Unavailable};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -143,6 +143,12 @@ impl Lineage {
         self.forks.last().is_some_and(|fork| fork.epoch == epoch && fork.is_failover)
     }
 
+    /// Whether a copy was adopted at the end of `epoch` or later. Such an adoption names its branch by its time.
+    #[must_use]
+    pub fn is_copy_since(&self, epoch: i64) -> bool {
+        self.ends.iter().any(|end| end.epoch >= epoch && end.branch == end.at.0)
+    }
+
     /// The end of that term.
     #[must_use]
     pub fn fork(&self, epoch: i64, term: i64) -> Option<&Fork> {
@@ -163,6 +169,12 @@ pub fn term(store: &dyn RouteState) -> Result<i64, StoreError> {
 /// The latest epoch in which a destination's records have contradicted the outbox, or 0. The next adoption must pass it.
 pub fn disputed_epoch(store: &dyn RouteState) -> Result<i64, StoreError> {
     read(store, DISPUTED_EPOCH)
+}
+
+/// The cause and the remedy of a lane's stop, if an adoption ends it.
+#[must_use]
+pub fn dispute_of(lane: &Cursor) -> Option<(&str, &str)> {
+    Unavailable::split_stop(lane.state_error.as_deref()?).filter(|(_, remedy)| remedy.contains("litepost adopt"))
 }
 
 /// Raises [`disputed_epoch`] to `epoch`.

@@ -3,11 +3,12 @@
 //! Invariant: nothing is changed, in the outbox or at the destination.
 
 use litepost::{LedgerProblem, Problem};
-use litepost_core::Unavailable;
+use litepost_core::{Seq, Unavailable};
 use litepost_relay::config::{Destination, OutboxFile, Purpose};
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
+use litepost_store::lineage::{self, Lineage};
 use litepost_store::routing::undelivered;
 
 use crate::args::Where;
@@ -75,6 +76,16 @@ pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Re
     Ok(())
 }
 
+/// The finding for a destination that has stopped because the outbox lacks data. Only its relay can compare all of that.
+pub(super) fn disputed(location: &Location, destination: &str) -> Result<Option<Problem>, Failure> {
+    let lanes = store::read(location, |snapshot| snapshot.cursors())?;
+    Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
+        let (cause, remedy) = lineage::dispute_of(cursor)?;
+        let found = LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() };
+        Some(Problem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found })
+    }))
+}
+
 /// The answer of a destination that is not a SQL database.
 pub(super) enum Rechecked {
     Intact,
@@ -106,14 +117,17 @@ impl Rechecked {
 /// Asks a destination that is not a SQL database, as each of its idle lanes would.
 pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Rechecked, Failure> {
     let mut lanes = store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &route.name))?.confirmed();
-    if lanes.is_empty() {
-        lanes.push(Default::default());
-    }
     let mut context = super::check::context(route, std::slice::from_ref(outbox));
     // The outbox could not be read just now, so the context names another one.
     if context.epoch == 0 {
         return Ok(Rechecked::Unknown);
     }
+    if lanes.is_empty() {
+        lanes.push((0, context.generation, Seq::ZERO));
+    }
+    let location = outbox.location();
+    let lineage = location.store().route_state().and_then(|state| Lineage::read(&*state, &route.name));
+    context.set_lineage(lineage.map_err(|error| Failure::from(error).about(&location))?);
     hands::asking(async {
         for (lane, generation, confirmed) in lanes {
             (context.lane.index, context.generation, context.confirmed) = (lane, generation, confirmed.0);

@@ -153,6 +153,10 @@ fn compare(place: &Place, location: &Location, problems: &mut Vec<Problem>) -> R
                 unchecked.push(route.name.to_string());
             }
             problems.extend(answer.problem(&route.name));
+            let is_about_it = |problem: &Problem| matches!(problem, Problem::Ledger { destination, .. } if **destination == *route.name);
+            if !problems.iter().any(is_about_it) {
+                problems.extend(lost::disputed(location, &route.name)?);
+            }
             lost::warn_of_earlier_loss(location, &route.name)?;
         }
     }

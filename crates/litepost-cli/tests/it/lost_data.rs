@@ -217,12 +217,44 @@ fn drain_and_skip_ask_redis() {
     assert!(is_possibly_lost(&place, "1"));
 }
 
+#[test]
+fn an_adoption_does_not_hide_what_redis_has_lost() {
+    for recovery in [&["skip", "shop.bus", "--lost"][..], &["rewind", "shop.bus", "--to", "1", "--reapply"]] {
+        let (place, server) = redis();
+        server.cli(&["FLUSHALL"]);
+        for _ in 0..2 {
+            place.good(&["adopt", "--in-place"]);
+            for command in [["verify", "--remote"], ["drain", "shop.bus"], ["run", "--until-idle"]] {
+                let found = place.litepost(&command);
+                assert!(found.code == 1 && found.says("has lost data"), "{found:#?}");
+            }
+        }
+        assert!(is_possibly_lost(&place, "1"));
+        place.good(recovery);
+        place.good(&["run", "--until-idle"]);
+        place.good(&["verify", "--remote"]);
+        assert_eq!(server.cli(&["XLEN", "orders"]).trim(), if recovery[0] == "skip" { "0" } else { "1" });
+    }
+}
+
+#[test]
+fn a_restored_copy_may_deliver_to_an_empty_redis() {
+    let (place, server) = redis();
+    place.good(&["backup", "--database", "shop.db", "backup.db"]);
+    std::fs::rename(place.path("backup.db"), place.path("shop.db")).unwrap();
+    server.cli(&["FLUSHALL"]);
+    place.good(&["adopt"]);
+    place.good(&ENQUEUE);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(server.cli(&["XLEN", "orders"]).trim(), "1");
+}
+
 /// What a failover to a lagging replica leaves.
 const ROLL_BACK: &str = "for _, k in ipairs(redis.call('KEYS', 'litepost:*')) do redis.call('HSET', k, 'seq', 0) end";
 
 #[test]
 fn verify_asks_redis_and_writes_nothing() {
-    let (place, mut server) = redis();
+    let (place, server) = redis();
     let changes =
         || server.cli(&["INFO", "persistence"]).lines().find(|line| line.contains("changes")).map(str::to_owned);
     let before = changes().unwrap();

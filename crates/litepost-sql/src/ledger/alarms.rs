@@ -53,7 +53,7 @@ pub fn passed_in_failover(seq: i64) -> Unavailable {
 }
 
 /// The watermark is at `seq`, beyond the outbox's cursor, and the ledger cannot show which of the events between them it applied.
-pub fn unknown_progress(who: &SinkContext, seq: i64) -> Unavailable {
+pub(super) fn unknown_progress(who: &SinkContext, seq: i64) -> Unavailable {
     let cause = format!(
         "the destination's ledger {} has reached position {seq} without a record of which events it applied, and that \
          progress is missing from the outbox, which was failed over or restored",

@@ -9,11 +9,13 @@ use litepost_core::{Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::json;
 
+use super::lost::without_stop;
 use super::operator::Tx;
 use super::{Operator, cursors};
 use crate::admin::{AdminTx, Commit, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::ledger::LaneHistory;
+use crate::lineage;
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock};
@@ -86,9 +88,10 @@ impl Operator {
                     tx.begin_epoch(next, head)?;
                     tx.fence(None)?;
                     // Destinations have confirmed nothing of the new epoch.
-                    tx.cursors()?
-                        .into_iter()
-                        .try_for_each(|lane| tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane }))?;
+                    for lane in tx.cursors()? {
+                        let lane = if lineage::dispute_of(&lane).is_some() { without_stop(lane) } else { lane };
+                        tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane })?;
+                    }
                 }
                 let moved: BTreeSet<&str> = done.lanes.iter().map(|lane| lane.destination.as_str()).collect();
                 moved.into_iter().try_for_each(|destination| tx.rebase_tallies(destination))

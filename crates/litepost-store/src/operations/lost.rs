@@ -135,7 +135,7 @@ fn carried_over(state: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64
 }
 
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
-fn without_stop(lane: Cursor) -> Cursor {
+pub(super) fn without_stop(lane: Cursor) -> Cursor {
     match lane.state_error.as_deref().and_then(litepost_core::Unavailable::split_stop) {
         Some(_) => Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane },
         None => lane,

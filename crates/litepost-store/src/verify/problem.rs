@@ -411,7 +411,7 @@ pub enum LedgerProblem {
         /// The latest such epoch.
         epoch: i64,
     },
-    /// A destination that is not a SQL database lacks events that it has confirmed.
+    /// The destination or the outbox lacks data that the other has, as a relay or a driver reports it.
     DataLost {
         /// What is missing.
         cause: String,
@@ -475,7 +475,7 @@ impl LedgerProblem {
                  sending them"
             }
             Self::TargetBehind { .. } => Remedy::RecoverLoss.hint(),
-            Self::DataLost { .. } => "restore the destination's data, or see `litepost rewind --help`",
+            Self::DataLost { .. } => "bring back the missing data, or follow the advice of `litepost status`",
             Self::UnknownEpoch { .. } => {
                 "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
                  has stopped"

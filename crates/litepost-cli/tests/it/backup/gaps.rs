@@ -75,7 +75,10 @@ fn an_event_that_was_passed_before_a_restore_in_place_stops_the_destination() {
     let place = passed_after_the_backup(ONCE);
     restore_in_place(&place);
     assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
+    let found = place.litepost(&["verify", "--remote"]);
+    assert!(found.code == 1 && found.says("later events than 2"), "{found:#?}");
     place.good(&["adopt"]);
+    place.good(&["verify", "--remote"]);
     run(&place);
     assert_state(&place, ("1 3 4 2", ""));
 }

@@ -133,11 +133,22 @@ pub(super) async fn recheck(
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
 ) -> Result<Option<Unavailable>, Unavailable> {
+    if let Some((_, cause)) = super::earlier::loss(settings, context, connection).await? {
+        return Ok(Some(loss_error(settings, context, cause)));
+    }
     let state = state_of(context, context.generation, context.lane.index);
-    let answer = cmd("HGET").arg(&state).arg("seq").query_async(connection).await;
-    let reached: Option<i64> = answer.map_err(|e| unavailable(&settings.shown, &e))?;
+    let reached = position(settings, connection, &state).await?;
     let error = || loss_error(settings, context, lost(settings, &state, context.confirmed, reached));
     Ok((reached.unwrap_or(0) < context.confirmed).then(error))
+}
+
+/// The watermark in the lane's state `state`, if that exists.
+pub(super) async fn position(
+    settings: &Settings,
+    connection: &mut (impl ConnectionLike + Send),
+    state: &str,
+) -> Result<Option<i64>, Unavailable> {
+    cmd("HGET").arg(state).arg("seq").query_async(connection).await.map_err(|e| unavailable(&settings.shown, &e))
 }
 
 /// Claims the lane.
@@ -146,6 +157,9 @@ pub(super) async fn claim(
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
 ) -> Result<Claim, Unavailable> {
+    if let Some((confirmed, cause)) = super::earlier::loss(settings, context, connection).await? {
+        on_loss(settings, context, confirmed, &cause).await?;
+    }
     let failed = |e: RedisError| unavailable(&settings.shown, &e);
     let state = state_of(context, context.generation, context.lane.index);
     let open = |must_exist: bool, least: i64| {
@@ -327,7 +341,7 @@ fn after_loss(context: &SinkContext) -> String {
 }
 
 /// Describes a server that remembers less than it has confirmed.
-fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> String {
+pub(super) fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> String {
     let remembers = remembered.map_or("no position".into(), |reached| format!("position {reached}"));
     format!(
         "{}: the server has lost data: it acknowledged events up to position {confirmed}, but now records \

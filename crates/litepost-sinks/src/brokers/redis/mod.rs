@@ -9,6 +9,7 @@ mod cluster;
 mod connection;
 mod deliver;
 mod direct;
+mod earlier;
 mod gaps;
 mod inspect;
 mod limit;
