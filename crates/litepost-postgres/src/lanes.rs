@@ -32,7 +32,7 @@ use tokio_postgres::Row;
 pub(crate) use self::aside::restore;
 pub(crate) use self::events::{each_envelope, envelope, hashes};
 pub(crate) use self::lease::{Leases, decode_leases, leases_sql, wishes};
-pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, settled, split, state_name};
+pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, split, state_name};
 pub(crate) use self::settle::block;
 use crate::PostgresStore;
 use crate::db::{Columns as _, Db, Purpose};

@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
-use crate::routing::FilterChange;
-use crate::routing::undelivered::Undelivered;
+use crate::routing::undelivered::{self, Undelivered};
+use crate::routing::{FilterChange, has_taken};
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
 
@@ -333,13 +333,13 @@ pub(crate) fn passed_state(
     rules: Option<&Routing>,
 ) -> Result<State, StoreError> {
     let has_lost = snapshot.has_lost_data(destination)?.then_some(Undelivered::PossiblyLost);
-    let undelivered = snapshot.undelivered(destination, seq)?.or(has_lost);
+    let undelivered = undelivered::find(snapshot.routes(), &snapshot.state_name(destination)?, seq)?.or(has_lost);
     if undelivered == Some(Undelivered::Purged) {
         return Ok(State::Purged);
     }
     // The configuration decides about a pending event, and the filter of that time about a settled one.
     let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
-    let is_taken = event.map_or(Ok(None), |event| snapshot.has_taken(destination, event))?;
+    let is_taken = event.map_or(Ok(None), |event| has_taken(snapshot.routes(), destination, event))?;
     let (split, mut receipt, mut before_start) = (snapshot.split(destination)?, None, false);
     for lane in snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination) {
         if event.is_none_or(|event| split.lane_of(event) == lane.lane) {

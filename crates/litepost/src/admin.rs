@@ -18,6 +18,7 @@ use litepost_store::operations::Who;
 use rusqlite::{Connection, Params, Transaction, TransactionBehavior, params};
 use serde_json::Value as Json;
 
+use crate::aside::Routes;
 use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
@@ -49,7 +50,8 @@ impl Admin for SqliteAdmin {
         let sync_after = commit == Commit::VisibleFirst && connection::journal_mode(&self.0)? == "wal";
         self.0.pragma_update(None, "synchronous", if sync_after { "NORMAL" } else { "FULL" }).doing(doing)?;
         let transaction = Transaction::new_unchecked(&self.0, TransactionBehavior::Immediate).doing(doing)?;
-        Ok(Box::new(SqliteTx { connection: &self.0, transaction: Write { transaction, doing, sync_after } }))
+        let transaction = Write { transaction, doing, sync_after };
+        Ok(Box::new(SqliteTx { connection: &self.0, routes: Routes(&self.0), transaction }))
     }
 
     fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError> {
@@ -57,7 +59,7 @@ impl Admin for SqliteAdmin {
     }
 
     fn disputed_epoch(&self) -> Result<i64, StoreError> {
-        litepost_store::lineage::disputed_epoch(&crate::aside::Routes(&self.0))
+        litepost_store::lineage::disputed_epoch(&Routes(&self.0))
     }
 
     fn random_id(&self) -> String {

@@ -19,6 +19,7 @@ use litepost_store::{Reader, Snapshot};
 use rusqlite::{Connection, DropBehavior, Row, Transaction};
 
 pub(crate) use self::state::key_conditions;
+use crate::aside::Routes;
 use crate::cached::Cached as _;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
@@ -51,6 +52,7 @@ impl Reader for SqliteReader {
 /// Reads within one transaction. By default that is a read transaction, or `None` if it is the caller's.
 pub(crate) struct SqliteSnapshot<'a, Tx = Option<Transaction<'a>>> {
     pub(crate) connection: &'a Connection,
+    pub(crate) routes: Routes<&'a Connection>,
     pub(crate) transaction: Tx,
 }
 
@@ -63,7 +65,7 @@ impl<'a> SqliteSnapshot<'a> {
             // A rollback would call the application's rollback hook.
             transaction.insert(begun).set_drop_behavior(DropBehavior::Commit);
         }
-        Ok(Self { connection, transaction })
+        Ok(Self { connection, routes: Routes(connection), transaction })
     }
 
     /// As [`Self::begin`], and fails unless the schema is complete and supported.

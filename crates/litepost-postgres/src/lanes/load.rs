@@ -170,7 +170,7 @@ pub(crate) fn decisions(db: &Db, destination: &str) -> Result<Decisions, StoreEr
 }
 
 /// The events that are settled although a blocked line may start before them, in order.
-pub(crate) fn settled(db: &Db, destination: &str) -> Result<Vec<Seq>, StoreError> {
+pub(super) fn settled(db: &Db, destination: &str) -> Result<Vec<Seq>, StoreError> {
     let sql = "SELECT seq FROM litepost_settled WHERE destination = $1 ORDER BY seq";
     db.query(DOING, sql, &[&destination])?.iter().map(|row| row.column(0).map(Seq)).collect()
 }

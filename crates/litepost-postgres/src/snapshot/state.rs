@@ -4,14 +4,12 @@ use std::ops::ControlFlow;
 
 use litepost_core::pipeline::Decisions;
 use litepost_core::{Event, Millis, Seq};
+use litepost_store::StoreError;
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
-use litepost_store::lanes::{Routing, Wish};
-use litepost_store::ledger::CarriedOver;
+use litepost_store::lanes::Wish;
 use litepost_store::operations::{AuditEntry, Scope};
-use litepost_store::routing::FilterChange;
-use litepost_store::routing::undelivered::{self, Undelivered};
-use litepost_store::{StoreError, routing};
+use litepost_store::routing::RouteState;
 use serde_json::Value as Json;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
@@ -33,6 +31,10 @@ fn addressed() -> String {
 }
 
 impl StateRead for PostgresSnapshot<'_> {
+    fn routes(&self) -> &dyn RouteState {
+        &*self.tx
+    }
+
     fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError> {
         lanes::each_envelope(&self.tx, after, last, visit)
     }
@@ -73,14 +75,6 @@ impl StateRead for PostgresSnapshot<'_> {
         self.rows("checking for gaps", sql, &[&after.0], |row| Ok((row.seq(0)?, row.seq(1)?)))
     }
 
-    fn aside_upto(&self) -> Result<Seq, StoreError> {
-        routing::aside_upto(&*self.tx)
-    }
-
-    fn can_set_aside(&self) -> Result<bool, StoreError> {
-        Ok(true)
-    }
-
     fn free_bytes(&self) -> Result<Option<i64>, StoreError> {
         limits::free_bytes(&self.tx)
     }
@@ -101,42 +95,6 @@ impl StateRead for PostgresSnapshot<'_> {
         })?;
         let (keys, events, first) = totals.unwrap_or_default();
         Ok(KeyTotals { keys: usize::try_from(keys).unwrap_or(usize::MAX), events, first })
-    }
-
-    fn settled_in_keys(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
-        lanes::settled(&self.tx, destination)
-    }
-
-    fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
-        routing::filter(&*self.tx, destination, lane)
-    }
-
-    fn blocked_events(&self, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
-        routing::blocked_events(&*self.tx, destination, lane)
-    }
-
-    fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
-        routing::has_taken(&*self.tx, destination, event)
-    }
-
-    fn filter_change(
-        &self,
-        destination: &str,
-        configured: Option<&Routing>,
-    ) -> Result<Option<FilterChange>, StoreError> {
-        routing::filter_change(&*self.tx, destination, configured)
-    }
-
-    fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
-        undelivered::find(&*self.tx, &self.state_name(destination)?, seq)
-    }
-
-    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
-        litepost_store::loss::is_stopped(&*self.tx, &self.state_name(destination)?)
-    }
-
-    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
-        CarriedOver::read(&*self.tx, &self.state_name(destination)?)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
@@ -170,10 +128,6 @@ impl StateRead for PostgresSnapshot<'_> {
             "SELECT {SUMMARY} FROM litepost_dead WHERE destination = $1 AND seq < $2 ORDER BY seq DESC, dead_id DESC"
         );
         self.tx.each(dead::DOING, &sql, &[&destination, &before.0], |row| summary(row).map(&mut *visit))
-    }
-
-    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
-        routing::RouteState::delivered_topics(&*self.tx, destination)
     }
 
     fn audit_entries(

@@ -10,12 +10,14 @@ use crate::dead::DeadSummary;
 use crate::lanes::{Routing, Wish};
 use crate::ledger::CarriedOver;
 use crate::operations::{AuditEntry, Scope};
-use crate::routing::FilterChange;
-use crate::routing::undelivered::Undelivered;
+use crate::routing::{self, FilterChange, RouteState};
 use crate::snapshot::BlockedKey;
 
 /// Part of every [`crate::snapshot::Snapshot`]. Ranges exclude `after` and include `last`.
 pub trait StateRead {
+    /// The same transaction as the rules of [`crate::routing`] use it. Only an [`super::AdminTx`] may write through it.
+    fn routes(&self) -> &dyn RouteState;
+
     /// Visits the stored events of a range in order, without their ids and payloads.
     fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError>;
 
@@ -42,10 +44,14 @@ pub trait StateRead {
     fn gaps(&self, after: Seq) -> Result<Vec<(Seq, Seq)>, StoreError>;
 
     /// Up to this position, every event that is still needed is set aside.
-    fn aside_upto(&self) -> Result<Seq, StoreError>;
+    fn aside_upto(&self) -> Result<Seq, StoreError> {
+        routing::aside_upto(self.routes())
+    }
 
     /// Whether the outbox's format can set events aside.
-    fn can_set_aside(&self) -> Result<bool, StoreError>;
+    fn can_set_aside(&self) -> Result<bool, StoreError> {
+        self.routes().can_set_aside()
+    }
 
     /// `max_pending_bytes` minus the pending bytes, if that limit is set. Events are refused unless this is positive.
     fn free_bytes(&self) -> Result<Option<i64>, StoreError>;
@@ -56,33 +62,29 @@ pub trait StateRead {
     /// Adds up the selected keys.
     fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError>;
 
-    /// The events that are settled although a blocked key starts before them, in order.
-    fn settled_in_keys(&self, destination: &str) -> Result<Vec<Seq>, StoreError>;
-
-    /// See [`crate::routing::blocked_events`].
-    fn blocked_events(&self, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError>;
-
     /// The filter that a lane applies, if it has recorded one.
-    fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError>;
-
-    /// See [`crate::routing::has_taken`].
-    fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError>;
+    fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
+        routing::filter(self.routes(), destination, lane)
+    }
 
     /// See [`crate::routing::filter_change`].
     fn filter_change(
         &self,
         destination: &str,
         configured: Option<&Routing>,
-    ) -> Result<Option<FilterChange>, StoreError>;
-
-    /// See [`crate::routing::undelivered::find`].
-    fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError>;
+    ) -> Result<Option<FilterChange>, StoreError> {
+        routing::filter_change(self.routes(), destination, configured)
+    }
 
     /// See [`crate::loss::is_stopped`].
-    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError>;
+    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
+        crate::loss::is_stopped(self.routes(), &self.state_name(destination)?)
+    }
 
     /// See [`CarriedOver::read`].
-    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError>;
+    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
+        CarriedOver::read(self.routes(), &self.state_name(destination)?)
+    }
 
     /// What operators have decided for a destination.
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError>;
@@ -105,7 +107,9 @@ pub trait StateRead {
     ) -> Result<(), StoreError>;
 
     /// The topics of which the destination has delivered events.
-    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError>;
+    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
+        self.routes().delivered_topics(destination)
+    }
 
     /// The newest `limit` entries, oldest first. `None` selects every destination or action.
     fn audit_entries(

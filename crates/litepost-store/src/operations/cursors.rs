@@ -100,7 +100,7 @@ impl<'a> Pending<'a> {
             destination,
             lanes: readable(state, Some(destination))?,
             split: state.split(destination)?,
-            settled_in_keys: state.settled_in_keys(destination)?,
+            settled_in_keys: state.routes().settled_in_lines(destination)?,
         })
     }
 

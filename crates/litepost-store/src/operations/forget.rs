@@ -18,7 +18,7 @@ use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
 use crate::remedy::Remedy;
-use crate::routing::{FinalState, Unsettled, settled};
+use crate::routing::{self, FinalState, Unsettled, settled};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a forgotten destination left behind.
@@ -90,7 +90,7 @@ impl Lanes {
         let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
         let (split, former) = (state.split(destination)?, state.former_splits(destination)?);
         let of_lane = |lane: Cursor| {
-            let blocked = state.blocked_events(destination, lane.lane)?;
+            let blocked = routing::blocked_events(state.routes(), destination, lane.lane)?;
             let own = keys.iter().filter(|key| key.lane == lane.lane).map(|key| (&key.line, &key.row));
             Ok(FinalState {
                 lane: lane.lane,

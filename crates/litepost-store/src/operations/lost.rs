@@ -245,7 +245,7 @@ fn passed_over(
     if letters.is_empty() && blocked.is_empty() {
         return Ok(passed);
     }
-    let (settled, former) = (state.settled_in_keys(destination)?, former_lanes(&loss.former, lost));
+    let (settled, former) = (state.routes().settled_in_lines(destination)?, former_lanes(&loss.former, lost));
     cursors::each_logged(state, loss.kept, loss.furthest, &mut |event| {
         if loss.split.lane_of(&event) != loss.lane {
             return;

@@ -6,11 +6,9 @@ use litepost_core::pipeline::{BlockedState, Decisions};
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
-use litepost_store::lanes::{Routing, Wish};
-use litepost_store::ledger::CarriedOver;
+use litepost_store::lanes::Wish;
 use litepost_store::operations::{AuditEntry, Scope};
-use litepost_store::routing::undelivered::{self, Undelivered};
-use litepost_store::routing::{self, FilterChange, RouteState as _};
+use litepost_store::routing::{self, RouteState};
 use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
 use serde_json::Value as Json;
@@ -18,7 +16,7 @@ use serde_json::Value as Json;
 use super::SqliteSnapshot;
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::dead::{SUMMARY, summary};
-use crate::aside::{self, Routes, all_events};
+use crate::aside::all_events;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes;
@@ -66,8 +64,12 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
 }
 
 impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
+    fn routes(&self) -> &dyn RouteState {
+        &self.routes
+    }
+
     fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError> {
-        routing::each_envelope(&Routes(self.connection), after, last, visit)
+        routing::each_envelope(&self.routes, after, last, visit)
     }
 
     fn positions(
@@ -122,14 +124,6 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         self.connection.rows("checking for gaps", sql, [after.0], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
     }
 
-    fn aside_upto(&self) -> Result<Seq, StoreError> {
-        aside::upto(self.connection)
-    }
-
-    fn can_set_aside(&self) -> Result<bool, StoreError> {
-        aside::is_available(self.connection)
-    }
-
     fn free_bytes(&self) -> Result<Option<i64>, StoreError> {
         crate::limits::free_bytes(self.connection)
     }
@@ -154,42 +148,6 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
             .row(STATE, &sql, params_from_iter(values), |row| <(u32, i64, Option<i64>)>::try_from(row))?;
         let (keys, events, first) = totals.unwrap_or_default();
         Ok(KeyTotals { keys: keys as usize, events, first: first.map(Seq) })
-    }
-
-    fn settled_in_keys(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
-        Routes(self.connection).settled_in_lines(destination)
-    }
-
-    fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
-        routing::filter(&Routes(self.connection), destination, lane)
-    }
-
-    fn blocked_events(&self, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
-        routing::blocked_events(&Routes(self.connection), destination, lane)
-    }
-
-    fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
-        routing::has_taken(&Routes(self.connection), destination, event)
-    }
-
-    fn filter_change(
-        &self,
-        destination: &str,
-        configured: Option<&Routing>,
-    ) -> Result<Option<FilterChange>, StoreError> {
-        routing::filter_change(&Routes(self.connection), destination, configured)
-    }
-
-    fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
-        undelivered::find(&Routes(self.connection), &self.state_name(destination)?, seq)
-    }
-
-    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
-        litepost_store::loss::is_stopped(&Routes(self.connection), &self.state_name(destination)?)
-    }
-
-    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
-        CarriedOver::read(&Routes(self.connection), &self.state_name(destination)?)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
@@ -221,10 +179,6 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         let sql =
             format!("SELECT {SUMMARY} FROM main.litepost_dead WHERE destination = ?1 AND seq < ?2 ORDER BY seq DESC");
         self.each_row(DEAD, &sql, params![destination, before.0], |row| summary(row).map(&mut *visit))
-    }
-
-    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
-        Routes(self.connection).delivered_topics(destination)
     }
 
     fn audit_entries(

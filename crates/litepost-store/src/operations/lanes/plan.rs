@@ -15,7 +15,7 @@ use super::{LanesChanged, PAUSE_NAME, require_unblocked};
 use crate::StoreError;
 use crate::admin::{AdminTx, Blocked, KeyFilter};
 use crate::operations::{Scope, cursors};
-use crate::routing::{SettledByLanes, settled};
+use crate::routing::{SettledByLanes, blocked_events, settled};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// Rows in one write.
@@ -201,7 +201,7 @@ fn settled_by_lanes(
     let mut by_old_lane = vec![Vec::new(); old.lanes.len()];
     for lane in keys.iter().map(|key| key.lane).collect::<BTreeSet<u32>>() {
         if let Some(blocked) = by_old_lane.get_mut(lane as usize) {
-            *blocked = state.blocked_events(&old.lanes[0].destination, lane)?;
+            *blocked = blocked_events(state.routes(), &old.lanes[0].destination, lane)?;
         }
     }
     let mut all = by_old_lane.concat();
