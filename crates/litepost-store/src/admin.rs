@@ -8,8 +8,7 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
-use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, Split};
+use litepost_core::{Millis, Seq, Split};
 use serde_json::Value as Json;
 
 pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
@@ -17,8 +16,8 @@ use crate::dead::DeadFilter;
 use crate::lanes::FormerSplit;
 use crate::ledger::CarriedOver;
 use crate::operations::{NewBody, Pause, Who};
-use crate::routing::undelivered::Undelivered;
-use crate::routing::{FinalState, SettledByLanes};
+use crate::routing::SettledByLanes;
+use crate::routing::undelivered::{self, Undelivered};
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
 
@@ -80,7 +79,7 @@ pub trait LeaseAdmin {
 }
 
 /// Changes cursors, blocked keys and what depends on them.
-pub trait CursorAdmin {
+pub trait CursorAdmin: StateRead {
     /// Updates a lane, except for its lease, `lanes`, `ledger` and `state_since`. Fails if it does not exist.
     fn save_cursor(&self, cursor: &Cursor) -> Result<(), StoreError>;
 
@@ -95,15 +94,6 @@ pub trait CursorAdmin {
 
     /// Inserts or replaces a blocked key.
     fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError>;
-
-    /// Saves some blocked keys of a lane and deletes others. The counters stay as they are.
-    fn write_keys(
-        &self,
-        destination: &str,
-        lane: u32,
-        saved: &[(Line, BlockedLine)],
-        deleted: &[Line],
-    ) -> Result<(), StoreError>;
 
     /// Deletes blocked keys.
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError>;
@@ -129,37 +119,30 @@ pub trait CursorAdmin {
     /// Makes the per-topic counters agree with the cursors, and allows every event counted so far to be read again.
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError>;
 
-    /// See [`crate::routing::note_interrupted`].
-    fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError>;
-
-    /// Ends the destination's open routes at what each lane has settled, so that this stays accounted for.
-    fn close_routes(&self, destination: &str, lanes: &[FinalState]) -> Result<(), StoreError>;
-
-    /// Corrects the blocked keys that start among set-aside events, after the lane's cursor has moved back.
-    fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError>;
-
-    /// See [`crate::routing::after_reinstating`].
-    fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError>;
-
     /// See [`crate::routing::undelivered::record`].
     fn record_undelivered(
         &self,
         destination: &str,
         why: Undelivered,
         events: RangeInclusive<Seq>,
-    ) -> Result<(), StoreError>;
+    ) -> Result<(), StoreError> {
+        undelivered::record(self.routes(), &self.state_name(destination)?, why, events)
+    }
 
     /// See [`CarriedOver::save`].
-    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError>;
+    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError> {
+        CarriedOver::save(self.routes(), &self.state_name(destination)?, record)
+    }
 
     /// See [`crate::loss::clear`].
-    fn clear_loss(&self, destination: &str) -> Result<(), StoreError>;
+    fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
+        crate::loss::clear(self.routes(), &self.state_name(destination)?)
+    }
 
     /// See [`crate::routing::undelivered::clear`].
-    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError>;
-
-    /// Removes the positions after `last` from the closed routes that cover this lane.
-    fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError>;
+    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
+        undelivered::clear(self.routes(), &self.state_name(destination)?, first)
+    }
 }
 
 /// Changes dead letters.

@@ -1,13 +1,8 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
-use std::ops::RangeInclusive;
-
-use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, Split};
-use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
+use litepost_core::{Millis, Seq, Split};
+use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
-use litepost_store::ledger::CarriedOver;
-use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::snapshot::Cursor;
 use litepost_store::{StoreError, clock, routing};
 
@@ -83,16 +78,6 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         lanes::block(&self.tx, destination, key.lane, &key.line, &key.row)
     }
 
-    fn write_keys(
-        &self,
-        destination: &str,
-        lane: u32,
-        saved: &[(Line, BlockedLine)],
-        deleted: &[Line],
-    ) -> Result<(), StoreError> {
-        routing::RouteState::save_lines(&*self.tx, destination, lane, (saved, deleted), 0)
-    }
-
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
         let selected = Conditions::of_keys(filter);
         self.run(KEYS, &format!("DELETE FROM litepost_blocked WHERE {selected}"), &selected.params())
@@ -145,46 +130,5 @@ impl CursorAdmin for PostgresSnapshot<'_> {
 
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError> {
         tally::rebase(&self.tx, destination)
-    }
-
-    fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError> {
-        routing::note_interrupted(&*self.tx, destination, lane)
-    }
-
-    fn close_routes(&self, destination: &str, lanes: &[routing::FinalState]) -> Result<(), StoreError> {
-        routing::close(&*self.tx, destination, lanes)
-    }
-
-    fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {
-        routing::after_rewind(&*self.tx, destination, lane, now)
-    }
-
-    fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-        routing::after_reinstating(&*self.tx, destination, events)
-    }
-
-    fn record_undelivered(
-        &self,
-        destination: &str,
-        why: Undelivered,
-        events: RangeInclusive<Seq>,
-    ) -> Result<(), StoreError> {
-        undelivered::record(&*self.tx, &self.state_name(destination)?, why, events)
-    }
-
-    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError> {
-        CarriedOver::save(&*self.tx, &self.state_name(destination)?, record)
-    }
-
-    fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
-        litepost_store::loss::clear(&*self.tx, &self.state_name(destination)?)
-    }
-
-    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
-        undelivered::clear(&*self.tx, &self.state_name(destination)?, first)
-    }
-
-    fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {
-        routing::lost_after(&*self.tx, destination, (split, lane), last)
     }
 }

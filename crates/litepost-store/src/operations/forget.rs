@@ -53,7 +53,7 @@ impl Operator {
                         answer.events -= tx.count_events(destination, answer.acked, acked)?;
                         answer.acked = acked;
                     }
-                    tx.close_routes(destination, &lanes.states)?;
+                    routing::close(tx.routes(), destination, &lanes.states)?;
                     deletions = lanes.deletions;
                 }
                 if !delete_letters(tx, destination, &mut chunk, &mut done)?

@@ -18,6 +18,7 @@ use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
 use crate::ledger::{CarriedOver, LaneHistory};
+use crate::routing::lost_after;
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::{Cursor, Snapshot};
 
@@ -291,7 +292,7 @@ fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: Passe
         tx.delete_keys(&KeyFilter::of(destination).in_lane(loss.lane).in_line(line))?;
     }
     move_back(tx, cursors::lane(tx, destination, loss.lane)?, loss.kept, passed.events, unblocked)?;
-    tx.truncate_routes(destination, &loss.split, loss.lane, loss.kept)
+    lost_after(tx.routes(), destination, (&loss.split, loss.lane), loss.kept)
 }
 
 /// Lowers the confirmed positions to what is left, so that an even older backup is noticed too.

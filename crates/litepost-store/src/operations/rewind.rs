@@ -17,7 +17,7 @@ use super::lanes::forget_applied;
 use super::{Operator, cursors, refused};
 use crate::admin::{AdminTx, Blocked, KeyFilter};
 use crate::snapshot::{Cursor, Snapshot};
-use crate::{StoreError, clock};
+use crate::{StoreError, clock, routing};
 
 /// Where a rewind goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,7 +161,7 @@ pub(super) fn move_back(
     lane.acked_above = Some(above);
     lane.adjusted += passed - cursors::passed(&lane) - unblocked;
     tx.save_cursor(&lane)?;
-    tx.reroute_after_rewind(&lane.destination, lane.lane, clock::wall())
+    routing::after_rewind(tx.routes(), &lane.destination, lane.lane, clock::wall())
 }
 
 /// Resolves the dead letters from `first` on, because their events are delivered again. Returns where the next chunk continues.

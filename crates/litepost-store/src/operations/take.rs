@@ -19,7 +19,7 @@ use crate::admin::Commit;
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::lease::{Silence, handover_time};
 use crate::snapshot::Cursor;
-use crate::{StoreError, clock};
+use crate::{StoreError, clock, routing};
 
 const DOING: &str = "acquiring a destination's lanes";
 
@@ -153,7 +153,7 @@ impl Operator {
             return Ok(None);
         }
         for lane in lanes.iter().filter(|lane| lane.owner.is_some()) {
-            tx.note_interrupted(&lane.destination, lane.lane)?;
+            routing::note_interrupted(tx.routes(), &lane.destination, lane.lane)?;
         }
         tx.fence(destination)?;
         let (answer, mut detail) = operation(Tx::Write(&*tx))?;

@@ -143,7 +143,7 @@ pub(super) fn closed_routes_still_show_what_a_destination_has_taken(create: Crea
     route(&mut outbox, &["orders"]);
     outbox.settle(0, &settlement(2, &[], vec![(key("j"), waits(2, 1, BlockedState::Backoff))]));
     let lanes = [routing::FinalState { lane: 0, settled: SeqRanges::parse("1-1").unwrap(), unsettled: None }];
-    outbox.write(|tx| tx.close_routes(D, &lanes));
+    outbox.write(|tx| routing::close(tx.routes(), D, &lanes));
     let has_taken =
         |seq| outbox.read(|state| routing::has_taken(state.routes(), D, &state.envelope(Seq(seq))?.unwrap()));
     assert_eq!([has_taken(1), has_taken(2)], [Some(true), Some(false)]);

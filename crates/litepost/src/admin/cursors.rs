@@ -1,20 +1,14 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
-use std::ops::RangeInclusive;
-
-use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, Split};
-use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
+use litepost_core::{Millis, Seq, Split};
+use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
-use litepost_store::ledger::CarriedOver;
 use litepost_store::routing;
-use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::snapshot::Cursor;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{params, params_from_iter};
 
 use super::SqliteTx;
-use crate::aside::Routes;
 use crate::clock;
 use crate::error::StoreError;
 use crate::lanes::{self, tally};
@@ -70,7 +64,7 @@ impl CursorAdmin for SqliteTx<'_> {
         cursors: &[Cursor],
         settled: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {
-        routing::with_new_lanes(&Routes(self.connection), destination, settled, || {
+        routing::with_new_lanes(&self.routes, destination, settled, || {
             self.run(DOING, "DELETE FROM main.litepost_cursor WHERE destination = ?1", [destination])?;
             let sql = "INSERT INTO main.litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 0, 0, 0)";
@@ -89,16 +83,6 @@ impl CursorAdmin for SqliteTx<'_> {
 
     fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError> {
         lanes::block(self.connection, destination, key.lane, &key.line, &key.row)
-    }
-
-    fn write_keys(
-        &self,
-        destination: &str,
-        lane: u32,
-        saved: &[(Line, BlockedLine)],
-        deleted: &[Line],
-    ) -> Result<(), StoreError> {
-        routing::RouteState::save_lines(&Routes(self.connection), destination, lane, (saved, deleted), 0)
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
@@ -133,7 +117,7 @@ impl CursorAdmin for SqliteTx<'_> {
     }
 
     fn disown(&self, destination: &str) -> Result<(), StoreError> {
-        routing::disown(&Routes(self.connection), destination)?;
+        routing::disown(&self.routes, destination)?;
         self.run(DOING, "UPDATE main.litepost_split SET newest = 0 WHERE destination = ?1", [destination])
     }
 
@@ -150,46 +134,5 @@ impl CursorAdmin for SqliteTx<'_> {
 
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError> {
         tally::set_anew(self.connection, destination)
-    }
-
-    fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError> {
-        routing::note_interrupted(&Routes(self.connection), destination, lane)
-    }
-
-    fn close_routes(&self, destination: &str, lanes: &[routing::FinalState]) -> Result<(), StoreError> {
-        routing::close(&Routes(self.connection), destination, lanes)
-    }
-
-    fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {
-        routing::after_rewind(&Routes(self.connection), destination, lane, now)
-    }
-
-    fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-        routing::after_reinstating(&Routes(self.connection), destination, events)
-    }
-
-    fn record_undelivered(
-        &self,
-        destination: &str,
-        why: Undelivered,
-        events: RangeInclusive<Seq>,
-    ) -> Result<(), StoreError> {
-        undelivered::record(&Routes(self.connection), &self.state_name(destination)?, why, events)
-    }
-
-    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError> {
-        CarriedOver::save(&Routes(self.connection), &self.state_name(destination)?, record)
-    }
-
-    fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
-        litepost_store::loss::clear(&Routes(self.connection), &self.state_name(destination)?)
-    }
-
-    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
-        undelivered::clear(&Routes(self.connection), &self.state_name(destination)?, first)
-    }
-
-    fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {
-        routing::lost_after(&Routes(self.connection), destination, (split, lane), last)
     }
 }

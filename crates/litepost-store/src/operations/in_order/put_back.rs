@@ -17,7 +17,7 @@ use crate::operations::cursors::{self, Pending};
 use crate::operations::operator::Tx;
 use crate::operations::replay::replay_of;
 use crate::snapshot::Snapshot;
-use crate::{StoreError, clock};
+use crate::{StoreError, clock, routing};
 
 /// Whether the events of `letters` equal their replays, and are all that the group has from the first of them up to its held
 /// events. A blocked key records only its first pending event, so it cannot leave one out.
@@ -94,7 +94,8 @@ pub(super) fn run(
             let state = BlockedState::Releasing;
             held.row = BlockedLine { state, attempts: 0, error_code: None, error: None, next_attempt: now, ..held.row };
         }
-        tx.reroute_reinstated(destination, &letters.iter().map(|letter| letter.seq).collect::<Vec<_>>())?;
+        let events: Vec<_> = letters.iter().map(|letter| letter.seq).collect();
+        routing::after_reinstating(tx.routes(), destination, &events)?;
         tx.save_cursor(&lane)?;
         tx.save_key(destination, &held)
     })?;

@@ -72,12 +72,12 @@ impl Write {
         match self {
             Self::Insert(lane, rows) => {
                 *moved.0.entry(lane).or_default() += events(&rows);
-                tx.write_keys(destination, lane, &rows, &[]).map(|()| rows.len())
+                tx.routes().save_lines(destination, lane, (&rows, &[]), 0).map(|()| rows.len())
             }
             Self::Delete(lane, rows) => {
                 *moved.0.entry(lane).or_default() -= events(&rows);
                 let lines: Vec<Line> = rows.into_iter().map(|(line, _)| line).collect();
-                tx.write_keys(destination, lane, &[], &lines).map(|()| lines.len())
+                tx.routes().save_lines(destination, lane, (&[], &lines), 0).map(|()| lines.len())
             }
             Self::Switch(switch) => {
                 let Switch { to, positions, waiting, moves, settled, settled_up_to } = *switch;
