@@ -33,6 +33,7 @@ pub(crate) use self::aside::restore;
 pub(crate) use self::events::{each_envelope, envelope, hashes};
 pub(crate) use self::lease::{Leases, decode_leases, leases_sql, wishes};
 pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, split, state_name};
+pub(crate) use self::routes::DELETE_SETTING;
 pub(crate) use self::settle::block;
 use crate::PostgresStore;
 use crate::db::{Columns as _, Db, Purpose};

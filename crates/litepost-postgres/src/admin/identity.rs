@@ -1,23 +1,19 @@
 //! Renames and deletes destinations, and starts epochs.
 
 use litepost_core::Seq;
-use litepost_store::admin::IdentityAdmin;
+use litepost_store::admin::{IdentityAdmin, RENAMING};
 use litepost_store::{StoreError, lineage, routing};
 
+use crate::lanes::DELETE_SETTING;
 use crate::snapshot::{DESTINATION_TABLES, EVENTS, PostgresSnapshot};
 use crate::{identity, log};
 
-const RENAMING: &str = "renaming a destination";
 const NEW_EPOCH: &str = "starting a new epoch";
 
 /// Ends an INSERT into `litepost_meta`.
 const OR_REPLACE: &str = "ON CONFLICT (name) DO UPDATE SET value = excluded.value";
 
 impl PostgresSnapshot<'_> {
-    fn set_meta(&self, doing: &'static str, name: &str, value: &str) -> Result<(), StoreError> {
-        self.run(doing, &format!("INSERT INTO litepost_meta VALUES ($1, $2) {OR_REPLACE}"), &[&name, &value])
-    }
-
     fn delete_rows(&self, doing: &'static str, table: &str, destination: &str) -> Result<(), StoreError> {
         self.run(doing, &format!("DELETE FROM litepost_{table} WHERE destination = $1"), &[&destination])
     }
@@ -49,23 +45,9 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
         Ok(rows)
     }
 
-    fn set_state_name(&self, destination: &str, name: &str) -> Result<(), StoreError> {
-        self.set_meta(RENAMING, &format!("state_name:{destination}"), name)
-    }
-
-    fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError> {
-        match to {
-            Some(to) => self.set_meta(RENAMING, &format!("renaming:{from}"), to),
-            None => self.run(RENAMING, "DELETE FROM litepost_meta WHERE name = 'renaming:' || $1", &[&from]),
-        }
-    }
-
-    fn set_relay(&self, key: &str, json: Option<&str>) -> Result<(), StoreError> {
-        let doing = "registering the relay";
-        match json {
-            Some(json) => self.set_meta(doing, &format!("relay:{key}"), json),
-            None => self.run(doing, "DELETE FROM litepost_meta WHERE name = 'relay:' || $1", &[&key]),
-        }
+    fn set_meta(&self, doing: &'static str, name: &str, value: Option<&str>) -> Result<(), StoreError> {
+        let Some(value) = value else { return self.run(doing, DELETE_SETTING, &[&name]) };
+        self.run(doing, &format!("INSERT INTO litepost_meta VALUES ($1, $2) {OR_REPLACE}"), &[&name, &value])
     }
 
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
@@ -77,8 +59,8 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
         let was_copy = identity::is_copy(&self.tx)?;
         identity::adopt(&self.tx)?;
-        self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
-        self.set_meta(NEW_EPOCH, "incarnation", &litepost::ids::random_identity()[16..])?;
+        self.set_meta(NEW_EPOCH, "epoch", Some(&epoch.to_string()))?;
+        self.set_meta(NEW_EPOCH, "incarnation", Some(&litepost::ids::random_identity()[16..]))?;
         lineage::record_adoption(&*self.tx, self, was_copy)?;
         let splits = "DELETE FROM litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \

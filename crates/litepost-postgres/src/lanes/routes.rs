@@ -17,6 +17,8 @@ use crate::lock;
 const READING: &str = "reading the routing history";
 const WRITING: &str = "applying a routing change";
 
+pub(crate) const DELETE_SETTING: &str = "DELETE FROM litepost_meta WHERE name = $1";
+
 /// Rows that one statement reads or writes.
 const PAGE: u16 = 10_000;
 
@@ -66,7 +68,7 @@ impl RouteState for Db {
     }
 
     fn delete_setting(&self, name: &str) -> Result<(), StoreError> {
-        self.execute("deleting a setting", "DELETE FROM litepost_meta WHERE name = $1", &[&name]).map(drop)
+        self.execute("deleting a setting", DELETE_SETTING, &[&name]).map(drop)
     }
 
     fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError> {

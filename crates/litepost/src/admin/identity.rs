@@ -3,23 +3,16 @@
 use std::path::Path;
 
 use litepost_core::Seq;
-use litepost_store::admin::IdentityAdmin;
+use litepost_store::admin::{IdentityAdmin, RENAMING};
 use litepost_store::{Snapshot as _, lineage, routing};
 
 use super::SqliteTx;
-use crate::aside::{self, Routes};
+use crate::aside;
 use crate::error::StoreError;
 use crate::incarnation::mark_of;
+use crate::statements::DELETE_SETTING;
 
-const RENAMING: &str = "renaming a destination";
 const NEW_EPOCH: &str = "starting a new epoch";
-
-impl SqliteTx<'_> {
-    fn set_meta(&self, doing: &'static str, name: &str, value: &str) -> Result<(), StoreError> {
-        let sql = "INSERT INTO main.litepost_meta (name, value) VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET value = excluded.value";
-        self.run(doing, sql, [name, value])
-    }
-}
 
 impl IdentityAdmin for SqliteTx<'_> {
     fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError> {
@@ -42,27 +35,14 @@ impl IdentityAdmin for SqliteTx<'_> {
             );
             self.run(RENAMING, &sql, [from, to])?;
         }
-        routing::rename(&Routes(self.connection), from, to)?;
+        routing::rename(&self.routes, from, to)?;
         Ok(rows)
     }
 
-    fn set_state_name(&self, destination: &str, name: &str) -> Result<(), StoreError> {
-        self.set_meta(RENAMING, &format!("state_name:{destination}"), name)
-    }
-
-    fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError> {
-        match to {
-            Some(to) => self.set_meta(RENAMING, &format!("renaming:{from}"), to),
-            None => self.run(RENAMING, "DELETE FROM main.litepost_meta WHERE name = 'renaming:' || ?1", [from]),
-        }
-    }
-
-    fn set_relay(&self, key: &str, json: Option<&str>) -> Result<(), StoreError> {
-        let doing = "registering the relay";
-        match json {
-            Some(json) => self.set_meta(doing, &format!("relay:{key}"), json),
-            None => self.run(doing, "DELETE FROM main.litepost_meta WHERE name = 'relay:' || ?1", [key]),
-        }
+    fn set_meta(&self, doing: &'static str, name: &str, value: Option<&str>) -> Result<(), StoreError> {
+        let Some(value) = value else { return self.run(doing, DELETE_SETTING, [name]) };
+        let sql = "INSERT INTO main.litepost_meta (name, value) VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+        self.run(doing, sql, [name, value])
     }
 
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
@@ -78,16 +58,16 @@ impl IdentityAdmin for SqliteTx<'_> {
 
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
         let was_copy = self.is_copy();
-        self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
+        self.set_meta(NEW_EPOCH, "epoch", Some(&epoch.to_string()))?;
         self.run(
             NEW_EPOCH,
             "UPDATE main.litepost_meta SET value = lower(hex(randomblob(8))) WHERE name = 'incarnation'",
             [],
         )?;
         if let Some(mark) = self.connection.path().and_then(|path| mark_of(Path::new(path))) {
-            self.set_meta(NEW_EPOCH, "file_mark", &mark)?;
+            self.set_meta(NEW_EPOCH, "file_mark", Some(&mark))?;
         }
-        lineage::record_adoption(&Routes(self.connection), self, was_copy)?;
+        lineage::record_adoption(&self.routes, self, was_copy)?;
         let splits = "DELETE FROM main.litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM main.litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";
