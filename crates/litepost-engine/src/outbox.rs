@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use litepost_core::Seq;
+use litepost_store::operations::{Operator, Who};
 use litepost_store::{LaneWrite, Store, StoreError};
 
 use crate::coverage::Coverage;
@@ -54,7 +55,12 @@ pub trait Outbox: Send + Sync {
         destination: &str,
         split: litepost_core::Split,
         given_up: Box<dyn Fn() -> bool + Send>,
-    ) -> Result<Option<(u32, u32)>, StoreError>;
+    ) -> Result<Option<(u32, u32)>, StoreError> {
+        let who = Who { actor: "relay".into(), reason: Some("configuration change".into()) };
+        let operator = Operator::open(self.store(), who)?.outlast_leases(destination)?;
+        let changed = operator.until(given_up).change_lanes(destination, split)?;
+        Ok((changed.from != changed.to || changed.reordered).then_some((changed.from, changed.to)))
+    }
 }
 
 /// The relay's writing connection, with the maintenance that its kind of database needs.

@@ -8,7 +8,6 @@ mod capture;
 mod changes;
 mod commits;
 mod config;
-mod lanes;
 mod notifier;
 #[cfg(feature = "postgres")]
 mod postgres;

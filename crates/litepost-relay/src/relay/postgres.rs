@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use litepost_core::{Seq, Split};
+use litepost_core::Seq;
 use litepost_engine::{
     Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Writer, explain,
 };
@@ -134,15 +134,6 @@ impl Outbox for PostgresOutbox {
     /// A `writer_class` keeps no journal on disk for this store.
     fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), String> {
         Ok(())
-    }
-
-    fn change_lanes(
-        &self,
-        destination: &str,
-        split: Split,
-        given_up: Box<dyn Fn() -> bool + Send>,
-    ) -> Result<Option<(u32, u32)>, StoreError> {
-        super::lanes::change(&self.store, destination, split, given_up)
     }
 }
 

@@ -10,7 +10,7 @@ use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
 use litepost::sqloutbox::Step;
 use litepost::{SqliteStore, StoreError};
-use litepost_core::{Seq, Split};
+use litepost_core::Seq;
 use litepost_engine::{
     Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Writer, explain,
 };
@@ -118,15 +118,6 @@ impl Outbox for SqliteOutbox {
 
     fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String> {
         writer_journal::require_settled(self.store.path(), names, origin, settled)
-    }
-
-    fn change_lanes(
-        &self,
-        destination: &str,
-        split: Split,
-        given_up: Box<dyn Fn() -> bool + Send>,
-    ) -> Result<Option<(u32, u32)>, StoreError> {
-        super::lanes::change(&self.store, destination, split, given_up)
     }
 }
 
