@@ -99,7 +99,12 @@ fn random_damage_is_repaired_without_skipping_or_silently_repeating_events() {
         for n in 100..110 {
             enqueue(&place, "t", n, None);
         }
-        deliver(&place);
+        // The ledger has passed the dead letter, which the log offers again if the outbox has lost its progress.
+        if place.litepost(&["run", "--until-idle"]).says("run `litepost adopt`") {
+            assert!(lost("litepost_blocked") || lost("litepost_cursor"), "{context}");
+            place.good(&["adopt"]);
+            deliver(&place);
+        }
         verify();
         let mut applied = applied(&place);
         let count = applied.len();

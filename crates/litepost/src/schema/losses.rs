@@ -141,7 +141,7 @@ const BLOCKED: Rule = Rule {
             adjusted = $settled + start_after - min(acked, max(start_after, $oldest - 1)) WHERE $unsettled > 0;
           $fence",
     message: "the state of {n} waiting events. Their destinations read the log again, so events may be repeated. A \
-              destination with a ledger skips the waiting ones: to resend them, see `litepost rewind --help`",
+              SQL destination that has passed one of them stops until you run `litepost adopt`",
 };
 
 /// Set-aside events return to the log, because their old positions will be used again. A new epoch starts new ledgers.
