@@ -88,7 +88,7 @@ fn a_relay_that_was_taken_over_between_two_batches_adds_nothing() {
     // What a relay with a newer lease does first.
     let states: Vec<String> = ask(&mut connection, &["KEYS", "litepost:*"]);
     let opened: Vec<String> =
-        ask(&mut connection, &["EVAL", OPEN, "1", &states[0], "1000000", "0", "0", "86400000", "1"]);
+        ask(&mut connection, &["EVAL", OPEN, "1", &states[0], "1000000", "0", "0", "86400000", "1", "0"]);
     assert_eq!(opened[..2], ["KNOWN", "200"]);
     let scripts = calls(&mut connection, "evalsha");
     desk.write_many(100, 5);
