@@ -159,7 +159,7 @@ test("an exit or a hang rejects only its event", (t) => {
 test("an outage costs no attempt", (t) => {
   const app = site(t, "./work.mjs:handle", [["a", "down"]]);
   fs.writeFileSync(app.file("down"), "");
-  for (let run = 0; run < 3; run++) assert.match(app.drain(), /the mail server is down/);
+  for (let run = 0; run < 3; run++) assert.match(app.drain(), /the mail server is \[payload\]/);
   fs.rmSync(app.file("down"));
   assert.match(app.drain(), /1 delivered, 0 dead/);
 });

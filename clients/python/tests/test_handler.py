@@ -159,7 +159,7 @@ def test_an_outage_costs_no_attempt(site: Site) -> None:
     site.enqueue(("a", "before"), ("a", "down"), ("a", "after"))
     (site.folder / "down").touch()
     for _ in range(3):
-        assert "the mail server is down" in site.drain()
+        assert "the mail server is [payload]" in site.drain()
     (site.folder / "down").unlink()
     site.drain()
     assert [call for call in site.calls() if call != "down"] == ["before", "after"]
