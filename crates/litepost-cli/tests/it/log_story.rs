@@ -107,7 +107,7 @@ fn assert_values_are_not_logged(place: &Place, destination: &str, payloads: [Val
 }
 
 #[test]
-fn values_that_a_database_quotes_are_not_logged() {
+fn values_that_postgres_mariadb_or_sqlite_quote_are_not_logged() {
     let (postgres, maria, place) = (Postgres::start(), MariaDb::start(), Place::new());
     postgres.psql("CREATE TABLE t (n integer)");
     maria.sql("CREATE TABLE t (n integer)");
