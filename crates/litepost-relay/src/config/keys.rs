@@ -53,7 +53,7 @@ pub enum Scope {
 }
 
 /// A key, as the reference and the JSON Schema describe it.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct KeySpec {
     /// Its name.
     pub name: &'static str,
