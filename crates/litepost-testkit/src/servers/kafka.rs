@@ -121,6 +121,9 @@ impl Kafka {
             "env".into(),
             "-C".into(),
             started_in.display().to_string(),
+            // tansu publishes a new topic before it resets the topic's offsets, and so loses records that a second thread
+            // stores in between.
+            "TOKIO_WORKER_THREADS=1".into(),
             format!("AWS_ENDPOINT={endpoint}"),
             "AWS_ALLOW_HTTP=true".into(),
             "AWS_REGION=us-east-1".into(),
