@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
-use crate::shell::{command, files, read, root, run as sh, tee};
+use crate::shell::{command, files, has, read, replacements, root, run as sh, tee};
 use crate::summary::Summary;
 use crate::{blocks, setup};
 
@@ -46,6 +46,19 @@ fn runner(node: &Path) -> Result<Command> {
     Ok(runner)
 }
 
+/// Puts conda-forge's Node.js on the commands' `PATH`, unless the machine has one that Prisma supports. Debian 12's is too old.
+pub fn install() -> Result<()> {
+    let probe =
+        "const [major, minor] = process.versions.node.split('.'); assert(major > 20 || (major == 20 && minor >= 19))";
+    if has("npm") && read(&mut command("node", &["-e", probe])).is_ok() {
+        return Ok(());
+    }
+    let bin = from_conda()?.with_file_name("");
+    std::fs::create_dir_all(replacements())?;
+    // Only these, because the folder also has the programs of Node's libraries, such as openssl.
+    sh(command("ln", &["-sf"]).args(["node", "npm", "npx"].map(|name| bin.join(name))).arg(replacements()))
+}
+
 /// A Node.js that has a recent `node:sqlite` and strips TypeScript's types: the machine's, or conda-forge's.
 pub fn with_sqlite() -> Result<PathBuf> {
     let probe = "assert.equal(new (require('node:sqlite').DatabaseSync)(':memory:').isTransaction, false); \
@@ -53,6 +66,10 @@ pub fn with_sqlite() -> Result<PathBuf> {
     if read(&mut command("node", &["-e", probe])).is_ok() {
         return Ok("node".into());
     }
+    from_conda()
+}
+
+fn from_conda() -> Result<PathBuf> {
     setup::conda_file("nodejs", "22", "bin/node")
         .context("some tests need Node.js 22.18 or later; install it, or install micromamba")
 }

@@ -9,7 +9,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::shell::{command, files, has, read, root, run, target};
 
@@ -30,8 +30,6 @@ const COMPILERS: &[Need] = &[
     Need { what: "Perl", present: || has("perl"), packages: &["perl"] },
 ];
 
-const NODE: Need =
-    Need { what: "Node.js and npm", present: || has("node") && has("npm"), packages: &["nodejs", "npm"] };
 const PYTHON: Need = Need { what: "Python 3 with venv", present: python, packages: &["python3", "python3-venv"] };
 
 const NEEDS: &[Need] = &[
@@ -62,7 +60,6 @@ const NEEDS: &[Need] = &[
     Need { what: "valgrind", present: || has("valgrind"), packages: &["valgrind"] },
     Need { what: "systemd-analyze", present: || has("systemd-analyze"), packages: &["systemd"] },
     Need { what: "the sqlite3 shell", present: || has("sqlite3"), packages: &["sqlite3"] },
-    NODE,
     Need { what: "Chromium", present: || has("chromium"), packages: &["chromium", "fonts-dejavu-core"] },
     // better-sqlite3 is compiled on the machine: its ready-made binaries come from outside the registry.
     Need { what: "Node.js's headers", present: || node_headers().is_some(), packages: &["libnode-dev"] },
@@ -109,6 +106,7 @@ const NEEDS: &[Need] = &[
 /// Installs whatever is missing.
 pub fn everything() -> Result<()> {
     compilers()?;
+    crate::node::install()?;
     install(NEEDS)?;
     packages()
 }
@@ -121,7 +119,14 @@ pub fn compilers() -> Result<()> {
 /// What `lint` needs: the compilers for build scripts, Python for ruff, Node.js for pyright, Biome and tsc.
 pub fn linters() -> Result<()> {
     compilers()?;
-    install(&[NODE, PYTHON])
+    crate::node::install()?;
+    install(&[PYTHON])
+}
+
+/// Fails unless the machine has micromamba. Debian has no Gitea, and only one version each of Python and Node.js.
+pub fn micromamba() -> Result<()> {
+    ensure!(has("micromamba"), "the tests install programs from conda-forge; put micromamba on the PATH and try again");
+    Ok(())
 }
 
 /// What comes from other places than the system's own packages.

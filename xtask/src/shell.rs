@@ -3,7 +3,7 @@
 //! Called by all other modules. Invariant: a program that cannot be started, or ends with something else than
 //! success, is an error that names the whole command line.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -23,13 +23,25 @@ pub fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), |dir| root().join(PathBuf::from(dir)))
 }
 
+/// Links to installed programs that replace the machine's older ones.
+pub fn replacements() -> PathBuf {
+    target().join("replacements")
+}
+
+/// The `PATH` for commands: `first`, then [`replacements`], then this process's.
+pub fn path_with(first: &[PathBuf]) -> OsString {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let replacements = Some(replacements()).filter(|folder| folder.is_dir());
+    std::env::join_paths(first.iter().cloned().chain(replacements).chain(std::env::split_paths(&path))).unwrap_or(path)
+}
+
 /// A command that runs in the repository's root.
 ///
 /// What cargo has told this program about its own package is taken out of the environment: build scripts ask for it (ring's
 /// does), so a cargo started here would build half of the workspace anew, and the next one at a terminal again.
 pub fn command(program: impl AsRef<OsStr>, args: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(args).current_dir(root());
+    command.args(args).current_dir(root()).env("PATH", path_with(&[]));
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
             command.env_remove(name);
@@ -108,8 +120,7 @@ pub fn read(command: &mut Command) -> Result<String> {
 
 /// Whether a program of this name can be found, in the `PATH` or where Debian keeps servers.
 pub fn has(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path)
+    std::env::split_paths(&path_with(&[]))
         .chain(["/usr/sbin".into(), "/sbin".into()])
         .any(|folder| folder.join(program).is_file())
 }

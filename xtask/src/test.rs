@@ -3,13 +3,12 @@
 //! Called by people, `ci` and `.ci/run`. Invariant: the exit code is 0 only when every test ran and passed;
 //! a part of the project that has no tests yet is not mentioned, one that has them is never left out.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, anyhow};
 
-use crate::shell::{cargo, command, root, target, tee};
+use crate::shell::{cargo, command, path_with, root, target, tee};
 use crate::summary::Summary;
 use crate::{applications, blocks, contrib, deb, drivers, node, quickstart, sbom, setup, wheel};
 
@@ -49,6 +48,9 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<()> {
     if args.quick {
         return quick(args.filter.as_deref());
+    }
+    if args.filter.is_none() {
+        setup::micromamba()?;
     }
     setup::compilers()?;
     compiled_meanwhile(setup::everything)?;
@@ -173,12 +175,6 @@ pub fn rust_tests(nextest: Option<&[PathBuf]>, args: &[&str]) -> Command {
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
     command.args(["--test-threads", &threads.to_string()]).args(args).env("PATH", path_with(folders));
     command
-}
-
-fn path_with(folders: &[PathBuf]) -> OsString {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let all = folders.iter().cloned().chain(std::env::split_paths(&path));
-    std::env::join_paths(all).unwrap_or(path)
 }
 
 /// The command that runs the tests of the Python package.

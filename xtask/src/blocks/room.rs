@@ -204,8 +204,7 @@ fn wait(child: &mut Child) -> Result<Option<ExitStatus>> {
 
 /// The variables that every step has: the programs in the `PATH`, and the packages that `cargo xtask setup` installs.
 fn environment(programs: &[PathBuf], folder: &Path) -> Result<BTreeMap<String, String>> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = std::env::join_paths(programs.iter().cloned().chain(std::env::split_paths(&path)))?;
+    let path = crate::shell::path_with(programs);
     let python = [root().join("clients/python/src")].into_iter();
     let python = python.chain(site_packages(&target().join("venv-python-client")));
     let texts = [
