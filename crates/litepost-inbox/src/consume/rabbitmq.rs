@@ -2,7 +2,7 @@
 //!
 //! RabbitMQ drops a rejected message, and a quorum queue one that was delivered too often, unless the queue has a dead-letter
 //! exchange. AMQP does not show that setting. Invariants: a message that was not handled leaves its queue only after a copy is
-//! confirmed; nothing is received without the permission to store copies; a retry is not a delivery.
+//! confirmed; a retry is not a delivery.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use lapin::options::{
     ConfirmSelectOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ErrorKind};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use tokio::time::{sleep, timeout};
 
 use super::failure::SourceError;
@@ -99,8 +99,8 @@ async fn subscribe(channel: &Channel, queue: &str) -> lapin::Result<lapin::Consu
 
 impl RabbitMq {
     /// Consumes a queue that exists: `amqp://user:password@host:5672/vhost`. A dead letter is copied to the durable queue
-    /// `QUEUE.litepost-dead`, and then rejected. If that queue refuses it, it moves to the end of its own queue. The user must be
-    /// allowed to write to the default exchange, or [`super::Consumer::run`] returns an error.
+    /// `QUEUE.litepost-dead`, and then rejected. If that queue refuses it, it moves to the end of its own queue. If the user may
+    /// not write to the default exchange, it stays unacknowledged.
     ///
     /// A quorum queue counts deliveries in its header `x-delivery-count`, across consumers; for another one the loop
     /// counts failures for as long as it runs, or in the database: [`super::Attempts`].
@@ -126,18 +126,6 @@ impl RabbitMq {
         let doing = "consuming from RabbitMQ";
         let failed = |error| SourceError::new(doing, error);
         let connection = Connection::connect(&self.url, ConnectionProperties::default()).await.map_err(failed)?;
-        if !self.has_dead_letter_exchange {
-            // No queue has an empty name, so this only tests the permission.
-            match publish(&connection, "", &[], BasicProperties::default()).await {
-                Err(error) if matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) => {
-                    let problem = format!(
-                        "{error}; let the user write to the default exchange, or call with_dead_letter_exchange if the queue has one"
-                    );
-                    return Err(SourceError::new("dead letters cannot be stored in RabbitMQ", problem).permanent());
-                }
-                tested => _ = tested.map_err(failed)?,
-            }
-        }
         let channel = connection.create_channel().await.map_err(failed)?;
         channel.basic_qos(self.prefetch, BasicQosOptions::default()).await.map_err(failed)?;
         let consumer = subscribe(&channel, &self.queue).await.map_err(failed)?;
@@ -356,8 +344,8 @@ impl Source for RabbitMq {
             tracing::error!(
                 queue = self.queue,
                 %error,
-                "the dead letter stays in its queue; create QUEUE.litepost-dead or make room in it, or call \
-                 with_dead_letter_exchange if the queue has one"
+                "the dead letter stays in its queue; call with_dead_letter_exchange if the queue has one, or let the \
+                 user write to QUEUE.litepost-dead through the default exchange, and create that queue or make room in it"
             );
             if self.copy(&token, message, None).await.is_ok() {
                 self.ack(token).await?;

@@ -8,7 +8,7 @@ use lapin::options::{
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
-use litepost_inbox::consume::{ConsumeError, HandlerError, Message, RabbitMq, Source as _};
+use litepost_inbox::consume::{HandlerError, Message, RabbitMq, Source as _};
 use litepost_testkit::servers::RabbitMq as Server;
 use tokio::time::timeout;
 use tokio_postgres::Transaction;
@@ -119,9 +119,14 @@ async fn a_poisoned_message_becomes_a_dead_letter_and_the_others_are_handled_onc
 
 /// Consumes until the handler has rejected one message, and the consumer has handled the next. Returns the number of dead letters.
 async fn reject_one(queue: &Queue, source: RabbitMq) -> u64 {
-    let (client, table) = effects().await;
     queue.publish(Some("bad"), "its payload").await;
     queue.publish(Some("good"), "x").await;
+    consume_until_one_is_handled(source).await
+}
+
+/// The handler rejects the message `bad`. Returns the number of dead letters.
+async fn consume_until_one_is_handled(source: RabbitMq) -> u64 {
+    let (client, table) = effects().await;
     let mut consumer = suite::consumer(&table, source);
     let handle = async |tx: &mut Transaction<'_>, message: &Message| match message.id.as_deref() {
         Some("bad") => Err(HandlerError::reject("not for us")),
@@ -198,7 +203,7 @@ async fn a_dead_letter_that_cannot_be_copied_stays_in_its_queue_and_stalls_nothi
 }
 
 #[tokio::test]
-async fn a_user_who_cannot_store_dead_letters_receives_nothing() {
+async fn a_user_who_cannot_store_copies_consumes_and_keeps_dead_letters_in_the_queue() {
     // Both the same, because RabbitMQ swaps these two settings.
     let permissions = "default_permissions.configure = .*\ndefault_permissions.read = ^(amq[.]direct|work)$\n\
         default_permissions.write = ^(amq[.]direct|work)$";
@@ -206,27 +211,26 @@ async fn a_user_who_cannot_store_dead_letters_receives_nothing() {
     let connection = Connection::connect(&server.url(), ConnectionProperties::default()).await.unwrap();
     let channel = connection.create_channel().await.unwrap();
     let mut queue = Queue { url: server.url(), name: String::new(), channel, _connection: connection };
-    queue.declare("work", &quorum(0)).await;
+    queue.declare("work", &quorum(20)).await;
     let (channel, exchange) = (&queue.channel, || ShortString::from("amq.direct"));
     channel
         .queue_bind("work".into(), exchange(), "k".into(), QueueBindOptions::default(), FieldTable::default())
         .await
         .unwrap();
-    channel
-        .basic_publish(exchange(), "k".into(), BasicPublishOptions::default(), b"x", BasicProperties::default())
-        .await
-        .unwrap();
+    for id in ["bad", "good"] {
+        let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+        let sent = channel.basic_publish(
+            exchange(),
+            "k".into(),
+            options,
+            id.as_bytes(),
+            properties.with_message_id(id.into()),
+        );
+        sent.await.unwrap();
+    }
 
-    let (_client, table) = effects().await;
-    let mut consumer = suite::consumer(&table, RabbitMq::new(&queue.url, "work"));
-    let handle = async |_: &mut Transaction<'_>, _: &Message| Ok::<(), HandlerError>(());
-    let error = Box::pin(consumer.run(tokio::time::sleep(Duration::from_secs(20)), handle)).await.unwrap_err();
-    assert!(
-        matches!(error, ConsumeError::Subscription(_)) && error.to_string().contains("default exchange"),
-        "{error}"
-    );
-    let (message, _) = RabbitMq::new(&queue.url, "work").with_dead_letter_exchange().next().await.unwrap();
-    assert_eq!((&message.payload[..], message.attempt), (&b"x"[..], 1));
+    assert_eq!(consume_until_one_is_handled(RabbitMq::new(&queue.url, "work")).await, 0);
+    queue.until_it_has("bad").await;
 }
 
 #[tokio::test]
