@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use super::epochs::restore_in_place;
-use super::ledger::{WAITS, back_up, replay_all, restore, retry, uncertain};
+use super::ledger::{WAITS, back_up, released_after_the_backup, replay_all, restore, retry, uncertain};
 use crate::recovery::{applied, run, shop, target, write};
 use crate::support::Place;
 
@@ -129,13 +129,7 @@ fn an_upgrade_continues_if_both_versions_are_killed_before_they_save() {
 
 /// Restores in place a backup in which event 1 blocks its key. Since then, the key was released and its event 3 applied in order.
 fn lose_a_release() -> Place {
-    let place = shop(WAITS);
-    target(&place, "INSERT INTO bad VALUES (1)");
-    write(&place, &[("a", 1), ("b", 2)]);
-    run(&place);
-    back_up(&place);
-    target(&place, "DELETE FROM bad");
-    retry(&place);
+    let place = released_after_the_backup();
     for database in ["shop.db", "backup.db"] {
         for (key, n) in [("a", "3"), ("b", "4")] {
             let payload = format!(r#"{{"sql":"INSERT INTO applied (n) VALUES ({n})","args":[]}}"#);

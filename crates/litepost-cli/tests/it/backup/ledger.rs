@@ -28,7 +28,7 @@ pub(super) fn replay_all(place: &Place) {
 }
 
 /// A backup in which event 1 blocks the key `a`, and a destination that has applied it since.
-fn released_after_the_backup() -> Place {
+pub(super) fn released_after_the_backup() -> Place {
     let place = shop(WAITS);
     target(&place, "INSERT INTO bad VALUES (1)");
     write(&place, &[("a", 1), ("b", 2)]);
