@@ -40,7 +40,7 @@ pub const HINT: &str = "mount the database's directory in every container, not t
     instead of `--volume /srv/shop/shop.db:/data/shop.db`; see \"In a container\" in docs/how-to/install.md";
 /// The cause of a conflict.
 pub const CONFLICT: &str = "another process uses it with a different -wal and -shm, so writing would corrupt it; this \
-    happens when a container mounts the file without its directory";
+    happens when a container mounts the file without its directory, or a program truncates the file while it is in use";
 /// The risk of a database for which [`is_mounted_alone`] is true.
 pub const MOUNTED_ALONE: &str = "the file is mounted without its directory, so programs outside this container would \
     not see its rollback journal, and a crash could corrupt it";
@@ -59,7 +59,8 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
     if marker.exists() {
         let reason = format!(
             "another process has used it with a different -wal and -shm, so the ones here may corrupt it (recorded in \
-             {}, which stays until you recover); this happens when a container mounts the file without its directory",
+             {}, which stays until you recover); this happens when a container mounts the file without its directory, \
+             or a program truncates the file while it is in use",
             marker.display()
         );
         return Err(refuse(connection, reason));
