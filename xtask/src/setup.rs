@@ -88,6 +88,15 @@ const NEEDS: &[Need] = &[
         packages: &["golang-go", "golang-github-mattn-go-sqlite3-dev"],
     },
     PYTHON,
+    // The OpenTelemetry collector from PyPI links it.
+    Need {
+        what: "Python's shared library",
+        present: || {
+            let code = "import ctypes, sys; ctypes.CDLL('libpython%d.%d.so.1.0' % sys.version_info[:2])";
+            read(&mut command("python3", &["-c", code])).is_ok()
+        },
+        packages: &["libpython3-dev"],
+    },
     Need { what: "promtool", present: || has("promtool"), packages: &["prometheus"] },
     Need { what: "setpriv", present: || has("setpriv"), packages: &["util-linux"] },
     // For the Debian package: dpkg-shlibdeps names what the program links, strip makes the program small.
