@@ -15,9 +15,6 @@ use crate::{Finding, blocks, pythons, setup};
 /// Options of `cargo xtask wheel`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// With link-time optimisation, as it is published (slow to build)
-    #[arg(long, conflicts_with = "debug")]
-    release: bool,
     /// The debug build of the tests: the program is large and slow
     #[arg(long)]
     debug: bool,
@@ -107,12 +104,7 @@ pub fn test() -> Result<(bool, String)> {
 
 /// Builds, installs, uses.
 pub fn wheel(args: &Args) -> Result<()> {
-    let profile = match args {
-        Args { release: true, .. } => "release",
-        Args { debug: true, .. } => "dev",
-        _ => "wheel",
-    };
-    let wheel = build(profile)?;
+    let wheel = build(if args.debug { "dev" } else { "release" })?;
     used(&wheel)?;
     let bytes = std::fs::metadata(&wheel)?.len();
     println!("{} ({} MB)", wheel.display(), bytes / 1_000_000);
