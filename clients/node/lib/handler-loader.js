@@ -36,7 +36,9 @@ async function importFile(file) {
   try {
     return await import(pathToFileURL(file).href);
   } catch (error) {
-    if (!lacksTsx || !(error instanceof Error && "code" in error && NEEDS_TSX.test(String(error.code)))) throw error;
+    if (!lacksTsx || !(error instanceof Error)) throw error;
+    // In a CommonJS project, a Node.js that strips types takes `import` for a syntax error.
+    if (!(error instanceof SyntaxError || ("code" in error && NEEDS_TSX.test(String(error.code))))) throw error;
     throw new Error(`${error.message}; to load any TypeScript, run \`npm install tsx\``, { cause: error });
   }
 }
