@@ -16,10 +16,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let app = AppBuilder::new("shop")
         .database("shop.db")
         .sink(TargetBuilder::new("audit", "file").connection("path", "events.jsonl"))
-        .sink(TargetBuilder::new("list", "blackhole"));
+        .sink(TargetBuilder::new("list", "exec").connection("command", vec!["false"]));
     let mut config = ConfigBuilder::new().app(app).build(".")?.relay();
 
-    // A destination of your own takes the place of the blackhole, and keeps its name and delivery settings.
+    // A destination of your own takes the place of the placeholder, and keeps its name and delivery settings.
     let list = config.sources[0].destinations.iter_mut().find(|destination| &*destination.name == "shop.list");
     list.ok_or("shop.list is not configured")?.set_factory(embedded::factory(&std::env::var("REDIS_URL")?)?);
 
