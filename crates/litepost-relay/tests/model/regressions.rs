@@ -170,3 +170,10 @@ fn an_unread_event_that_was_appended_again_does_not_move_with_its_table() {
     let steps = [&held[..], &[Write(0, 1, Plain), Step::ReplayInOrder(3, 1), Move(3, 4, 0)]].concat();
     check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
 }
+
+#[test]
+fn a_table_gained_after_a_crash_gets_the_events_in_a_gap_of_the_ledger() {
+    let crashed =
+        [Write(1, 3, Plain), Add(4, 0), Drain, Write(1, 1, Plain), Write(0, 1, Plain), Step::CrashAfter(4, 1)];
+    check_steps(&[&crashed[..], &[Add(4, 1)]].concat());
+}

@@ -58,13 +58,17 @@ pub fn unsaved(store: &dyn RouteState, lease: &Lease, applied: &Applied) -> Resu
     let lane = LaneView::load(store, at)?;
     let mut saved = Settlement { acked_above: lane.state.acked_above.clone(), durable: true, ..Settlement::default() };
     let (mut keys, mut delivered) = (BTreeMap::<&Line, Key>::new(), BTreeMap::<Arc<str>, i64>::new());
-    each_event(store, lane.floor(), applied.newest().max(lane.top()), |envelope| {
+    let newest = applied.newest();
+    each_event(store, lane.floor(), newest.max(lane.top()), |envelope| {
         let event = envelope.event();
         let is_passed = lane.has_passed(event.seq);
         let takes = route.accepts(&event) && !lane.state.decisions.replayed.contains(&event.seq);
-        // A watermark passes a scheduled event without applying it.
-        let is_covered =
-            applied.alone(event.seq) || (applied.covers(&event) && !(takes && event.deliver_after.is_some()));
+        // A watermark passes a scheduled event without applying it. Its gaps say nothing about events that are for others.
+        let is_covered = if takes {
+            applied.alone(event.seq) || (applied.covers(&event) && event.deliver_after.is_none())
+        } else {
+            event.seq <= newest
+        };
         let is_delivered = match lane.key_of(&event).filter(|_| takes) {
             _ if !is_passed && !is_covered => return Ok(ControlFlow::Continue(())),
             Some((line, row)) => {
