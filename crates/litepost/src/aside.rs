@@ -68,10 +68,7 @@ pub(crate) fn restore(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
         event_columns!(),
         " FROM main.litepost_dead WHERE dead_id = ?1 AND seq < (SELECT min(seq) FROM main.litepost_outbox)"
     );
-    if tx.execute(sql, [dead_id]).doing(DOING)? > 0 {
-        cover_pruned(tx)?;
-    }
-    Ok(())
+    tx.execute(sql, [dead_id]).doing(DOING).map(drop)
 }
 
 /// See [`routing::is_taking_over`].

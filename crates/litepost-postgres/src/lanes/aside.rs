@@ -92,5 +92,5 @@ pub(crate) fn restore(db: &Db, dead_id: i64) -> Result<(), StoreError> {
         "INSERT INTO litepost_aside ({COLUMNS}) SELECT {COLUMNS} FROM litepost_dead \
          WHERE dead_id = $1 AND seq < (SELECT min(seq) FROM litepost_log) ON CONFLICT DO NOTHING"
     );
-    if db.execute("storing a pruned event again", &sql, &[&dead_id])? > 0 { routing::cover_pruned(db) } else { Ok(()) }
+    db.execute("storing a pruned event again", &sql, &[&dead_id]).map(drop)
 }

@@ -177,3 +177,11 @@ fn a_table_gained_after_a_crash_gets_the_events_in_a_gap_of_the_ledger() {
         [Write(1, 3, Plain), Add(4, 0), Drain, Write(1, 1, Plain), Write(0, 1, Plain), Step::CrashAfter(4, 1)];
     check_steps(&[&crashed[..], &[Add(4, 1)]].concat());
 }
+
+#[test]
+fn a_dead_letter_whose_event_is_set_aside_is_replayed_in_order_after_pruning() {
+    let unrouted = [Add(0, 1), Write(0, 0, Plain), Write(1, 1, Plain), Drain, Prune];
+    let held = [Reject(0, 0), Write(1, 1, Plain), Write(1, 1, Plain), Write(0, 0, Plain), Add(0, 0), Drain, Prune];
+    let steps = [&unrouted[..], &held, &[Repair, Step::ReplayInOrder(0, 0), Drain]].concat();
+    check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+}

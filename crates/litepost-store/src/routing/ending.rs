@@ -11,7 +11,8 @@ use super::queue::Plan;
 use super::ranges::{common, gapless_end, top, up_to, without};
 use super::routes::{self, History, Route};
 use super::{
-    BAD_SETTING, RouteState, Unsettled, aside_upto, each_event, envelope, number, oldest_stored, set, unrouted,
+    BAD_SETTING, RouteState, Unsettled, aside_upto, cover_pruned, each_event, envelope, number, oldest_stored, set,
+    unrouted,
 };
 use crate::StoreError;
 
@@ -189,6 +190,9 @@ pub fn lost_after(
 
 /// Records that dead letters are pending again at their own positions, which are ascending.
 pub fn after_reinstating(store: &dyn RouteState, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
+    if events.first().copied() < store.oldest_position()? {
+        cover_pruned(store)?;
+    }
     update_all(store, destination, |route| match &mut route.through {
         Some(through) => *through = without(through, events),
         None => route.before = without(&route.before, events),
