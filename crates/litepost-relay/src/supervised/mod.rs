@@ -17,7 +17,7 @@ use litepost::locate::Routing;
 use litepost_core::{Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable};
 use litepost_store::earlier;
 
-use self::moved::Moved;
+use self::moved::{Found, Moved};
 use self::uncertain::UncertainEvents;
 use crate::inspect::Finding;
 use crate::rename::Detector;
@@ -72,29 +72,36 @@ struct SupervisedSink {
 }
 
 impl SupervisedSink {
-    /// Delivers the events before the first one that may be applied already, or rejects that one.
-    async fn deliver_certain(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let mut outcomes = match self.uncertain.first(batch).await {
-            Ok(None) => return self.deliver_new(batch).await,
-            Ok(Some(0)) => vec![Outcome::Rejected(uncertain::rejection())],
-            Ok(Some(at)) => {
-                let (events, upcoming) = (batch.events[..at].to_vec(), Arc::new([]));
-                self.deliver_new(&Batch { order: batch.order, events, upcoming, begin_until: batch.begin_until }).await
+    /// Delivers the events before the first one that an operator must decide about, or rejects that one.
+    async fn deliver_certain(&mut self, batch: &Batch) -> Result<Vec<Outcome>, Unavailable> {
+        let mut refused = self.uncertain.first(batch).await?.map(|at| (at, uncertain::rejection()));
+        let certain = &batch.events[..refused.as_ref().map_or(batch.events.len(), |(at, _)| *at)];
+        let events: Vec<&Event> = certain.iter().map(|event| &**event).collect();
+        let Found { applied, superseded } = self.moved.find(&events, || batch.is_late()).await?;
+        for at in superseded {
+            if !self.uncertain.was_put_back(batch, at, moved::SUPERSEDED).await? {
+                refused = Some((at, moved::rejection()));
+                break;
             }
-            Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
+        }
+        let mut outcomes = match refused {
+            None => return Ok(self.deliver_new(batch, &applied).await),
+            Some((0, rejection)) => vec![Outcome::Rejected(rejection)],
+            Some((at, _)) => {
+                let (events, upcoming) = (batch.events[..at].to_vec(), Arc::new([]));
+                let first = Batch { order: batch.order, events, upcoming, begin_until: batch.begin_until };
+                self.deliver_new(&first, &applied).await
+            }
         };
         outcomes.resize(batch.events.len(), Outcome::Deferred);
-        outcomes
+        Ok(outcomes)
     }
 
-    /// Delivers the events that the database does not have from another destination.
-    async fn deliver_new(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let events: Vec<&Event> = batch.events.iter().map(|event| &**event).collect();
-        let applied = match self.moved.applied(&events, || batch.is_late()).await {
-            Ok(applied) if applied.is_empty() => return self.inner.deliver(batch).await,
-            Ok(applied) => applied,
-            Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
-        };
+    /// Delivers the events except those at the indexes `applied`, which the database has from another destination.
+    async fn deliver_new(&mut self, batch: &Batch, applied: &[usize]) -> Vec<Outcome> {
+        if applied.is_empty() {
+            return self.inner.deliver(batch).await;
+        }
         let new: Vec<usize> = (0..batch.events.len()).filter(|at| applied.binary_search(at).is_err()).collect();
         let mut outcomes = vec![Outcome::Delivered; batch.events.len()];
         if new.is_empty() {
@@ -122,7 +129,10 @@ impl SupervisedSink {
 impl Sink for SupervisedSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut outcomes = self.deliver_certain(batch).await;
+            let mut outcomes = match self.deliver_certain(batch).await {
+                Ok(outcomes) => outcomes,
+                Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
+            };
             let mut violations: Vec<(&mut Rejection, (Seq, Line))> = Vec::new();
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
                 if let Outcome::Rejected(rejection) = outcome

@@ -1,4 +1,5 @@
-//! Finds the events that another SQL destination applied to the same database before their table moved to this one.
+//! Finds the events that another SQL destination applied to the same database before their table moved to this one, and those
+//! that are older than its start.
 //!
 //! The outbox file says which events the other destination took. Its rows in this destination's ledger table say that the
 //! database is the same. Invariant: the file is read before the ledger, which is therefore behind only in an older copy.
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::locate::Routing;
-use litepost_core::{Event, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Event, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::clock;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{Predecessor, predecessors, undelivered};
@@ -21,6 +22,25 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The same while no relay holds its lanes.
 const FREE_PATIENCE: Duration = Duration::from_secs(2);
+
+pub(super) const SUPERSEDED: &str = "superseded";
+
+pub(super) fn rejection() -> Rejection {
+    Rejection::never(
+        SUPERSEDED,
+        "the table's previous destination on this database began after this statement, and may have applied later ones; \
+         check the data, then discard this dead letter, or replay it if the change is still needed",
+    )
+}
+
+/// Indexes of events, ascending.
+#[derive(Default)]
+pub(super) struct Found {
+    /// The database has them.
+    pub(super) applied: Vec<usize>,
+    /// The database may have later statements of their tables, so they get a [`rejection`].
+    pub(super) superseded: Vec<usize>,
+}
 
 /// The check for one connection.
 pub(super) struct Moved {
@@ -69,21 +89,17 @@ impl Moved {
             Ok(events)
         });
         let events = events.await?;
-        let applied = self.applied(&events.iter().collect::<Vec<_>>(), || false).await?;
-        Ok(applied.into_iter().map(|at| events[at].seq).collect())
+        let found = self.find(&events.iter().collect::<Vec<_>>(), || false).await?;
+        Ok(found.applied.into_iter().map(|at| events[at].seq).collect())
     }
 
-    /// The indexes of the events that must not be applied, ascending.
-    pub(super) async fn applied(
-        &mut self,
-        events: &[&Event],
-        is_late: impl Fn() -> bool,
-    ) -> Result<Vec<usize>, Unavailable> {
+    /// The events that must not be applied.
+    pub(super) async fn find(&mut self, events: &[&Event], is_late: impl Fn() -> bool) -> Result<Found, Unavailable> {
         let began = clock::instant();
         let mut held_at = began;
         loop {
             let other = match self.check(events).await? {
-                Ok(applied) => return Ok(applied),
+                Ok(found) => return Ok(found),
                 Err(other) => other,
             };
             let (now, mut known) = (clock::instant(), self.known.take().into_iter().flatten());
@@ -102,18 +118,19 @@ impl Moved {
         }
     }
 
-    /// As [`Moved::applied`], or the name of a destination that has not given up the events yet.
-    async fn check(&mut self, events: &[&Event]) -> Result<Result<Vec<usize>, String>, Unavailable> {
+    /// As [`Moved::find`], or the name of a destination that has not given up the events yet.
+    async fn check(&mut self, events: &[&Event]) -> Result<Result<Found, String>, Unavailable> {
         if self.known.is_none() {
             self.known = Some(self.read().await?);
         }
-        let mut applied = Vec::new();
+        let Found { mut applied, mut superseded } = Found::default();
         for other in self.known.iter_mut().flatten() {
             let before = applied.len();
             for (at, event) in events.iter().enumerate() {
                 let (lane, undecided) = (other.predecessor.settled_in(event), other.predecessor.may_take(event));
-                let unsettled = other.predecessor.unsettled_in(event);
-                if lane.is_none() && unsettled.is_none() && !undecided {
+                let (unsettled, is_older) =
+                    (other.predecessor.unsettled_in(event), other.predecessor.began_after(event));
+                if lane.is_none() && unsettled.is_none() && !undecided && !is_older {
                     continue;
                 }
                 if other.rows.is_none() {
@@ -123,8 +140,11 @@ impl Moved {
                     || unsettled.is_some_and(|(rows, in_order)| other.shows(event, &rows, in_order))
                 {
                     applied.push(at);
-                } else if undecided && other.rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
-                    return Ok(Err(other.predecessor.destination().to_owned()));
+                } else if other.rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
+                    if undecided {
+                        return Ok(Err(other.predecessor.destination().to_owned()));
+                    }
+                    superseded.extend(is_older.then_some(at));
                 }
             }
             let skipped: Vec<Seq> = applied[before..].iter().map(|at| events[*at].seq).collect();
@@ -136,7 +156,9 @@ impl Moved {
         }
         applied.sort_unstable();
         applied.dedup();
-        Ok(Ok(applied))
+        superseded.retain(|at| applied.binary_search(at).is_err());
+        superseded.sort_unstable();
+        Ok(Ok(Found { applied, superseded }))
     }
 
     fn read(&self) -> impl Future<Output = Result<Vec<Other>, Unavailable>> + use<> {

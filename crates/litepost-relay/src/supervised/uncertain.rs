@@ -26,10 +26,6 @@ pub(super) fn rejection() -> Rejection {
     )
 }
 
-fn is_uncertain(letter: &DeadSummary) -> bool {
-    letter.error_code.as_deref() == Some(CODE)
-}
-
 /// The check for one connection.
 pub(super) struct UncertainEvents {
     outbox: Location,
@@ -56,7 +52,7 @@ impl UncertainEvents {
                         }
                         None => uncertain.contains_original(event, None),
                     });
-            if is_suspect && (batch.order == DeliveryOrder::InOrder || !self.was_put_back(event.seq).await?) {
+            if is_suspect && !self.was_put_back(batch, at, CODE).await? {
                 return Ok(Some(at));
             }
         }
@@ -73,17 +69,20 @@ impl UncertainEvents {
             (self.outbox.clone(), Arc::clone(&self.context.destination), Seq(last.0 + READ_AHEAD));
         let letters =
             in_outbox(move || outbox.store().read(|state| state.dead_letters_replayed_as(&name, first, last)));
-        let entry = |letter: &DeadSummary| Some((letter.replayed_as?, (letter.seq, is_uncertain(letter))));
+        let entry = |letter: &DeadSummary| {
+            Some((letter.replayed_as?, (letter.seq, letter.error_code.as_deref() == Some(CODE))))
+        };
         self.replays = letters.await?.iter().filter_map(entry).collect();
         Ok(())
     }
 
-    /// Whether the event was rejected here, and then replayed at its own position.
-    fn was_put_back(&self, seq: Seq) -> impl Future<Output = Result<bool, Unavailable>> + use<> {
-        let (outbox, name) = (self.outbox.clone(), Arc::clone(&self.context.destination));
-        in_outbox(move || {
-            let letters = outbox.store().read(|state| state.dead_letters_at(&name, seq))?;
-            Ok(letters.iter().any(|letter| is_uncertain(letter) && letter.replayed_as == Some(seq)))
-        })
+    /// Whether the batch's event at the index `at` was rejected with `code`, and then replayed at its own position.
+    pub(super) async fn was_put_back(&self, batch: &Batch, at: usize, code: &str) -> Result<bool, Unavailable> {
+        if batch.order == DeliveryOrder::InOrder {
+            return Ok(false);
+        }
+        let (outbox, name, seq) = (self.outbox.clone(), Arc::clone(&self.context.destination), batch.events[at].seq);
+        let letters = in_outbox(move || outbox.store().read(|state| state.dead_letters_at(&name, seq))).await?;
+        Ok(letters.iter().any(|letter| letter.error_code.as_deref() == Some(code) && letter.replayed_as == Some(seq)))
     }
 }

@@ -15,7 +15,7 @@ pub(crate) struct Holds {
     moves: Vec<(usize, usize, usize)>,
     /// The places and dead letters that are pending again. Like any event, one becomes unrouted if its topic is dropped.
     pub(crate) put_back: BTreeSet<(usize, usize)>,
-    /// The places and dead letters that were skipped. They hold nothing.
+    /// The places and dead letters that were skipped, or that later events had passed already. They hold nothing.
     pub(crate) skipped: BTreeSet<(usize, usize)>,
     /// The places and topics that were dropped at some time.
     pub(crate) dropped: BTreeSet<(usize, usize)>,

@@ -1,5 +1,7 @@
 //! Reads what an operator can see, and checks that `status`, `where` and `verify` agree with the receivers.
 
+use std::collections::BTreeSet;
+
 use litepost_core::Seq;
 use litepost_store::dead::{DeadFilter, DeadSummary};
 use litepost_store::lanes::Routing;
@@ -35,6 +37,11 @@ pub(crate) fn note_dead_letters(world: &mut World<'_>) -> Vec<(usize, usize)> {
     let at = |letter: &DeadSummary| (place(world.layout.slot_of(&letter.destination)), number_of(&letter.id));
     world.oracle.ever_dead.extend(letters.iter().map(at));
     world.oracle.holds.skipped.extend(letters.iter().filter(|letter| letter.reason == "skipped").map(at));
+    let mut superseded = BTreeSet::new();
+    for letter in letters.iter().filter(|letter| letter.error_code.as_deref() == Some("superseded")) {
+        assert!(superseded.insert((&letter.destination, &letter.id)), "superseded again after a replay: {letter:?}");
+        world.oracle.holds.skipped.insert(at(letter));
+    }
     letters.iter().filter(|letter| letter.replayed_at.is_none()).map(at).collect()
 }
 

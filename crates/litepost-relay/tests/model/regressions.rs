@@ -185,3 +185,11 @@ fn a_dead_letter_whose_event_is_set_aside_is_replayed_in_order_after_pruning() {
     let steps = [&unrouted[..], &held, &[Repair, Step::ReplayInOrder(0, 0), Drain]].concat();
     check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
 }
+
+#[test]
+fn a_moved_table_does_not_apply_older_statements_after_those_of_its_old_destination() {
+    let gained = [Add(0, 0), Add(3, 1), Write(0, 0, Plain), Drain, Add(3, 0), Write(0, 0, Plain), Drain];
+    for on_reject in [crate::plan::OnReject::Retry, crate::plan::OnReject::Hold] {
+        check(&Plan { retain: true, on_reject, ..Plan::of(&[&gained[..], &[Move(3, 4, 0), Drain]].concat()) });
+    }
+}

@@ -81,7 +81,17 @@ impl Predecessor {
     /// Whether an earlier filter that takes the event is still in force, so that the answer is not final.
     #[must_use]
     pub fn may_take(&self, event: &Event) -> bool {
-        self.routes.iter().any(|route| route.through.is_none() && route.took(event)) && self.has_moved(event)
+        self.routes.iter().any(|route| route.through.is_none() && route.accepts(event)) && self.has_moved(event)
+    }
+
+    /// Whether it took the event's table only from a later position on. Scheduled events have no order to keep.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn began_after(&self, event: &Event) -> bool {
+        self.routes.iter().any(|route| route.before.contains(event.seq) && route.accepts(event))
+            && !self.routes.iter().any(|route| route.took(event))
+            && event.deliver_after.is_none()
+            && self.has_moved(event)
     }
 
     /// For an event that a removed or forgotten destination took and did not settle, the ledger rows (lane assignment and lane) that may
