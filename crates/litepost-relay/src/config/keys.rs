@@ -377,7 +377,7 @@ keys! {
         #[default = "\"15s\""]
         #[scope = Delivery]
         lease: Time<1_000>,
-        /// Maximum duration of one delivery before the destination is considered unavailable.
+        /// Maximum duration of one delivery. After it the destination counts as unavailable; a handler call counts as failed.
         #[default = "\"30s\""]
         #[scope = Delivery]
         timeout: Time<1>,
