@@ -431,6 +431,18 @@ def test_a_moved_table_repeats_nothing_and_leaves_its_dead_letters(site: Site, o
     assert site.rows() == [0, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "removed"])
+def test_a_moved_table_gets_no_statement_from_before_the_old_writer_began(site: Site, is_kept: bool) -> None:
+    app = "[app.a]\ndatabase = 'q/t.db'\nretain = 'never'\n"
+    first = f"[app.a.db.first]\n{WRITER_CLASS}\nstart = 'now'\ntables = "
+    second = f"[app.a.db.second]\n{WRITER_CLASS}\ntables = ['t']\n"
+    for value, targets in enumerate([f"{first}['t', 'u']\n"] * 2 + [f"{first}['u']\n" * is_kept + second]):
+        (site.folder / "outbox.toml").write_text(app + targets)
+        site.push([value])
+        site.run("run", "--until-idle")
+    assert site.rows() == [1, 2]
+
+
 def test_a_table_that_moves_by_a_reload_waits_for_the_call_in_flight(site: Site) -> None:
     configure_writers(site, DB_DIR, first=["t"])
     site.push([1])

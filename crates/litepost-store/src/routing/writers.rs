@@ -1,7 +1,7 @@
 //! Moves of a table to or from a SQL destination without a ledger, such as a `writer_class`.
 //!
 //! No ledger shows whether the two share a database, so the new destination is never given a statement that the old one has
-//! settled. A rewind asks for those.
+//! settled, or that precedes the old one's start. A rewind asks for those.
 
 use std::ops::ControlFlow;
 
@@ -74,11 +74,13 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
 }
 
 impl Former<'_> {
-    /// A statement that the route skipped counts if a still earlier one has settled it, whose destination may be forgotten.
+    /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
+    /// counts if no SQL destination was ever owed it, because it must not follow the later ones.
     pub(super) fn has_settled(&self, event: &Event) -> bool {
-        let is_earlier = |route: &Route| route.routing.statements_only && route.through.is_some();
-        let is_inherited = || self.route.before.contains(event.seq) && self.history.takers(event).any(is_earlier);
-        (self.route.took(event) || (self.route.accepts(event) && is_inherited()))
+        let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
+        let was_never_owed = || takers().next().is_none() && !self.route.is_new && !self.history.is_abandoned(event);
+        let is_past = || takers().any(|route| route.through.is_some()) || was_never_owed();
+        (self.route.took(event) || (self.route.accepts(event) && self.route.before.contains(event.seq) && is_past()))
             && !self.kept.takes(event)
             && !self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
     }
