@@ -41,7 +41,7 @@ pub use self::ending::{
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
 pub use self::moved::{Predecessor, is_taking_over, predecessors};
-pub(crate) use self::ranges::settled;
+pub(crate) use self::ranges::settled_in_lane;
 pub use self::replicas::{effective_retention, has_event_destination};
 pub(crate) use self::routes::last_change;
 pub use self::routes::{Era, filter, first_era, has_taken, routes_version};

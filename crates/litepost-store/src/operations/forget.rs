@@ -18,7 +18,7 @@ use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
 use crate::remedy::Remedy;
-use crate::routing::{self, FinalState, Unsettled, settled};
+use crate::routing::{self, FinalState, Unsettled, blocked_events, settled_in_lane};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a forgotten destination left behind.
@@ -89,21 +89,22 @@ impl Lanes {
     fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
         let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
         let (split, former) = (state.split(destination)?, state.former_splits(destination)?);
-        let of_lane = |lane: Cursor| {
-            let blocked = routing::blocked_events(state.routes(), destination, lane.lane)?;
+        let lanes = cursors::of(state, Some(destination))?;
+        let blocked = lanes.iter().map(|lane| blocked_events(state.routes(), destination, lane.lane));
+        let blocked = blocked.collect::<Result<Vec<_>, _>>()?;
+        let mut all = blocked.concat();
+        all.sort_unstable();
+        let of_lane = |(lane, blocked): (Cursor, &Vec<Seq>)| {
             let own = keys.iter().filter(|key| key.lane == lane.lane).map(|key| (&key.line, &key.row));
-            Ok(FinalState {
+            FinalState {
                 lane: lane.lane,
                 unsettled: lane.ledger.then(|| Unsettled::new((lane.generation, &split), &former, own)),
-                settled: settled(lane.acked, &lane.acked_above.unwrap_or_default(), &blocked),
-            })
+                settled: settled_in_lane(lane.acked, &lane.acked_above.unwrap_or_default(), blocked, &all),
+            }
         };
         Ok(Self {
             progress: progress(state, destination)?,
-            states: cursors::of(state, Some(destination))?
-                .into_iter()
-                .map(of_lane)
-                .collect::<Result<_, StoreError>>()?,
+            states: lanes.into_iter().zip(&blocked).map(of_lane).collect(),
             deletions: batches(keys, Write::Delete),
         })
     }

@@ -12,12 +12,18 @@ pub(super) fn up_to(last: Seq) -> SeqRanges {
 }
 
 /// What a cursor has passed, without `blocked`, which is ascending.
-pub(crate) fn settled(acked: Seq, above: &SeqRanges, blocked: &[Seq]) -> SeqRanges {
+pub(super) fn settled(acked: Seq, above: &SeqRanges, blocked: &[Seq]) -> SeqRanges {
     let mut passed = up_to(acked);
     for &(first, last) in above.as_slice() {
         passed.insert_range(first, last);
     }
     without(&passed, blocked)
+}
+
+/// As [`settled`] for a lane that has `own` of `all` blocked events. Its set means nothing for the events of other lanes, so
+/// those are left out too if that gives fewer ranges.
+pub(crate) fn settled_in_lane(acked: Seq, above: &SeqRanges, own: &[Seq], all: &[Seq]) -> SeqRanges {
+    std::cmp::min_by_key(settled(acked, above, own), settled(acked, above, all), |set| set.as_slice().len())
 }
 
 /// The highest position in the set.

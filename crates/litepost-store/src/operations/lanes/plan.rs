@@ -15,7 +15,7 @@ use super::{LanesChanged, PAUSE_NAME, require_unblocked};
 use crate::StoreError;
 use crate::admin::{AdminTx, Blocked, KeyFilter};
 use crate::operations::{Scope, cursors};
-use crate::routing::{SettledByLanes, blocked_events, settled};
+use crate::routing::{SettledByLanes, blocked_events, settled_in_lane};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// Rows in one write.
@@ -206,10 +206,7 @@ fn settled_by_lanes(
     }
     let mut all = by_old_lane.concat();
     all.sort_unstable();
-    // A lane's set means nothing for the events of other lanes, so it is stored in the shorter form.
-    let shorter = |acked: Seq, above: &SeqRanges, own: &[Seq]| {
-        std::cmp::min_by_key(settled(acked, above, own), settled(acked, above, &all), |set| set.as_slice().len())
-    };
+    let shorter = |acked: Seq, above: &SeqRanges, own: &[Seq]| settled_in_lane(acked, above, own, &all);
     let of_old =
         |(lane, own): (&Cursor, &Vec<Seq>)| shorter(lane.acked, &lane.acked_above.clone().unwrap_or_default(), own);
     let singles = keys.iter().zip(lanes).filter(|(key, _)| key.line.kind == LineKind::Event);
