@@ -60,15 +60,18 @@ pub(super) struct Claim {
     /// What lanes of earlier splits have added.
     pub(super) former: Former,
     /// What the watermark has passed without adding it.
-    pub(super) gaps: SeqRanges,
+    pub(super) gaps: super::gaps::Gaps,
 }
 
 impl Claim {
     pub(super) fn applied(&self) -> Applied {
+        // `in_order` cannot have gaps.
+        let (reached, passed) = (Seq(self.reached), self.gaps.passed(0));
+        let own = (!passed.is_empty()).then(|| FormerLanes::new(Split::from(1), vec![reached]).with_gaps(vec![passed]));
         Applied {
-            in_order: Seq(self.reached),
+            in_order: if own.is_some() { Seq::ZERO } else { reached },
             one_by_one: self.alone.union(&self.former.alone).copied().collect(),
-            former: self.former.lanes.clone(),
+            former: self.former.lanes.iter().cloned().chain(own).collect(),
         }
     }
 }
@@ -227,7 +230,7 @@ async fn inherit(
         let event = context.log.event(seq).await.map_err(|e| unreadable(&e))?;
         match event.filter(|event| *event.id == *pair[1]) {
             Some(_) if at == 0 => {
-                former.lanes.push(FormerLanes::new(Split::from(1), vec![seq]).with_gaps(vec![gaps.clone()]));
+                former.lanes.push(FormerLanes::new(Split::from(1), vec![seq]).with_gaps(vec![gaps.ranges.clone()]));
                 former.released.push(super::gaps::added(context, &gaps, seq));
             }
             Some(_) => _ = former.alone.insert(seq),
@@ -275,14 +278,15 @@ async fn former(
 ) -> Result<Former, Unavailable> {
     let mut all = Former::default();
     for before in context.former.iter() {
-        let mut marks = Vec::with_capacity(before.split.lanes as usize);
+        let (mut marks, mut passed) = (Vec::new(), Vec::new());
         for lane in 0..before.split.lanes {
             let answer = take(settings, context, connection, before.generation, lane).await?;
             let [reached, id, events @ ..] = &answer[..] else { return Err(strange(settings, &answer)) };
             let reached: i64 = reached.parse().map_err(|_| strange(settings, &answer))?;
             let confirmed = usize::try_from(lane).ok().and_then(|lane| before.reached.get(lane)).map_or(0, |seq| seq.0);
+            let state = state_of(context, before.generation, lane);
+            passed.push(super::gaps::read(settings, connection, &state).await?.passed(context.acked));
             let (reached, id) = if before.counts && reached < confirmed {
-                let state = state_of(context, before.generation, lane);
                 go_on_without(settings, context, connection, &state, (reached, confirmed)).await?;
                 (confirmed, "")
             } else {
@@ -297,7 +301,7 @@ async fn former(
             }
         }
         if before.counts {
-            all.lanes.push(FormerLanes::new(before.split.clone(), marks));
+            all.lanes.push(FormerLanes::new(before.split.clone(), marks).with_gaps(passed));
         }
     }
     Ok(all)

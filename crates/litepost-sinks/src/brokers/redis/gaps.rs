@@ -1,6 +1,6 @@
 //! Records the positions that a lane's watermark has passed without adding their events, such as dead letters.
 //!
-//! A failover may lose the outbox's record of those events, which the watermark would then take for added. Invariant: a gap is
+//! A failover or a restore may lose the outbox's record of those events, which the watermark would then take for added. Invariant: a gap is
 //! stored before the watermark passes it.
 
 use litepost_core::pipeline::DeliveryOrder;
@@ -19,21 +19,50 @@ const RANGES_MAX: usize = 1_024;
 const STORE: &str = "local token = redis.call('HGET', KEYS[1], 'token') \
     if token == ARGV[1] then redis.call('HSET', KEYS[1], 'gaps', ARGV[2]) end return token or '0'";
 
-/// The gaps in the lane's state `state`. Without a record, which version 0.1.1 does not keep, every position counts as one.
+/// The gaps of one lane.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Gaps {
+    /// Every passed position is in one of these.
+    pub(super) ranges: SeqRanges,
+    /// Up to here the ranges also contain added events: they were merged, or version 0.1.1 moved the watermark without a record.
+    exact_after: Seq,
+}
+
+impl Gaps {
+    fn parse(text: &str) -> Option<Self> {
+        let (exact_after, ranges) = text.split_once(' ')?;
+        Some(Self { ranges: SeqRanges::parse(ranges)?, exact_after: Seq(exact_after.parse().ok()?) })
+    }
+
+    /// The positions after `acked` whose events were certainly not added in order.
+    pub(super) fn passed(&self, acked: i64) -> SeqRanges {
+        let (after, mut passed) = (self.exact_after.max(Seq(acked)), SeqRanges::default());
+        for &(first, last) in self.ranges.as_slice().iter().filter(|(_, last)| *last > after) {
+            passed.insert_range(first.max(after.next()), last);
+        }
+        passed
+    }
+}
+
+/// The gaps in the lane's state `state`. Without a record, every position counts as one.
 pub(super) async fn read(
     settings: &Settings,
     connection: &mut (impl ConnectionLike + Send),
     state: &str,
-) -> Result<SeqRanges, Unavailable> {
+) -> Result<Gaps, Unavailable> {
     let text = cmd("HGET").arg(state).arg("gaps").query_async(connection).await;
     let text: Option<String> = text.map_err(|error| unavailable(&settings.shown, &error))?;
-    Ok(SeqRanges::parse(&text.unwrap_or_else(|| format!("1-{}", i64::MAX - 1))).unwrap_or_default())
+    Ok(text.as_deref().and_then(Gaps::parse).unwrap_or_else(|| {
+        let (mut ranges, exact_after) = (SeqRanges::default(), Seq(i64::MAX - 1));
+        ranges.insert_range(Seq(1), exact_after);
+        Gaps { ranges, exact_after }
+    }))
 }
 
 /// The positions up to `watermark` whose events were certainly added in order. Only what follows a gap counts, because version
 /// 0.1.1 records none.
-pub(super) fn added(context: &SinkContext, gaps: &SeqRanges, watermark: Seq) -> SeqRanges {
-    let (gaps, mut added) = (gaps.as_slice(), SeqRanges::default());
+pub(super) fn added(context: &SinkContext, gaps: &Gaps, watermark: Seq) -> SeqRanges {
+    let (gaps, mut added) = (gaps.ranges.as_slice(), SeqRanges::default());
     for (at, (_, end)) in gaps.iter().enumerate() {
         let first = (*end).max(context.lineage().filter_changed_at).next();
         let last = gaps.get(at + 1).map_or(watermark, |(next, _)| next.prev().min(watermark));
@@ -44,7 +73,7 @@ pub(super) fn added(context: &SinkContext, gaps: &SeqRanges, watermark: Seq) -> 
     added
 }
 
-/// Refuses a batch with an event that was passed before a failover, and stores the gaps that the batch leaves.
+/// Refuses a batch with an event that the watermark has passed, and stores the gaps that the batch leaves.
 pub(super) async fn before_batch(
     settings: &Settings,
     context: &SinkContext,
@@ -57,14 +86,17 @@ pub(super) async fn before_batch(
     }
     let (passed, mut previous) = (context.passed(), Seq(claim.reached));
     // Gaps beyond the watermark belong to a batch that was not added.
-    let mut gaps = SeqRanges::default();
-    for &(first, last) in claim.gaps.as_slice().iter().filter(|(first, _)| *first <= previous) {
+    let (mut gaps, mut exact_after) = (SeqRanges::default(), claim.gaps.exact_after.min(previous));
+    for &(first, last) in claim.gaps.ranges.as_slice().iter().filter(|(first, _)| *first <= previous) {
         gaps.insert_range(first, last.min(previous));
     }
-    for seq in batch.events.iter().map(|event| event.seq) {
+    for event in &batch.events {
+        let seq = event.seq;
         if seq <= previous {
-            let is_lost = claim.gaps.contains(seq) && !claim.alone.contains(&seq);
-            if is_lost && context.lineage().failed_over_in(context.epoch) {
+            let is_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
+            let counts = seq > exact_after || context.lineage().failed_over_in(context.epoch);
+            if counts && !is_added && claim.gaps.ranges.contains(seq) {
+                context.log.record_dispute(context.epoch);
                 return Err(litepost_sql::ledger::passed_in_failover(seq.0));
             }
             continue;
@@ -75,14 +107,18 @@ pub(super) async fn before_batch(
         }
         previous = seq;
     }
+    if gaps.as_slice().len() > RANGES_MAX {
+        let last = gaps.as_slice()[RANGES_MAX / 2].1;
+        gaps.insert_range(gaps.as_slice()[0].0, last);
+        exact_after = exact_after.max(last);
+    }
+    let gaps = Gaps { ranges: gaps, exact_after };
     if gaps == claim.gaps {
         return Ok(());
     }
-    if gaps.as_slice().len() > RANGES_MAX {
-        gaps.insert_range(gaps.as_slice()[0].0, gaps.as_slice()[RANGES_MAX / 2].1);
-    }
+    let text = format!("{} {}", exact_after.0, gaps.ranges.to_text(usize::MAX));
     let mut store = cmd("EVAL");
-    store.arg(STORE).arg(1).arg(&claim.state).arg(context.token).arg(gaps.to_text(usize::MAX));
+    store.arg(STORE).arg(1).arg(&claim.state).arg(context.token).arg(text);
     let token: String = store.query_async(connection).await.map_err(|error| unavailable(&settings.shown, &error))?;
     if token != context.token.to_string() {
         return Err(fenced(context, &token));
