@@ -6,6 +6,7 @@
 mod signature;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use litepost_core::{Millis, Seq, Unavailable};
 use serde::de::DeserializeOwned;
@@ -21,6 +22,9 @@ use crate::{StoreError, clock};
 const ADOPTIONS: &str = "adoptions";
 const DISPUTED_EPOCH: &str = "disputed_epoch";
 const FORKS: &str = "forks";
+
+/// The setting for [`Lineage::idle_before_upgrade`], a JSON array. The SQLite store writes it with its first lease.
+pub const IDLE_BEFORE_UPGRADE: &str = "idle_before_upgrade";
 
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
@@ -72,8 +76,6 @@ pub struct LaneEnd {
     pub reached: i64,
     /// When its cursor was last saved.
     pub saved_at: Option<i64>,
-    /// Its newest fencing token.
-    pub token: Option<i64>,
 }
 
 /// The end of an epoch, as far as one destination is concerned.
@@ -109,6 +111,9 @@ pub struct Lineage {
     pub filter_changed_at: Seq,
     /// What the destination confirmed in an earlier epoch.
     pub carried_over: Option<CarriedOver>,
+    /// From the end of the last lease of an earlier version to the first lease of this one, in milliseconds. No relay of this
+    /// outbox delivered then, so a ledger that moved in that time knows a history which the outbox has lost.
+    pub idle_before_upgrade: Range<i64>,
 }
 
 impl Lineage {
@@ -128,6 +133,7 @@ impl Lineage {
             forks: read(store, FORKS)?,
             filter_changed_at: routing::last_change(store, destination)?,
             carried_over: CarriedOver::read(store, &name)?,
+            idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
         })
     }
 
@@ -195,8 +201,7 @@ pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot, was_copy: b
         let settled = settled(state, &lane)?;
         let name = state_name(store, &lane.destination)?;
         let (_, ends) = destinations.entry(name).or_insert((lane.generation, Vec::new()));
-        let (saved_at, token) = (Some(lane.updated_at.0), Some(lane.token));
-        ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0, saved_at, token });
+        ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0, saved_at: Some(lane.updated_at.0) });
     }
     let (epoch, head) = (read::<i64>(store, "epoch")? - 1, store.newest_position()?.0);
     let mut adoptions: Vec<Adoption> = read(store, ADOPTIONS)?;

@@ -8,7 +8,7 @@ mod inherited;
 use std::collections::BTreeMap;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{FormerLanes, Ordering, Seq, SeqRanges, Split, Unavailable, Value};
+use litepost_core::{FormerLanes, Millis, Ordering, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::SinkContext;
 use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage, Signature};
 
@@ -70,7 +70,6 @@ struct Row {
     lanes: i64,
     /// The watermark; 0 if nothing was applied in order.
     seq: i64,
-    token: i64,
     last_hash: String,
     gaps: Gaps,
     /// Applied out of order, ascending, with their hashes.
@@ -99,7 +98,6 @@ impl Row {
             lane,
             lanes,
             seq: mark.watermark(),
-            token: mark.token,
             last_hash: mark.last_hash,
             gaps,
             events,
@@ -169,8 +167,12 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
     let is_pruned = logged.is_none() && (row.seq <= known.reached || fork.is_some_and(|fork| row.seq <= fork.head));
     let is_ours = !row.is_foreign(end) && (logged == Some(true) || is_pruned);
     let is_ahead = (row.seq > known.reached && !is_ours) || row.forgotten > end.head;
-    let mut doubt = |place, positions, order| {
-        inherited.doubt(Unproven { span: Span { place, positions }, order, until: end.at, is_ahead });
+    let unproven = |place, positions| Unproven {
+        span: Span { place, positions },
+        order: None,
+        until: end.at,
+        created_until: None,
+        is_ahead,
     };
     if is_ahead {
         // A file's events keep their positions. Those of a server's intake do not.
@@ -180,20 +182,25 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
         let last = row.unknown_after.filter(|shared| *shared <= settled).unwrap_or(last);
         let mut positions = SeqRanges::default();
         insert_span(&mut positions, 1, fork.map_or(last, |fork| fork.with_intake).min(end.head));
-        doubt(place.clone().filter(|_| !is_any_lane), positions, None);
+        inherited.doubt(unproven(place.clone().filter(|_| !is_any_lane), positions));
     } else if place.is_some() || row.is_foreign(end) {
         let mut positions = row.gaps.not_passed(known.reached, row.seq);
         insert_span(&mut positions, known.settled + 1, row.forgotten);
-        doubt(place.clone(), positions, None);
-        if let Some((positions, order)) = forgotten_by_0_1_1(who, &row, known, end) {
-            doubt(place.clone(), positions, order);
+        inherited.doubt(unproven(place.clone(), positions));
+        // Version 0.1.1 deletes the record of a retry after a day, and leaves no sign of that.
+        let day_before = end.at.0 - REMEMBER_MS;
+        if known.saved_at.is_some_and(|at| at < day_before) {
+            let mut positions = SeqRanges::default();
+            insert_span(&mut positions, known.settled + 1, row.gaps.end_of_0_1_1(row.seq).min(end.head));
+            inherited.doubt(Unproven { created_until: Some(Millis(day_before)), ..unproven(place.clone(), positions) });
         }
     }
 
     let Some((split, index)) = place else { return Ok(()) };
     let proven = if is_ours { row.seq } else { fork.map(|fork| fork.head).filter(|head| *head < row.seq).unwrap_or(0) };
     // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
-    doubt(Some((split.clone(), index)), row.gaps.unknown(known.settled, proven), Some(DeliveryOrder::InOrder));
+    let unknown = unproven(Some((split.clone(), index)), row.gaps.unknown(known.settled, proven));
+    inherited.doubt(Unproven { order: Some(DeliveryOrder::InOrder), ..unknown });
     let positions = row.gaps.applied(who.lineage().filter_changed_at.0, proven);
     inherited.in_order.push(Span { place: Some((split.clone(), index)), positions });
     if !is_pruned {
@@ -211,22 +218,6 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
     }
     inherited.events.extend(row.events.iter().map(|(seq, _)| Seq(*seq)));
     Ok(())
-}
-
-/// The events whose retries version 0.1.1 may have forgotten: it deletes their records after a day, and leaves no sign of that.
-/// A pending event must have been blocked first, so it counts only if the ledger has seen a lease that the outbox lacks. A
-/// failover changes the tokens of both.
-fn forgotten_by_0_1_1(
-    who: &SinkContext,
-    row: &Row,
-    known: LaneEnd,
-    end: &EpochEnd,
-) -> Option<(SeqRanges, Option<DeliveryOrder>)> {
-    known.saved_at.filter(|at| *at < end.at.0 - REMEMBER_MS)?;
-    let mut positions = SeqRanges::default();
-    insert_span(&mut positions, known.settled + 1, row.gaps.end_of_0_1_1(row.seq).min(end.head));
-    let has_lost_lease = who.lineage().forks.is_empty() && known.token.is_some_and(|token| token < row.token);
-    Some((positions, (!has_lost_lease).then_some(DeliveryOrder::OutOfOrder)))
 }
 
 /// How to find the events of a ledger row, if it is of this lane or of a former lane assignment that still counts.

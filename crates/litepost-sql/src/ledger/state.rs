@@ -158,10 +158,12 @@ impl State {
     /// Refuses a watermark that is beyond the outbox's if the events between them are unknown. `adopt` makes them dead letters.
     ///
     /// A relay of version 0.1.1 that was killed leaves such a watermark too. Its outbox has saved every event that it passed, so
-    /// the others were applied. Only a failover tells that case from a loss of those records.
+    /// the others were applied. A failover, or a watermark that moved while no lease was held, shows a loss of those records.
     async fn require_known_progress(&mut self, who: &SinkContext) -> Result<(), Unavailable> {
-        let (former, has_failed_over) =
-            (std::mem::take(&mut self.former_rows), who.lineage().failed_over_in(who.epoch));
+        let former = std::mem::take(&mut self.former_rows);
+        let mut marks = self.former_marks.iter().chain([&self.mark]).filter(|mark| mark.watermark() > 0);
+        let has_lost_history = who.lineage().failed_over_in(who.epoch)
+            || marks.any(|mark| who.lineage().idle_before_upgrade.contains(&mark.updated_at));
         let former = former.iter().map(|row| (&row.gaps, row.watermark, row.confirmed, true));
         // An accepted loss resets `confirmed`. Otherwise the cursor must not count: it passes blocked events during the stop.
         let own = (&self.gaps, self.mark.watermark(), who.confirmed, who.confirmed == 0);
@@ -175,7 +177,7 @@ impl State {
         let cursor = who.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor());
         for (gaps, watermark, confirmed, trusts_cursor) in rows {
             let (accepted, last) =
-                if has_failed_over { (0, watermark) } else { (gaps.accepted(cursor), gaps.recorded()) };
+                if has_lost_history { (0, watermark) } else { (gaps.accepted(cursor), gaps.recorded()) };
             let unknown = gaps.unknown(confirmed.max(who.acked).max(accepted), last);
             if unknown.as_slice().last().is_some_and(|(_, unknown)| !trusts_cursor || cursor < *unknown) {
                 return Err(unknown_progress(who, watermark));

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 pub(super) use litepost_store::lease::Shown;
 use litepost_store::lease::{Asks, LeaseRow, is_due};
+use litepost_store::lineage::IDLE_BEFORE_UPGRADE;
 use rusqlite::{Connection, params};
 
 use super::register::split_of;
@@ -28,6 +29,10 @@ use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
+
+/// Stores [`IDLE_BEFORE_UPGRADE`] once. A lease that was not released may have been used until it expired.
+const RECORD_IDLE: &str = "INSERT OR IGNORE INTO main.litepost_meta (name, value) \
+    SELECT ?1, printf('[%d,%d]', max(renewed_at + iif(owner IS NULL, 0, lease_ms)) + 1, ?2) FROM main.litepost_cursor";
 
 impl LaneStore {
     /// Asks for a lane. Granted when it is free, or when its row still shows exactly the pulse `observed`, which the
@@ -55,6 +60,7 @@ impl LaneStore {
         }
         let row = read(&tx, destination, lane)?;
         let token = row.token + 1;
+        tx.run(doing, RECORD_IDLE, params![IDLE_BEFORE_UPGRADE, now.0])?;
         let sql = "UPDATE main.litepost_cursor SET owner = ?3, holder = ?4, token = ?5, beat = beat + 1, lease_ms = \
              ?6, renewed_at = ?7 WHERE destination = ?1 AND lane = ?2 AND token = ?5 - 1";
         let values = params![destination, lane, claim.owner, claim.holder_json, token, claim.lease_ms, now.0];

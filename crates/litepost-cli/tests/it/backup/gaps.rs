@@ -1,6 +1,8 @@
 //! A ledger whose watermark has passed events, with or without a record of them: none is skipped, and none is repeated.
 
+use litepost_testkit::servers::Redis;
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 
 use super::epochs::restore_in_place;
 use super::ledger::{WAITS, back_up, released_after_the_backup, replay_all, restore, retry, uncertain};
@@ -8,12 +10,34 @@ use crate::recovery::{applied, run, shop, target, write};
 use crate::support::Place;
 
 const ONCE: &str = "retry = { max_attempts = 1 }";
+const RECENT: &str = r#"{"sql":"INSERT INTO applied (n) VALUES (3)","args":[]}"#;
 
 /// Makes the ledger look as if version 0.1.1 had applied the events from `first` on.
 fn applied_by_0_1_1(place: &Place, first: i64) {
     target(place, &format!("DELETE FROM litepost_ledger_event WHERE seq <= -{first}"));
-    target(place, "UPDATE litepost_ledger SET updated_at = 1700000000000");
+    target(place, "UPDATE litepost_ledger SET updated_at = updated_at / 1000");
 }
+
+/// Makes the backup look as if only version 0.1.1 had run on it.
+fn backed_up_by_0_1_1(place: &Place) {
+    in_backup(place, "DELETE FROM litepost_meta WHERE name = 'idle_before_upgrade'");
+}
+
+fn in_backup(place: &Place, sql: &str) {
+    Connection::open(place.path("backup.db")).unwrap().execute_batch(sql).unwrap();
+}
+
+/// Makes the backup and its events two days older.
+pub(super) fn age_backup(place: &Place) {
+    let backup = Connection::open(place.path("backup.db")).unwrap();
+    backup.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
+    let older = "UPDATE litepost_cursor SET updated_at = updated_at - 2 * 86400000;
+        UPDATE litepost_outbox SET created_at = created_at - 2 * 86400000";
+    backup.execute_batch(older).unwrap();
+}
+
+/// The backup shows a lease of a relay that has ended since.
+const HELD: &str = "UPDATE litepost_cursor SET owner = 'old', lease_ms = 300";
 
 /// Makes the ledger look as if one relay had been running since before the backup.
 fn under_one_lease(place: &Place) {
@@ -106,6 +130,46 @@ fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
 }
 
 #[test]
+fn a_restore_in_place_stops_the_destination_if_version_0_1_1_delivered_after_the_last_lease() {
+    for is_held in [false, true] {
+        let place = passed_after_the_backup(ONCE);
+        applied_by_0_1_1(&place, 1);
+        backed_up_by_0_1_1(&place);
+        if is_held {
+            under_one_lease(&place);
+            in_backup(&place, &format!("{HELD}, renewed_at = renewed_at - 1000"));
+        }
+        restore_in_place(&place);
+        for _ in 0..2 {
+            assert!(place.litepost(&["run", "--until-idle"]).says("run `litepost adopt`"));
+        }
+        place.good(&["adopt"]);
+        run(&place);
+        assert_state(&place, ("1 3 4", "2 3"));
+    }
+}
+
+#[test]
+fn an_upgrade_continues_if_version_0_1_1_delivered_under_the_last_lease() {
+    let place = shop(ONCE);
+    write(&place, &[("a", 1)]);
+    run(&place);
+    write(&place, &[("b", 2), ("c", 3)]);
+    back_up(&place);
+    run(&place);
+    applied_by_0_1_1(&place, 1);
+    under_one_lease(&place);
+    backed_up_by_0_1_1(&place);
+    let copy = Connection::open(place.path("copy.db")).unwrap();
+    let at: i64 = copy.query_row("SELECT updated_at FROM litepost_ledger", [], |row| row.get(0)).unwrap();
+    in_backup(&place, &format!("{HELD}, renewed_at = {at} - 100"));
+    restore_in_place(&place);
+    write(&place, &[("a", 4)]);
+    run(&place);
+    assert_state(&place, ("1 2 3 4", ""));
+}
+
+#[test]
 fn an_upgrade_continues_if_both_versions_are_killed_before_they_save() {
     let place = shop(ONCE);
     write(&place, &[("a", 1)]);
@@ -184,24 +248,58 @@ fn an_adoption_that_loses_nothing_delivers_what_version_0_1_1_has_passed() {
 
 #[test]
 fn a_pending_event_whose_retry_version_0_1_1_may_have_forgotten_becomes_a_dead_letter() {
-    for (was_retried, expected) in [(true, ("1 2", "2")), (false, ("1 2", ""))] {
-        let place = shop(WAITS);
-        write(&place, &[("a", 1)]);
-        run(&place);
-        write(&place, &[("b", 2)]);
-        back_up(&place);
-        if was_retried {
-            target(&place, "INSERT INTO bad VALUES (2)");
-            run(&place);
-            target(&place, "DELETE FROM bad");
-            retry(&place);
-        }
-        target(&place, "DELETE FROM litepost_ledger_event");
-        applied_by_0_1_1(&place, 1);
-        let older = "UPDATE litepost_cursor SET updated_at = updated_at - 2 * 86400000";
-        Connection::open(place.path("backup.db")).unwrap().execute_batch(older).unwrap();
-        restore(&place);
-        run(&place);
-        assert_state(&place, expected);
+    let place = shop(WAITS);
+    write(&place, &[("a", 1)]);
+    run(&place);
+    write(&place, &[("b", 2)]);
+    back_up(&place);
+    target(&place, "INSERT INTO bad VALUES (2)");
+    run(&place);
+    target(&place, "DELETE FROM bad");
+    retry(&place);
+    target(&place, "DELETE FROM litepost_ledger_event");
+    applied_by_0_1_1(&place, 1);
+    under_one_lease(&place);
+    age_backup(&place);
+    place.good(&["enqueue", "--database", "backup.db", "--topic", "applied", "--type", "sql", "--payload", RECENT]);
+    restore(&place);
+    run(&place);
+    assert_state(&place, ("1 2 3", "2"));
+}
+
+/// Redis has refused event 2 and added 1 and 3. The outbox is restored in place to when all were pending.
+fn passed_by_redis() -> (Place, Redis) {
+    let (place, server) = (Place::new(), Redis::start());
+    let sink = format!("type = 'redis'\n{ONCE}\nconnection.url = '{}'", server.url());
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+    place.good(&["migrate"]);
+    run(&place);
+    for topic in ["a", "b", "c"] {
+        place.good(&["enqueue", "--topic", topic, "--payload", "{}"]);
     }
+    back_up(&place);
+    server.cli(&["SET", "b", "no stream"]);
+    run(&place);
+    server.cli(&["DEL", "b"]);
+    restore_in_place(&place);
+    (place, server)
+}
+
+#[test]
+fn an_event_that_redis_passed_before_a_restore_in_place_stops_the_destination() {
+    let (place, server) = passed_by_redis();
+    for _ in 0..2 {
+        assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
+    }
+    place.good(&["adopt"]);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(server.cli(&["XLEN", "b"]).trim(), "1");
+}
+
+#[test]
+fn an_event_that_redis_passed_before_a_restore_in_place_is_delivered_by_new_lanes() {
+    let (place, server) = passed_by_redis();
+    place.write("litepost.toml", std::fs::read_to_string(place.path("litepost.toml")).unwrap() + "lanes = 2\n");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(["a", "b", "c"].map(|stream| server.cli(&["XLEN", stream]).trim().to_owned()), ["1"; 3]);
 }

@@ -116,9 +116,7 @@ fn a_retry_that_the_ledger_has_forgotten_becomes_a_dead_letter() {
 fn a_retry_that_version_0_1_1_may_have_forgotten_becomes_a_dead_letter() {
     let place = released_after_the_backup();
     target(&place, "DELETE FROM litepost_ledger_event");
-    let backup = Connection::open(place.path("backup.db")).unwrap();
-    backup.execute_batch("UPDATE litepost_cursor SET updated_at = updated_at - 2 * 86400000").unwrap();
-    drop(backup);
+    super::gaps::age_backup(&place);
     restore(&place);
     retry(&place);
     assert_eq!((applied(&place), uncertain(&place)), ("2 1".into(), "1".into()));

@@ -38,13 +38,17 @@ pub(crate) struct Unproven {
     pub(super) order: Option<DeliveryOrder>,
     /// When its epoch ended.
     pub(super) until: Millis,
+    /// Limits it to the events that were created by then.
+    pub(super) created_until: Option<Millis>,
     /// Whether it has applied events that the log lacks. Those may have been replays.
     pub(super) is_ahead: bool,
 }
 
 impl Unproven {
     fn contains(&self, event: &Event, seq: Seq) -> bool {
-        event.deliver_after.is_none_or(|due| due <= self.until) && self.span.contains(event, seq)
+        event.deliver_after.is_none_or(|due| due <= self.until)
+            && self.created_until.is_none_or(|until| event.created_at <= until)
+            && self.span.contains(event, seq)
     }
 }
 
@@ -85,6 +89,7 @@ impl Inherited {
                 span: Span { place: None, positions },
                 order: None,
                 until: clock::wall(),
+                created_until: None,
                 is_ahead: true,
             });
         }
