@@ -97,7 +97,7 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let mut out = Out::new();
     for gone in done {
         out.line(format_args!(
-            "{} {}, which had settled events up to {}; {} later events will not be delivered to it",
+            "{} {}, which had settled events up to {}; up to {} later events will not be delivered to it",
             command.hands.would("forgot", "would forget"),
             harmless(name),
             gone.acked,

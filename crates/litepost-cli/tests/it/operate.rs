@@ -178,7 +178,7 @@ fn a_destination_that_was_taken_out_is_forgotten_when_somebody_says_so() {
     place.write("litepost.toml", CONFIG);
     statement(&place, "a", 2, 1);
     assert!(place.good(&["status"]).contains("shop.old: is not in the configuration"));
-    let told = "shop.old, which had settled events up to 1; 1 later events will not be delivered to it\n";
+    let told = "shop.old, which had settled events up to 1; up to 1 later events will not be delivered to it\n";
     assert_eq!(place.good(&["forget", "shop.old", "--dry-run"]), format!("would forget {told}"));
     assert_eq!(place.good(&["forget", "shop.old"]), format!("forgot {told}"));
     assert!(!place.good(&["status"]).contains("shop.old"));
