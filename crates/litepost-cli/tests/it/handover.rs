@@ -360,3 +360,18 @@ fn an_unrouted_event_is_pending_while_a_destination_may_gain_it() {
         assert!(std::fs::read_to_string(place.path(&format!("{name}.jsonl"))).unwrap().contains(r#""topic":"b""#));
     }
 }
+
+#[test]
+fn superseded_statements_hold_no_key() {
+    let place = shop("");
+    write(&place, &[("b", "k", 1), ("b", "k", 2)]);
+    route(&place, "retain = '1h'\nstart = 'now'", &["a", "b"]);
+    run(&place);
+    write(&place, &[("b", "k", 3)]);
+    run(&place);
+    configure(&place, "retain = '1h'\non_dead = 'hold'", &["a"], &["b"], false);
+    write(&place, &[("b", "k", 4)]);
+    run(&place);
+    assert_eq!(applied(&place), "3 4");
+    assert_eq!(place.good(&["dead", "list", "--json"]).matches("\"superseded\"").count(), 2);
+}

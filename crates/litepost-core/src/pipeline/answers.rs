@@ -151,10 +151,17 @@ impl Pipeline {
         }
     }
 
+    /// Whether a dead letter for this rejection would hold the later events of its key.
+    fn holds_key(&self, line: &Line, rejection: &Rejection) -> bool {
+        self.config.on_dead == OnDead::Hold
+            && line.kind != LineKind::Event
+            && &*rejection.code != super::Decisions::SUPERSEDED
+    }
+
     /// The first rejection of an event whose line was flowing.
     fn reject_first(&mut self, line: &Line, seq: Seq, rejection: Rejection, now: Now, chance: &mut dyn FnMut() -> f64) {
         let verdict = self.judge(&rejection, 0, 0, 0, chance);
-        let longest = self.longest_ms(&rejection);
+        let (longest, holds_key) = (self.longest_ms(&rejection), self.holds_key(line, &rejection));
         let mut row = BlockedLine {
             first: seq,
             waiting: 1,
@@ -172,8 +179,7 @@ impl Pipeline {
             }
             Verdict::Dead(reason) => {
                 self.bury(obituary(seq, reason, 1, &row), now);
-                // What stands alone has nobody behind it.
-                if self.config.on_dead == OnDead::Continue || line.kind == LineKind::Event {
+                if !holds_key {
                     return;
                 }
                 row.state = BlockedState::Held;
@@ -300,7 +306,7 @@ impl Pipeline {
         let blocked_at = if fresh { now.wall } else { entry.row.blocked_at };
         let verdict = self.judge(&rejection, attempts, holds, now.wall.since(blocked_at), chance);
         let longest = self.longest_ms(&rejection);
-        let hold_line = self.config.on_dead == OnDead::Hold && line.kind != LineKind::Event;
+        let hold_line = self.holds_key(line, &rejection);
         let dead = matches!(verdict, Verdict::Dead(_));
         let mut row = None;
         self.blocked.update(line, now, longest, |entry| {

@@ -144,6 +144,10 @@ impl Decisions {
     /// The `error_code` of a line that waits because it was paused.
     pub const PAUSED: &'static str = "paused";
 
+    /// The `error_code` of an event that later ones of its key have overtaken, so that holding the key would keep no order.
+    #[doc(hidden)]
+    pub const SUPERSEDED: &'static str = "superseded";
+
     /// Whether `event` waits until an operator resumes its topic or key.
     #[must_use]
     pub fn pauses(&self, event: &Event) -> bool {
