@@ -431,9 +431,10 @@ def test_a_moved_table_repeats_nothing_and_leaves_its_dead_letters(site: Site, o
     assert site.rows() == [0, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("outbox", [DB_DIR, "database = 'q/t.db'"])
 @pytest.mark.parametrize("is_kept", [True, False], ids=["kept", "removed"])
-def test_a_moved_table_gets_no_statement_from_before_the_old_writer_began(site: Site, is_kept: bool) -> None:
-    app = "[app.a]\ndatabase = 'q/t.db'\nretain = 'never'\n"
+def test_a_moved_table_gets_nothing_from_before_the_old_writer_began(site: Site, outbox: str, is_kept: bool) -> None:
+    app = f"[app.a]\n{outbox}\nretain = 'never'\n"
     first = f"[app.a.db.first]\n{WRITER_CLASS}\nstart = 'now'\ntables = "
     second = f"[app.a.db.second]\n{WRITER_CLASS}\ntables = ['t']\n"
     for value, targets in enumerate([f"{first}['t', 'u']\n"] * 2 + [f"{first}['u']\n" * is_kept + second]):
@@ -546,6 +547,25 @@ def test_a_move_between_a_writer_and_a_built_in_type_asks_first(
     site.run(*command.split())
     site.run("run", "--until-idle")
     assert site.rows() == rows
+
+
+def test_a_destination_keeps_its_ledger_after_a_crash_until_it_has_caught_up(site: Site) -> None:
+    ledger = BUILT_IN.replace("outbox_seq", "ledger")
+    site.configure(kind=ledger)
+    site.push([1])
+    with site.daemon():
+        until(lambda: site.rows() == [1])
+    site.push([2])
+    site.configure()
+    for _ in range(2):
+        with pytest.raises(AssertionError, match="was interrupted, and only its ledger"):
+            site.run("run", "--until-idle")
+    site.configure(kind=ledger)
+    site.run("run", "--until-idle")
+    site.configure()
+    site.push([3])
+    site.run("run", "--until-idle")
+    assert site.rows() == [1, 2, 3]
 
 
 def test_a_built_in_type_waits_for_a_writer_that_was_killed_in_its_first_batch(site: Site) -> None:

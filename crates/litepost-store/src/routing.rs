@@ -48,6 +48,7 @@ pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
 pub use self::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
 pub use self::unsettled::Unsettled;
+pub use self::writers::check_ledger_change;
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 
@@ -66,8 +67,8 @@ pub struct Configured {
     pub routing: Routing,
     /// Where it starts.
     pub start: Start,
-    /// Whether it skips the settled statements of a table that moves to it from or as a `writer_class`. The relay guards the
-    /// files of a `db_dir` itself.
+    /// Whether it skips the settled statements of a table that moves between a ledger and a `writer_class`. The relay guards
+    /// the files of a `db_dir` itself.
     pub skips_moved: bool,
 }
 

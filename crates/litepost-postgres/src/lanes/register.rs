@@ -4,7 +4,7 @@ use litepost_core::{Millis, Split};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::Start;
 use litepost_store::lease::must_be;
-use litepost_store::routing::RouteState as _;
+use litepost_store::routing::{RouteState as _, check_ledger_change};
 use litepost_store::{StoreError, clock};
 
 use super::load::split_of;
@@ -73,6 +73,7 @@ fn before_time(db: &Db, time: Millis, passed: i64) -> Result<i64, StoreError> {
 }
 
 pub(super) fn note_ledger(db: &Db, destination: &str, ledger: bool) -> Result<(), StoreError> {
+    check_ledger_change(db, destination, ledger)?;
     let sql = "WITH changed AS (UPDATE litepost_cursor SET ledger = $2, reached = 0 WHERE destination = $1 \
           AND EXISTS (SELECT FROM litepost_cursor WHERE destination = $1 AND ledger <> $2) RETURNING 1) \
         UPDATE litepost_split SET reached = '' WHERE destination = $1 AND reached <> '' AND EXISTS (SELECT FROM changed)";

@@ -12,9 +12,10 @@ use super::group::{Member, members};
 use super::lane::LaneView;
 use super::ranges::top;
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, LanePosition, RouteState, each_event, topics};
+use super::{BAD_SETTING, Configured, LanePosition, RouteState, each_event, set, topics};
 use crate::StoreError;
-use crate::lanes::{Routing, Start, holder_is_gone};
+use crate::lanes::{HolderInfo, Routing, Start, holder_is_gone};
+use crate::lineage::state_name;
 
 /// A route that takes tables which its destination is no longer given.
 pub(super) struct Former<'a> {
@@ -26,6 +27,39 @@ pub(super) struct Former<'a> {
     lane: Option<LaneView<'a>>,
 }
 
+/// Whether a table's move from `old` to the lane `at` follows these rules.
+fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> bool {
+    let is_mixed = at.has_ledger != old.has_ledger;
+    heir.routing.statements_only && if is_mixed { heir.skips_moved } else { !at.has_ledger }
+}
+
+/// Runs before a destination begins or ceases to keep a ledger. Fails if only that ledger shows what an interrupted relay has
+/// applied. An interruption from before the ledger is recorded, so that the destination can return to its `writer_class`.
+pub fn check_ledger_change(store: &dyn RouteState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
+    let (history, newest) = (History::load(store)?, store.newest_position()?);
+    let is_foreign = |holder: &str| HolderInfo::of(holder) != Some(HolderInfo::current());
+    let interrupted_at = history.open().filter_map(|(at, route)| {
+        let upto = if at.holder.as_deref().is_some_and(is_foreign) { newest } else { route.doubt_upto };
+        let changes = at.destination == destination && at.has_ledger != has_ledger;
+        (changes && route.routing.statements_only && at.acked < upto).then_some(at.acked)
+    });
+    let Some(cursor) = interrupted_at.max() else { return Ok(()) };
+    let name = format!("interrupted_without_ledger:{}", state_name(store, destination)?);
+    if has_ledger {
+        let tx = store.begin_write("registering a destination")?;
+        return set(store, &name, &cursor).and_then(|()| tx.commit());
+    }
+    if store.setting(&name)? == Some(cursor.to_string()) {
+        return Ok(());
+    }
+    Err(StoreError::Refused {
+        message: format!(
+            "{destination} was interrupted, and only its ledger shows which pending statements are applied"
+        ),
+        way_out: "run `litepost run --until-idle` with its previous `type` and `dedupe`, then change them",
+    })
+}
+
 /// The routes from which the lane `at` takes tables over, where one of the two destinations has no ledger.
 pub(super) fn former<'a>(
     store: &dyn RouteState,
@@ -34,14 +68,12 @@ pub(super) fn former<'a>(
     gained: &[String],
 ) -> Result<Vec<Former<'a>>, StoreError> {
     let mut found = Vec::new();
-    if !Configured::find(wanted, &at.destination).is_some_and(|own| own.routing.statements_only && own.skips_moved) {
-        return Ok(found);
-    }
+    let Some(own) = Configured::find(wanted, &at.destination) else { return Ok(found) };
     for route in history.recorded().iter().filter(|route| route.routing.statements_only) {
         let name = route.destination();
         let kept = Configured::find(wanted, name).map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
-        let lacks_ledger = history.lanes_of(name).any(|other| !(other.has_ledger && at.has_ledger));
-        if name != at.destination && lacks_ledger && topics::overlap(&topics::only_in(&route.routing, &kept), gained) {
+        let inherits = history.lanes_of(name).any(|old| inherits((own, at), old));
+        if name != at.destination && inherits && topics::overlap(&topics::only_in(&route.routing, &kept), gained) {
             let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
             found.push(Former {
                 history,
@@ -59,9 +91,7 @@ pub(super) fn former<'a>(
 pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<Configured>, StoreError> {
     let mut found = Vec::new();
     for (at, route) in history.open().filter(|(at, route)| at.lane == 0 && route.routing.statements_only) {
-        let is_heir = |heir: &Member<'_>| {
-            heir.next.routing.statements_only && heir.next.skips_moved && !(heir.at.has_ledger && at.has_ledger)
-        };
+        let is_heir = |heir: &Member<'_>| inherits((heir.next, heir.at), at);
         if Configured::find(wanted, &at.destination).is_none() {
             let moved: Vec<String> = members(history, wanted).filter(is_heir).flat_map(|heir| heir.gained()).collect();
             let kept = topics::patterns(&route.routing.topics).into_iter().filter(|table| !moved.contains(table));

@@ -4,7 +4,7 @@ use litepost_core::pipeline::{Counters, Decisions, LaneState};
 use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
 use litepost_store::Loaded;
 use litepost_store::lease::{check_lanes, must_be};
-use litepost_store::routing::RouteState as _;
+use litepost_store::routing::{RouteState as _, check_ledger_change};
 use rusqlite::{Connection, Row, params};
 
 use super::blocked::{self, settled_by_all};
@@ -108,6 +108,7 @@ impl LaneStore {
         if !differs {
             return Ok(());
         }
+        check_ledger_change(&crate::aside::Routes(&self.connection), destination, ledger)?;
         let tx = self.write(doing)?;
         tx.execute(
             "UPDATE main.litepost_cursor SET ledger = ?2, reached = 0 WHERE destination = ?1",
