@@ -3,6 +3,7 @@
 mod epochs;
 mod gaps;
 mod ledger;
+mod redis;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

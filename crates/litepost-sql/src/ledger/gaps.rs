@@ -120,13 +120,10 @@ impl Gaps {
         self.stored.iter().rfind(|gap| gap.previous == 0).map_or(0, |gap| gap.next - 1)
     }
 
-    /// The passed positions whose events the outbox may have lost its record of: those after `confirmed`, and those from before
-    /// a failover.
-    pub(super) fn passed(&self, who: &SinkContext, confirmed: i64) -> SeqRanges {
-        let term = if who.lineage().failed_over_in(who.epoch) { term_of(who.token) } else { 0 };
-        positions(
-            self.stored.iter().filter(|gap| gap.next > who.acked + 1 && (gap.next > confirmed || gap.term < term)),
-        )
+    /// The passed positions whose events the outbox may have lost its record of. What it has confirmed proves nothing, because
+    /// a relay saves the watermark as soon as it connects.
+    pub(super) fn passed(&self, who: &SinkContext) -> SeqRanges {
+        positions(self.stored.iter().filter(|gap| gap.next > who.acked + 1))
     }
 
     /// The gaps that applying `events` in order leaves behind `mark`.
@@ -183,7 +180,8 @@ fn positions<'a>(gaps: impl Iterator<Item = &'a Gap>) -> SeqRanges {
 }
 
 /// The positions in `after + 1..=last` that `ranges` lacks.
-pub(super) fn complement(ranges: &SeqRanges, after: i64, last: i64) -> SeqRanges {
+#[must_use]
+pub fn complement(ranges: &SeqRanges, after: i64, last: i64) -> SeqRanges {
     let (mut others, mut first) = (SeqRanges::default(), after + 1);
     for (from, to) in ranges.as_slice() {
         insert_span(&mut others, first, last.min(from.0 - 1));

@@ -23,7 +23,7 @@ use litepost_core::{EventRef, FormerLanes, Seq, Unavailable, UnavailableKind, Va
 use litepost_engine::sink::{LedgerOf, SinkContext};
 
 pub use self::alarms::{alarm, dispute, lost_in_failover, passed_in_failover};
-pub use self::gaps::Gap;
+pub use self::gaps::{Gap, complement};
 pub use self::hash::hash;
 use crate::dialect::{Arguments, Dialect, translate};
 pub use state::{Change, Remembered, State};

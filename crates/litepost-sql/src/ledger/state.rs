@@ -77,7 +77,7 @@ impl State {
         let before = before.map(|row| (integer(row.get(1)), text(row.get(2))));
         let own: Vec<_> = remembered.events.iter().map(|row| (integer(row.first()), text(row.get(1)))).collect();
         let (gaps, former_rows) = (Gaps::read(&own, &mark), former_rows(who, &remembered));
-        let (former, passed) = (without_passed(former, who, &former_rows), gaps.passed(who, 0));
+        let (former, passed) = (without_passed(former, who, &former_rows), gaps.passed(who));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
         let reached = Arc::new(AtomicI64::new(mark.seq));
         let (earlier, shared, inherited) = (remembered.earlier, remembered.shared, Arc::default());
@@ -282,7 +282,7 @@ fn former_rows(who: &SinkContext, remembered: &Remembered) -> Vec<FormerRow> {
 fn without_passed(former: Vec<FormerLanes>, who: &SinkContext, rows: &[FormerRow]) -> Vec<FormerLanes> {
     let passed = |of: (i64, i64)| {
         let row = rows.iter().find(|row| (row.generation, row.lane) == of);
-        row.map(|row| row.gaps.passed(who, row.confirmed)).unwrap_or_default()
+        row.map(|row| row.gaps.passed(who)).unwrap_or_default()
     };
     let splits = who.former.iter().filter(|split| split.counts);
     let of_lanes = splits.map(|of| (0..of.split.lanes).map(|lane| passed((of.generation, i64::from(lane)))).collect());

@@ -247,9 +247,13 @@ pub fn first_era(store: &dyn RouteState, destination: &str) -> Result<Era, Store
     Ok(History::load(store)?.of(destination).filter_map(|route| route.forgotten).max().unwrap_or_default())
 }
 
-/// Where the log ended when the SQL destination last replaced a filter.
+/// The last position to which an earlier filter of the destination may have applied.
 pub(crate) fn last_change(store: &dyn RouteState, destination: &str) -> Result<Seq, StoreError> {
-    Ok(History::load(store)?.of(destination).map(|route| route.ended_at).max().unwrap_or_default())
+    let end = |route: &Route| match &route.through {
+        Some(through) if !route.routing.statements_only => top(through),
+        _ => route.ended_at,
+    };
+    Ok(History::load(store)?.of(destination).map(end).max().unwrap_or_default())
 }
 
 /// Changes the routes of one lane.

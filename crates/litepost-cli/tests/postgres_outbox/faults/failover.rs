@@ -343,7 +343,7 @@ fn forget_a_blocked_event(is_old: bool) {
     assert!(shop.bad(&["run", "--until-idle"]).contains("2 delivered, 0 dead; 1 key is blocked"));
     redis.cli(&["DEL", "b"]);
     for state in redis.cli(&["KEYS", "*litepost*"]).lines().filter(|_| is_old) {
-        redis.cli(&["HDEL", state, "gaps"]);
+        redis.cli(&["HDEL", state, "gaps", "gaps_token"]);
     }
 
     shop.server.kill();

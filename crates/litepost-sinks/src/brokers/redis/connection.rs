@@ -32,7 +32,7 @@ const FORMER: &str = include_str!("former.lua");
 pub(super) struct Former {
     pub(super) lanes: Vec<FormerLanes>,
     pub(super) alone: BTreeSet<Seq>,
-    /// Added in order, even if the outbox has them in a blocked key: a failover may have lost its release.
+    /// Added in order, even if the outbox has them in a blocked key: a failover or a restore may have lost its release.
     released: Vec<SeqRanges>,
 }
 
@@ -203,9 +203,7 @@ pub(super) async fn claim(
     let mut former = former(settings, context, connection).await?;
     inherit(settings, context, connection, &mut former).await?;
     let gaps = super::gaps::read(settings, connection, &state).await?;
-    if context.lineage().failed_over_in(context.epoch) {
-        former.released.push(super::gaps::added(context, &gaps, Seq(reached)));
-    }
+    former.released.push(super::gaps::added(context, &gaps, Seq(reached)));
     Ok(Claim { state, reached, alone, former, gaps })
 }
 

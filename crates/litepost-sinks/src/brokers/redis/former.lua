@@ -9,7 +9,11 @@ local known = redis.call('HGET', state, 'token')
 if not known then
   redis.call('HSET', state, 'token', ARGV[1], 'seq', '0', 'id', '')
 elseif tonumber(known) < token then
-  redis.call('HSET', state, 'token', ARGV[1])
+  -- Version 0.1.1 may have passed events since the gaps were last kept.
+  if redis.call('HGET', state, 'gaps_token') ~= known then
+    redis.call('HDEL', state, 'gaps')
+  end
+  redis.call('HSET', state, 'token', ARGV[1], 'gaps_token', ARGV[1])
 end
 local answer = {redis.call('HGET', state, 'seq'), redis.call('HGET', state, 'id')}
 local all = redis.call('HGETALL', state)

@@ -59,18 +59,9 @@ pub(super) async fn read(
     }))
 }
 
-/// The positions up to `watermark` whose events were certainly added in order. Only what follows a gap counts, because version
-/// 0.1.1 records none.
+/// The positions up to `watermark` whose events were certainly added in order. An earlier filter may have skipped an event.
 pub(super) fn added(context: &SinkContext, gaps: &Gaps, watermark: Seq) -> SeqRanges {
-    let (gaps, mut added) = (gaps.ranges.as_slice(), SeqRanges::default());
-    for (at, (_, end)) in gaps.iter().enumerate() {
-        let first = (*end).max(context.lineage().filter_changed_at).next();
-        let last = gaps.get(at + 1).map_or(watermark, |(next, _)| next.prev().min(watermark));
-        if first <= last {
-            added.insert_range(first, last);
-        }
-    }
-    added
+    litepost_sql::ledger::complement(&gaps.ranges, context.lineage().filter_changed_at.0, watermark.0)
 }
 
 /// Refuses a batch with an event that the watermark has passed, and stores the gaps that the batch leaves.

@@ -1,7 +1,7 @@
 -- Claims a lane of a destination: no older fencing token can add anything from here on. Answers what is remembered.
 --
--- KEYS[1] the lane's state, a hash: token, seq and id of the last event added in order, `gaps` (see gaps.rs), and
---         `e:SEQ` = `TIME ID` for each that was added out of order
+-- KEYS[1] the lane's state, a hash: token, seq and id of the last event added in order, `gaps` (see gaps.rs), the
+--         `gaps_token` under which those were last kept, and `e:SEQ` = `TIME ID` for each that was added out of order
 -- ARGV    token, acked (what a new state begins behind), time (ms), how long out-of-order events are remembered (ms),
 --         1 when there must be a state, the position to raise the state to after an accepted loss (or 0)
 --
@@ -15,18 +15,25 @@ if not known and ARGV[5] == '1' then
   -- Made now, it would pass for the old one next time.
   return {'LOST', ''}
 end
+-- Any event up to `last` may have been passed. If the outbox has lost its own record of that, all count as passed.
+local function reset_gaps(last, is_lost)
+  redis.call('HSET', state, 'gaps', last == '0' and '0 ' or (is_lost and '0' or last) .. ' 1-' .. last)
+end
+local kept = redis.call('HGET', state, 'gaps_token')
+redis.call('HSET', state, 'token', ARGV[1], 'gaps_token', ARGV[1])
 if not known then
-  redis.call('HSET', state, 'token', ARGV[1], 'seq', ARGV[2], 'id', '', 'gaps', '')
+  redis.call('HSET', state, 'seq', ARGV[2], 'id', '')
+  reset_gaps(ARGV[2])
   return {'NEW', ARGV[2], ''}
 end
-redis.call('HSET', state, 'token', ARGV[1])
--- Version 0.1.1 records no gaps, so it may have passed any event.
 local reached = redis.call('HGET', state, 'seq')
-if not redis.call('HGET', state, 'gaps') then
-  redis.call('HSET', state, 'gaps', reached == '0' and '' or '1-' .. reached)
+-- Version 0.1.1, which records no gaps, has held the lane. If it had this very token, the outbox has lost that lease.
+if kept ~= known then
+  reset_gaps(reached, known == ARGV[1])
 end
 if ARGV[6] ~= '0' and tonumber(reached) < tonumber(ARGV[6]) then
   redis.call('HSET', state, 'seq', ARGV[6], 'id', '')
+  reset_gaps(ARGV[6])
 end
 local answer = {'KNOWN', redis.call('HGET', state, 'seq'), redis.call('HGET', state, 'id')}
 local all = redis.call('HGETALL', state)
