@@ -23,7 +23,7 @@ const ADOPTIONS: &str = "adoptions";
 const DISPUTED_EPOCH: &str = "disputed_epoch";
 const FORKS: &str = "forks";
 
-/// The setting for [`Lineage::idle_before_upgrade`], a JSON array. The SQLite store writes it with its first lease.
+/// The setting for [`Lineage::idle_before_upgrade`], a JSON array. Only the SQLite store writes it.
 pub const IDLE_BEFORE_UPGRADE: &str = "idle_before_upgrade";
 
 /// Older forks are forgotten.

@@ -30,9 +30,14 @@ use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 
-/// Stores [`IDLE_BEFORE_UPGRADE`] once. A lease that was not released may have been used until it expired.
-const RECORD_IDLE: &str = "INSERT OR IGNORE INTO main.litepost_meta (name, value) \
-    SELECT ?1, printf('[%d,%d]', max(renewed_at + iif(owner IS NULL, 0, lease_ms)) + 1, ?2) FROM main.litepost_cursor";
+/// Stores [`IDLE_BEFORE_UPGRADE`] before this version first changes a lease. One that was not released may have been used until it
+/// expired, or until a command of an earlier version took it.
+pub(crate) fn record_idle(tx: &Connection) -> Result<(), StoreError> {
+    let sql = "INSERT OR IGNORE INTO main.litepost_meta (name, value) SELECT ?1, printf('[%d,%d]', 1 + max(\
+        coalesce(max(renewed_at + iif(owner IS NULL, 0, lease_ms)), 0), \
+        coalesce((SELECT at FROM main.litepost_audit ORDER BY audit_id DESC LIMIT 1), 0)), ?2) FROM main.litepost_cursor";
+    tx.run("recording the end of the last lease", sql, params![IDLE_BEFORE_UPGRADE, clock::wall().0]).map(drop)
+}
 
 impl LaneStore {
     /// Asks for a lane. Granted when it is free, or when its row still shows exactly the pulse `observed`, which the
@@ -60,7 +65,7 @@ impl LaneStore {
         }
         let row = read(&tx, destination, lane)?;
         let token = row.token + 1;
-        tx.run(doing, RECORD_IDLE, params![IDLE_BEFORE_UPGRADE, now.0])?;
+        record_idle(&tx)?;
         let sql = "UPDATE main.litepost_cursor SET owner = ?3, holder = ?4, token = ?5, beat = beat + 1, lease_ms = \
              ?6, renewed_at = ?7 WHERE destination = ?1 AND lane = ?2 AND token = ?5 - 1";
         let values = params![destination, lane, claim.owner, claim.holder_json, token, claim.lease_ms, now.0];

@@ -37,7 +37,7 @@ use crate::schema;
 use crate::sqloutbox::{Bridge, Step};
 
 pub use earlier::{Dependent, may_wait_for_earlier};
-pub(crate) use lease::wishes;
+pub(crate) use lease::{record_idle, wishes};
 pub use prune::{CheckpointResult, Mode};
 pub use register::load;
 pub(crate) use register::{decisions, former, split, split_of};

@@ -1,12 +1,11 @@
 //! A ledger whose watermark has passed events, with or without a record of them: none is skipped, and none is repeated.
 
-use litepost_testkit::servers::Redis;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::epochs::restore_in_place;
 use super::ledger::{WAITS, back_up, released_after_the_backup, replay_all, restore, retry, uncertain};
-use crate::recovery::{applied, run, shop, target, write};
+use crate::recovery::{applied, configure, run, shop, target, write};
 use crate::support::Place;
 
 const ONCE: &str = "retry = { max_attempts = 1 }";
@@ -108,6 +107,24 @@ fn an_event_that_was_passed_before_a_restore_in_place_stops_the_destination() {
 }
 
 #[test]
+fn an_event_that_was_passed_before_a_restore_in_place_is_not_skipped_by_a_later_relay() {
+    let place = shop(ONCE);
+    run(&place);
+    write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
+    back_up(&place);
+    target(&place, "INSERT INTO bad VALUES (2)");
+    run(&place);
+    target(&place, "DELETE FROM bad");
+    // A relay that connects saves the watermark, also if it then stops.
+    in_backup(&place, "UPDATE litepost_cursor SET reached = 3");
+    restore_in_place(&place);
+    assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
+    configure(&place, "lanes = 2");
+    run(&place);
+    assert_state(&place, ("1 3 2", ""));
+}
+
+#[test]
 fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
     let place = shop(ONCE);
     target(&place, "INSERT INTO bad VALUES (2)");
@@ -151,22 +168,35 @@ fn a_restore_in_place_stops_the_destination_if_version_0_1_1_delivered_after_the
 
 #[test]
 fn an_upgrade_continues_if_version_0_1_1_delivered_under_the_last_lease() {
-    let place = shop(ONCE);
-    write(&place, &[("a", 1)]);
-    run(&place);
-    write(&place, &[("b", 2), ("c", 3)]);
-    back_up(&place);
-    run(&place);
-    applied_by_0_1_1(&place, 1);
-    under_one_lease(&place);
-    backed_up_by_0_1_1(&place);
-    let copy = Connection::open(place.path("copy.db")).unwrap();
-    let at: i64 = copy.query_row("SELECT updated_at FROM litepost_ledger", [], |row| row.get(0)).unwrap();
-    in_backup(&place, &format!("{HELD}, renewed_at = {at} - 100"));
-    restore_in_place(&place);
-    write(&place, &[("a", 4)]);
-    run(&place);
-    assert_state(&place, ("1 2 3 4", ""));
+    for before_start in ["nothing", "retry", "lanes", "a command of 0.1.1"] {
+        let place = shop(ONCE);
+        write(&place, &[("a", 1)]);
+        run(&place);
+        write(&place, &[("b", 2), ("c", 3)]);
+        back_up(&place);
+        run(&place);
+        applied_by_0_1_1(&place, 1);
+        under_one_lease(&place);
+        backed_up_by_0_1_1(&place);
+        let copy = Connection::open(place.path("copy.db")).unwrap();
+        let at: i64 = copy.query_row("SELECT updated_at FROM litepost_ledger", [], |row| row.get(0)).unwrap();
+        in_backup(&place, &format!("{HELD}, renewed_at = {at} - 100"));
+        if before_start == "a command of 0.1.1" {
+            let audit = format!(
+                "INSERT INTO litepost_audit (at, actor, action, detail) VALUES ({at} + 50, '', 'retry', '{{}}')"
+            );
+            in_backup(&place, &format!("UPDATE litepost_cursor SET owner = NULL; {audit}"));
+        }
+        restore_in_place(&place);
+        match before_start {
+            "retry" => _ = place.litepost(&["retry", "shop.copy"]),
+            "lanes" => configure(&place, "lanes = 2"),
+            _ => {}
+        }
+        write(&place, &[("a", 4)]);
+        run(&place);
+        assert_eq!(applied(&place), "1 2 3 4", "{before_start}");
+    }
 }
 
 #[test]
@@ -265,41 +295,4 @@ fn a_pending_event_whose_retry_version_0_1_1_may_have_forgotten_becomes_a_dead_l
     restore(&place);
     run(&place);
     assert_state(&place, ("1 2 3", "2"));
-}
-
-/// Redis has refused event 2 and added 1 and 3. The outbox is restored in place to when all were pending.
-fn passed_by_redis() -> (Place, Redis) {
-    let (place, server) = (Place::new(), Redis::start());
-    let sink = format!("type = 'redis'\n{ONCE}\nconnection.url = '{}'", server.url());
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
-    place.good(&["migrate"]);
-    run(&place);
-    for topic in ["a", "b", "c"] {
-        place.good(&["enqueue", "--topic", topic, "--payload", "{}"]);
-    }
-    back_up(&place);
-    server.cli(&["SET", "b", "no stream"]);
-    run(&place);
-    server.cli(&["DEL", "b"]);
-    restore_in_place(&place);
-    (place, server)
-}
-
-#[test]
-fn an_event_that_redis_passed_before_a_restore_in_place_stops_the_destination() {
-    let (place, server) = passed_by_redis();
-    for _ in 0..2 {
-        assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
-    }
-    place.good(&["adopt"]);
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(server.cli(&["XLEN", "b"]).trim(), "1");
-}
-
-#[test]
-fn an_event_that_redis_passed_before_a_restore_in_place_is_delivered_by_new_lanes() {
-    let (place, server) = passed_by_redis();
-    place.write("litepost.toml", std::fs::read_to_string(place.path("litepost.toml")).unwrap() + "lanes = 2\n");
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(["a", "b", "c"].map(|stream| server.cli(&["XLEN", stream]).trim().to_owned()), ["1"; 3]);
 }
