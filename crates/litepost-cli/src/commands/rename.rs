@@ -102,6 +102,10 @@ fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) ->
     if !knows(&operator, from)? {
         return Ok(operator.has_renamed(from, &to.name)?.then_some(false));
     }
+    // Without a ledger under the new name, the old one is not moved, so it must not be needed any more.
+    if !to.factory.remembers() {
+        litepost_store::routing::check_ledger_change(&*file.location().store().route_state()?, from, false)?;
+    }
     // A relay that was killed holds its lanes until its lease has run out.
     operator = operator.outlast_leases(from)?;
     match hands::asking(rename(&mut operator, file, from, to, command.hands.dry_run))? {
