@@ -444,6 +444,26 @@ def test_a_moved_table_gets_nothing_from_before_the_old_writer_began(site: Site,
     assert site.rows() == [1, 2]
 
 
+def test_a_table_that_moves_back_gets_no_statement_that_its_last_writer_began_after(site: Site) -> None:
+    def configure(first: list[str], second: list[str]) -> None:
+        configure_writers(site, DB_DIR, first=first, second=second)
+        with (site.folder / "outbox.toml").open("a") as config:
+            config.write("start = 'now'\n")
+
+    configure(["t", "u"], ["v"])
+    site.push([1])
+    site.run("run", "--until-idle")
+    site.push([2])
+    configure(["u"], ["t", "v"])
+    site.run("run", "--until-idle")
+    site.push([3])
+    site.run("run", "--until-idle")
+    configure(["t", "u"], ["v"])
+    site.push([4])
+    site.run("run", "--until-idle")
+    assert site.rows() == [1, 3, 4]
+
+
 def test_a_table_that_moves_by_a_reload_waits_for_the_call_in_flight(site: Site) -> None:
     configure_writers(site, DB_DIR, first=["t"])
     site.push([1])
@@ -560,6 +580,10 @@ def test_a_destination_keeps_its_ledger_after_a_crash_until_it_has_caught_up(sit
     for _ in range(2):
         with pytest.raises(AssertionError, match="was interrupted, and only its ledger"):
             site.run("run", "--until-idle")
+    config = site.folder / "outbox.toml"
+    config.write_text(config.read_text().replace("db.r]", "db.new]"))
+    with pytest.raises(AssertionError, match="was interrupted, and only its ledger"):
+        site.run("rename", "a.r", "a.new")
     site.configure(kind=ledger)
     site.run("run", "--until-idle")
     site.configure()

@@ -105,11 +105,11 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
 
 impl Former<'_> {
     /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
-    /// counts if no SQL destination was ever owed it, because it must not follow the later ones.
+    /// counts if no SQL destination takes it, because it must not follow the later ones.
     pub(super) fn has_settled(&self, event: &Event) -> bool {
         let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
-        let was_never_owed = || takers().next().is_none() && !self.route.is_new && !self.history.is_abandoned(event);
-        let is_past = || takers().any(|route| route.through.is_some()) || was_never_owed();
+        let is_past =
+            || takers().any(|route| route.through.is_some()) || (takers().next().is_none() && !self.route.is_new);
         (self.route.took(event) || (self.route.accepts(event) && self.route.before.contains(event.seq) && is_past()))
             && !self.kept.takes(event)
             && !self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
