@@ -1,7 +1,7 @@
 //! Records the positions that a lane's watermark has passed without adding their events, such as dead letters.
 //!
-//! A failover or a restore may lose the outbox's record of those events, which the watermark would then take for added. Invariant: a gap is
-//! stored before the watermark passes it.
+//! A failover or a restore may lose the outbox's record of those events, which the watermark would then take for added.
+//! Invariant: a gap is stored before the watermark passes it.
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Seq, SeqRanges, Unavailable};
