@@ -26,6 +26,9 @@ const FORKS: &str = "forks";
 /// The setting for [`Lineage::idle_before_upgrade`], a JSON array. Only the SQLite store writes it.
 pub const IDLE_BEFORE_UPGRADE: &str = "idle_before_upgrade";
 
+/// The setting for [`Lineage::new_origin`], a JSON array. Only the SQLite store writes it.
+pub const NEW_ORIGIN: &str = "new_origin";
+
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
 
@@ -114,6 +117,8 @@ pub struct Lineage {
     /// From the end of the last lease of an earlier version to the first lease of this one, in milliseconds. No relay of this
     /// outbox delivered then, so a ledger that moved in that time knows a history which the outbox has lost.
     pub idle_before_upgrade: Range<i64>,
+    /// Where the log ended when a repair last replaced the outbox's origin, and when that was.
+    pub new_origin: Option<(Seq, Millis)>,
 }
 
 impl Lineage {
@@ -134,6 +139,7 @@ impl Lineage {
             filter_changed_at: routing::last_change(store, destination)?,
             carried_over: CarriedOver::read(store, &name)?,
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
+            new_origin: read::<Option<_>>(store, NEW_ORIGIN)?.map(|(head, at)| (Seq(head), Millis(at))),
         })
     }
 

@@ -193,3 +193,22 @@ fn the_sql_formats_run_inside_a_transaction() {
         assert!(place.good(&["migrate", "--database", "shop.db"]).contains("already up to date"), "{format}");
     }
 }
+
+#[test]
+fn a_new_origin_applies_no_statement_twice() {
+    for lost_progress in ["DELETE FROM litepost_cursor", "UPDATE litepost_cursor SET acked = 0, delivered = 0"] {
+        let place = Place::new();
+        place.write("litepost.toml", CONFIG.replace("max_pending = 1000", "retain = '1h'"));
+        Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+        place.good(&["migrate"]);
+        (1..=3).for_each(|n| enqueue(&place, "t", n, None));
+        deliver(&place);
+        enqueue(&place, "t", 4, None);
+        outbox(&place).execute_batch(&format!("DELETE FROM litepost_meta; {lost_progress}")).unwrap();
+        repair(&place);
+        deliver(&place);
+        assert_eq!(applied(&place), [1, 2, 3, 4], "{lost_progress}");
+        let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
+        assert_eq!(column(&place.path("shop.db"), doubtful), [1, 2], "the ledger has the hash of 3");
+    }
+}

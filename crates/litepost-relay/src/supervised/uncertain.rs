@@ -1,4 +1,4 @@
-//! Finds the events that a destination may have applied before the outbox was restored or failed over.
+//! Finds the events that a destination may have applied before the outbox was restored, repaired or failed over.
 //!
 //! They become dead letters. Invariant: such an event is delivered only after an operator has replayed that dead letter.
 
@@ -21,8 +21,8 @@ const READ_AHEAD: i64 = 10_000;
 pub(super) fn rejection() -> Rejection {
     Rejection::never(
         CODE,
-        "the destination may have applied this event before the outbox was restored or failed over; check its data, then \
-         discard this dead letter if the change is there, or replay it if not",
+        "the destination may have applied this event before the outbox was restored, repaired or failed over; check its \
+         data, then discard this dead letter if the change is there, or replay it if not",
     )
 }
 

@@ -4,6 +4,7 @@
 //! same hash, or up to the fork that ended the ledger's term. Even there, the watermark proves only what its gaps show.
 
 mod inherited;
+mod origin;
 
 use std::collections::BTreeMap;
 
@@ -34,8 +35,15 @@ pub struct Statements {
     pub queries: Vec<Guard>,
 }
 
-/// The statements for `who`'s lane; none if no event that the outbox held when the epoch began is pending or a dead letter.
+/// The statements for `who`'s lane.
 pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Unavailable> {
+    let mut statements = of_epochs(who, dialect)?;
+    statements.queries.extend(origin::query(who, dialect)?);
+    Ok(statements)
+}
+
+/// None if no event that the outbox held when the epoch began is pending or a dead letter.
+fn of_epochs(who: &SinkContext, dialect: Dialect) -> Result<Statements, Unavailable> {
     let finished = who.lineage().first_dead.map_or(who.acked, |dead| who.acked.min(dead.0 - 1));
     if who.lineage().ends.last().is_none_or(|end| end.head <= finished) {
         return Ok(Statements::default());
@@ -137,7 +145,10 @@ fn key(row: &[Value]) -> [i64; 3] {
 /// Compares the answers to [`statements`] with the log.
 pub(super) async fn inherit(who: &SinkContext, answers: &[Rows]) -> Result<Inherited, Unavailable> {
     let mut inherited = Inherited::default();
-    let [marks, entries] = answers else { return Ok(inherited) };
+    if let Some(rows) = answers.last() {
+        origin::add(&mut inherited, who, rows).await?;
+    }
+    let [marks, entries, ..] = answers else { return Ok(inherited) };
     let mut by_lane = BTreeMap::<_, Vec<&[Value]>>::new();
     for entry in entries {
         by_lane.entry(key(entry)).or_default().push(entry);

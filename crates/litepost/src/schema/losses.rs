@@ -374,6 +374,9 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
         "UPDATE litepost_meta SET value = lower(hex(randomblob(16))) WHERE name = 'origin';
          UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split; $fence",
     )?;
+    let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
+        SELECT ?1, json_array(coalesce(max(seq), 0), ?2) FROM litepost_outbox";
+    tx.execute(sql, (litepost_store::lineage::NEW_ORIGIN, clock::wall().0)).doing(DOING)?;
     if script.number("$oldest")? > 1 {
         aside::cover_pruned(tx)?;
     }
@@ -382,7 +385,10 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
     )?;
     let mut message = "the outbox's identity. It has a new origin, so destinations start new ledgers".to_owned();
     if repeated > 0 {
-        message = format!("{message}. If they have any of the {repeated} pending events, those are applied twice");
+        message = format!(
+            "{message}. Of the {repeated} pending events, those that a SQL destination may have applied become dead letters, \
+             and other destinations may get them twice"
+        );
     }
     Ok(Loss { table: "litepost_meta", message })
 }
