@@ -242,6 +242,20 @@ pub(crate) fn state_name(store: &dyn RouteState, destination: &str) -> Result<St
     Ok(store.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
 }
 
+/// Records when a destination's first cursor in this outbox was made.
+pub fn record_registration(store: &dyn RouteState, destination: &str, now: Millis) -> Result<(), StoreError> {
+    save(store, &format!("registered_at:{}", state_name(store, destination)?), &now.0)
+}
+
+/// That time, or a later one for a destination of an earlier version; `None` if it is not registered.
+pub fn registered_at(store: &dyn crate::Store, destination: &str) -> Result<Option<Millis>, StoreError> {
+    let lanes = store.read(|state| state.cursors())?.into_iter().filter(|lane| lane.destination == destination);
+    let Some(saved_at) = lanes.map(|lane| lane.updated_at).min() else { return Ok(None) };
+    let routes = store.route_state()?;
+    let recorded: Option<i64> = read(&*routes, &format!("registered_at:{}", state_name(&*routes, destination)?))?;
+    Ok(Some(recorded.map_or(saved_at, Millis)))
+}
+
 fn read<T: DeserializeOwned + Default>(store: &dyn RouteState, name: &str) -> Result<T, StoreError> {
     store.setting(name)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| UNREADABLE))
 }

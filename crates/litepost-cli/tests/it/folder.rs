@@ -67,6 +67,53 @@ fn a_table_that_comes_while_the_relay_runs_is_delivered_from_its_first_event_on(
 }
 
 #[test]
+fn a_table_that_comes_while_no_relay_runs_is_delivered_from_its_first_event_on() {
+    let place = place(&CONFIG.replace("connection", "start = 'now'\nconnection"));
+    enqueue(&place, "before");
+    place.good(&["run", "--until-idle"]);
+    enqueue(&place, "orders");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(written(&place), ["orders"]);
+}
+
+#[test]
+fn a_tenant_that_comes_while_no_relay_runs_is_delivered_from_its_first_event_on() {
+    let place = place(&CONFIG.replace("db_dir = 'data'", "database = '*.db'\nstart = 'now'"));
+    for (file, topic) in [("old.db", "before"), ("new.db", "orders")] {
+        place.good(&["migrate", "--database", file]);
+        place.good(&["enqueue", "--database", file, "--topic", topic, "--payload", "1"]);
+        place.good(&["run", "--until-idle"]);
+    }
+    assert_eq!(written(&place), ["orders"]);
+}
+
+#[test]
+fn a_destination_that_starts_now_does_not_drop_the_backlog_of_a_table_that_it_takes_over() {
+    let place = crate::recovery::shop("");
+    let configure = |one: &str, two: &str| {
+        let sqlite = "type = 'sqlite'\nconnection.path = 'copy.db'";
+        let both =
+            format!("[app.shop.db.one]\n{sqlite}\ntables = {one}\n[app.shop.db.two]\n{sqlite}\ntables = {two}\n");
+        place.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\n{both}"));
+    };
+    let insert = |n: i64| {
+        let payload = format!(r#"{{"sql":"INSERT INTO applied (n) VALUES (?)","args":[{n}]}}"#);
+        place.good(&["enqueue", "--topic", "b", "--type", "sql", "--payload", &payload]);
+    };
+    configure("['a', 'b']", "['c']\nstart = 'now'");
+    insert(1);
+    place.good(&["run", "--until-idle"]);
+    insert(2);
+    configure("['a']", "['b', 'c']\nstart = 'now'");
+    let ended = place.litepost(&["run", "--until-idle"]);
+    assert!(ended.code == 1 && ended.says("remove `start`"), "{ended:#?}");
+    insert(3);
+    configure("['a']", "['b', 'c']");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(crate::recovery::applied(&place), "1 2 3");
+}
+
+#[test]
 fn other_databases_in_the_folder_are_passed_by() {
     let place = place(CONFIG);
     enqueue(&place, "orders");

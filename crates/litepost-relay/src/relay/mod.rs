@@ -16,6 +16,7 @@ mod replaced;
 mod snapshots;
 mod source;
 mod sqlite;
+mod starts;
 mod unrouted;
 mod wal;
 mod writer_journal;

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::{RelayConfig, SourceConfig};
 use super::notifier::Notifier;
 use super::source::{Source, Turns};
+use super::starts;
 use super::unrouted::UnroutedRetention;
 
 /// A stop waits for the deliveries in flight, and a start may ask another relay for its lanes. Both go on after this time.
@@ -132,7 +133,8 @@ impl Fleet {
     }
 
     /// Starts all; the future ends when they are under way.
-    pub(super) fn start(&mut self, sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
+    pub(super) fn start(&mut self, mut sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
+        starts::backdate(&mut sources, |_| false);
         self.turns.count(&sources);
         self.unrouted.configure(&sources);
         let mut started = Vec::with_capacity(sources.len());
@@ -207,9 +209,11 @@ impl Fleet {
     }
 
     /// Carries out another configuration; the answer comes when it is under way.
-    pub(super) fn apply(&mut self, config: RelayConfig, answer: oneshot::Sender<Reloaded>) {
+    pub(super) fn apply(&mut self, mut config: RelayConfig, answer: oneshot::Sender<Reloaded>) {
         // A task that broke down takes no more orders: its file begins anew.
         self.running.retain(Running::works);
+        let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.path).collect();
+        starts::backdate(&mut config.sources, |path| paths.contains(path));
         let mut reloaded = self.compare(&config);
         let mut done = Vec::new();
         let mut wait = || {

@@ -83,6 +83,9 @@ impl LaneStore {
                 insert.execute(params![destination, lane, lanes, begin, now.0, ordering, priority]).doing(doing)?;
             }
         }
+        if found.is_empty() && start != Start::Earliest {
+            litepost_store::lineage::record_registration(&crate::aside::Routes(&*tx), destination, now)?;
+        }
         failpoint::pass(Point::RegisterBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
         failpoint::hit(Point::RegisterAfterCommit);
