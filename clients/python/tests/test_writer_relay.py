@@ -454,6 +454,7 @@ def test_a_table_that_moves_back_gets_no_statement_that_its_last_writer_began_af
     site.push([1])
     site.run("run", "--until-idle")
     site.push([2])
+    site.run("skip", "a.first", "--all")
     configure(["u"], ["t", "v"])
     site.run("run", "--until-idle")
     site.push([3])

@@ -67,9 +67,9 @@ pub struct Configured {
     pub routing: Routing,
     /// Where it starts.
     pub start: Start,
-    /// Whether it skips the settled statements of a table that moves between a ledger and a `writer_class`. The relay guards
-    /// the files of a `db_dir` itself.
-    pub skips_moved: bool,
+    /// Whether the outbox is a file of a `db_dir`. There, a destination that gains a table is registered like a new one, and the
+    /// relay itself guards a move between a ledger and a `writer_class`.
+    pub is_table_file: bool,
 }
 
 impl Configured {
@@ -80,7 +80,7 @@ impl Configured {
         [routing]
             .into_iter()
             .chain(others)
-            .map(|routing| Self { routing: routing.clone(), start, skips_moved: true })
+            .map(|routing| Self { routing: routing.clone(), start, is_table_file: false })
             .collect()
     }
 

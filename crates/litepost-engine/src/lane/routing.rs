@@ -30,7 +30,7 @@ pub(crate) fn filters_of(destinations: &[DestinationConfig], is_table_file: bool
         Configured {
             routing: Routing { destination: name.to_string(), topics, headers, statements_only },
             start: *start,
-            skips_moved: !is_table_file,
+            is_table_file,
         }
     };
     destinations.iter().map(of).collect()

@@ -35,12 +35,13 @@ pub(super) fn routes(
         let (lane, is_known) = (LaneView::load(store, at)?, history.has_closed(&at.destination));
         let before = if is_known { lane.settled(store)? } else { up_to(at.start_after) };
         let is_fresh = lane.top() == at.start_after;
-        let starts_now = Configured::find(wanted, &at.destination).is_some_and(|own| own.start == Start::Now);
+        let from_now = Configured::find(wanted, &at.destination).filter(|own| own.start == Start::Now);
+        let (starts_now, may_cut_backlog) = (from_now.is_some(), from_now.is_some_and(|own| own.is_table_file));
         let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
         // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
-        // too, or cannot give it up yet, or is a writer.
-        let held = if is_fresh { held_topics(store, history, wanted, &routing)? } else { Vec::new() };
+        // too, or cannot give it up yet, or is a writer, or may have a backlog that `start` would leave out.
+        let held = if is_fresh { held_topics(store, history, wanted, &routing, may_cut_backlog)? } else { Vec::new() };
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
             let one = std::slice::from_ref(&pattern);
@@ -57,11 +58,13 @@ pub(super) fn routes(
 }
 
 /// The topics that destinations of the same kind as `heir` give up, and that cannot move yet or may have skip marks to hand over.
+/// With `takes_all`, every topic that they give up.
 fn held_topics(
     store: &dyn RouteState,
     history: &History,
     wanted: &[Configured],
     heir: &Routing,
+    takes_all: bool,
 ) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
     for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only == heir.statements_only) {
@@ -70,7 +73,7 @@ fn held_topics(
             let lane = LaneView::load(store, at)?;
             match gains::require_movable(store, (&lane, route), (history, wanted)) {
                 Err(StoreError::Refused { .. }) => found.extend(lost),
-                Ok(()) if !lane.state.decisions.skips.is_empty() => found.extend(lost),
+                Ok(()) if takes_all || !lane.state.decisions.skips.is_empty() => found.extend(lost),
                 other => other?,
             }
         }

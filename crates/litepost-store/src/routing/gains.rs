@@ -93,6 +93,28 @@ impl<'a> Sources<'a> {
         Ok(found)
     }
 
+    /// Fails if `start = "now"` would leave out a backlog that moves to the `lane` of a `db_dir`'s file. The file cannot show whether
+    /// the destination is new, and so meant to start without it.
+    fn require_no_backlog(&self, store: &dyn RouteState, lane: &LaneView<'_>, to: &Routing) -> Result<(), StoreError> {
+        for other in &self.others {
+            each_event(store, other.lane.floor(), lane.at.start_after, |envelope| {
+                let event = envelope.event();
+                let moves = to.takes(&event) && other.is_owed(&event) && other.gives_up(&event, to);
+                if !moves || other.lane.state.decisions.skips.contains(&event.seq) {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                let (old, new) = (other.route.destination(), &to.destination);
+                Err(StoreError::Refused {
+                    message: format!(
+                        "{old} has pending events, which {new} would leave out because of start = \"now\""
+                    ),
+                    way_out: "remove `start` to deliver them there, or deliver or skip them under the previous configuration",
+                })
+            })?;
+        }
+        Ok(())
+    }
+
     fn offers(&self, event: &Event, to: &Routing) -> bool {
         let pending = || self.others.iter().filter(|other| other.is_owed(event));
         let is_received =
@@ -187,6 +209,9 @@ pub(super) fn plan(
         return Plan::read(store, lane, routing, (lane.floor(), now), |_, is_blocked| is_blocked);
     }
     let sources = Sources::load(store, history, wanted, (routing, &gained))?;
+    if next.is_table_file && next.start == Start::Now {
+        sources.require_no_backlog(store, lane, routing)?;
+    }
     // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of what it was owed.
     let dead =
         if is_new { store.dead_positions(Some(&routing.destination), Seq::ZERO, start_after)? } else { Vec::new() };

@@ -30,7 +30,7 @@ pub(super) struct Former<'a> {
 /// Whether a table's move from `old` to the lane `at` follows these rules.
 fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> bool {
     let is_mixed = at.has_ledger != old.has_ledger;
-    heir.routing.statements_only && if is_mixed { heir.skips_moved } else { !at.has_ledger }
+    heir.routing.statements_only && if is_mixed { !heir.is_table_file } else { !at.has_ledger }
 }
 
 /// Runs before a destination begins or ceases to keep a ledger. Fails if only that ledger shows what an interrupted relay has
@@ -97,7 +97,7 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
             let kept = topics::patterns(&route.routing.topics).into_iter().filter(|table| !moved.contains(table));
             let routing =
                 Routing { topics: TopicFilter::parse(kept).map_err(|_| BAD_SETTING)?, ..route.routing.clone() };
-            found.push(Configured { routing, start: Start::Earliest, skips_moved: false });
+            found.push(Configured { routing, start: Start::Earliest, is_table_file: false });
         }
     }
     Ok(found)
