@@ -36,6 +36,7 @@ pub(crate) use self::routing::filters_of;
 use crate::coverage::Coverage;
 use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
 use crate::meter::Meter;
+use crate::out_of_order::Unrecorded;
 use crate::outbox::Outbox;
 use crate::pace::Pace;
 use crate::pulse::Beat;
@@ -138,6 +139,7 @@ pub(crate) struct Standing {
     restarts: i64,
     lineage: Arc<Lineage>,
     passed: Passed,
+    pub(crate) unrecorded: Unrecorded,
     former: Arc<[FormerSplit]>,
     /// What the destination is known to remember, if it is one that keeps positions itself.
     pub(crate) reached: Seq,
@@ -342,6 +344,7 @@ impl LaneTask {
             restarts,
             lineage: Arc::new(lineage),
             passed: Passed::default(),
+            unrecorded: Unrecorded::default(),
             former: row.former,
             reached: row.reached,
             head,
@@ -445,7 +448,7 @@ impl LaneTask {
             })
             .with_restarts(standing.restarts)
             .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
-            .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed))
+            .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed), standing.unrecorded.clone())
             .with_writer(writer, lease.clone())
             .with_head(move || {
                 let reader = heads.clone();

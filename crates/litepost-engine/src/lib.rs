@@ -22,6 +22,7 @@ mod lease;
 pub mod loss;
 pub mod meter;
 mod orders;
+pub mod out_of_order;
 mod outbox;
 mod pace;
 mod pulse;

@@ -111,17 +111,26 @@ pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &Si
 /// As [`stopped`], for a ledger that is at `remembered`.
 #[must_use]
 pub fn stop(context: &SinkContext, confirmed: Seq, remembered: Option<Seq>) -> Unavailable {
-    let destination = &context.destination;
     let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
-    stopped(
+    stop_for(
         context,
         &format!(
             "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records \
-             {remembers}. It may have been restored, replaced, or failed over to a lagging replica"
+             {remembers}"
         ),
-        &format!(
-            "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
-             `litepost skip {destination} --lost` to continue without them"
-        ),
+    )
+}
+
+pub(crate) fn stop_for(context: &SinkContext, loss: &str) -> Unavailable {
+    let cause = format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica");
+    stopped(context, &cause, &remedy(&context.destination))
+}
+
+/// What an operator can do about a SQL destination that has lost data.
+#[must_use]
+pub fn remedy(destination: &str) -> String {
+    format!(
+        "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
+         `litepost skip {destination} --lost` to continue without them"
     )
 }

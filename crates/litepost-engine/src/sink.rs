@@ -17,6 +17,7 @@ use litepost_store::lineage::{Lineage, Signature};
 use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
+use crate::out_of_order::{Stamp, Unrecorded};
 use crate::saved::Saved;
 use crate::writer::WriterHandle;
 
@@ -217,6 +218,15 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
+    /// The newest [`Stamp`] of each row of the ledger, in all epochs. Changes nothing. `Ok(None)`: it keeps no ledger.
+    #[doc(hidden)]
+    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
+        Box::pin(async move {
+            let Some(inner) = self.wrapped_factory() else { return Ok(None) };
+            inner.stamps(who).await
+        })
+    }
+
     /// Moves the ledger rows of `from`, in all epochs, to the destination name `to`, in one transaction. Does nothing
     /// if there are none. A destination that answers [`SinkFactory::ledger`] must implement it.
     fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
@@ -382,6 +392,7 @@ pub struct LogPeek {
     restarts: i64,
     lineage: Arc<Lineage>,
     passed: Passed,
+    pub(crate) unrecorded: Unrecorded,
     uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
 }
 
@@ -427,8 +438,8 @@ impl LogPeek {
         Self { restarts, ..self }
     }
 
-    pub(crate) fn with_history(self, lineage: Arc<Lineage>, passed: Passed) -> Self {
-        Self { lineage, passed, ..self }
+    pub(crate) fn with_history(self, lineage: Arc<Lineage>, passed: Passed, unrecorded: Unrecorded) -> Self {
+        Self { lineage, passed, unrecorded, ..self }
     }
 
     pub(crate) fn with_writer(self, writer: WriterHandle, lease: Lease) -> Self {

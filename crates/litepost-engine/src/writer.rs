@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::heartbeat::Heartbeats;
 use crate::housekeeping::Housekeeping;
+use crate::out_of_order::Unrecorded;
 use crate::outbox::{LaneConnection, Outbox};
 use crate::{clock, explain};
 
@@ -45,6 +46,8 @@ enum Message {
 
 struct Pending {
     lease: Lease,
+    /// Recorded first.
+    unrecorded: Unrecorded,
     settlement: Settlement,
     reply: Reply<Settled>,
 }
@@ -82,8 +85,13 @@ impl WriterHandle {
         self.run(|worker| call(worker.connection.lanes())).await
     }
 
-    pub(crate) async fn settle(&self, lease: Lease, settlement: Settlement) -> Result<Settled, WriteError> {
-        self.ask(|reply| Message::Settle(Box::new(Pending { lease, settlement, reply }))).await
+    pub(crate) async fn settle(
+        &self,
+        lease: Lease,
+        unrecorded: Unrecorded,
+        settlement: Settlement,
+    ) -> Result<Settled, WriteError> {
+        self.ask(|reply| Message::Settle(Box::new(Pending { lease, unrecorded, settlement, reply }))).await
     }
 
     pub(crate) async fn acquire(
@@ -319,7 +327,9 @@ impl Worker {
         let mut told = false;
         loop {
             let items: Vec<_> = batch.iter().map(|p| (&p.lease, &p.settlement)).collect();
-            match self.connection.lanes().settle(&items, clock::wall()) {
+            let lanes = self.connection.lanes();
+            let recorded = batch.iter().try_for_each(|pending| pending.unrecorded.record(lanes, &pending.lease));
+            match recorded.and_then(|()| lanes.settle(&items, clock::wall())) {
                 Ok(outcomes) => {
                     for pending in &batch {
                         self.house.settled(pending.settlement.added.total());

@@ -25,6 +25,7 @@ use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention,
 use litepost_store::lease::Shown;
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
+use litepost_store::out_of_order;
 use litepost_store::routing::{self, Configured, RouteState as _, Routed};
 use litepost_store::{LaneWrite, Loaded, Store as _, StoreError};
 use tokio_postgres::Row;
@@ -217,6 +218,14 @@ impl LaneWrite for Lanes {
 
     fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
         loss::report(&self.db, lease, generation, report)
+    }
+
+    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
+        out_of_order::Record::read(&self.db, destination)
+    }
+
+    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
+        out_of_order::record(&self.db, lease, applied)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

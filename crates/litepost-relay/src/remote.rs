@@ -7,7 +7,8 @@
 use litepost::operate::{Lost, LostLane};
 use litepost::{LedgerProblem, Problem, StoreError};
 use litepost_core::{Seq, Unavailable};
-use litepost_engine::loss::{EarlierLoss, behind, in_earlier_epoch};
+use litepost_engine::loss::{self, EarlierLoss, behind, in_earlier_epoch};
+use litepost_engine::out_of_order::{self, Record, Stamp};
 use litepost_sql::ledger;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, Lineage, UnknownEpochs};
@@ -25,7 +26,8 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
     for (destination, _) in &outbox.routes {
         let history = LaneHistory::read(&*reader.snapshot()?, &destination.name)?;
         let who = LedgerOf { origin: origin.clone(), epoch, destination: destination.name.to_string() };
-        let (rows, earlier) = match ask(destination, &who, &history).await {
+        let record = Record::read(&*outbox.location().store().route_state()?, &who.destination)?;
+        let Found { rows, earlier, kept } = match ask(destination, &who, &history, &record).await {
             Ok(Some(found)) => found,
             Ok(None) => continue,
             Err(unavailable) => {
@@ -34,11 +36,15 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
                 continue;
             }
         };
-        let confirmed = history.confirmed();
+        let (confirmed, reported) = (history.confirmed(), problems.len());
         let earlier = earlier.iter().flat_map(|loss| behind(&loss.confirmed, &loss.rows));
         for (LostLane { lane, remembered, .. }, confirmed) in behind(&confirmed, &rows).chain(earlier) {
             let remembered = remembered.unwrap_or_default();
             problems.push(problem(&who, lane, LedgerProblem::TargetBehind { confirmed, remembered }));
+        }
+        if let Some(stamp) = kept.iter().find(|kept| kept.at != Stamp::COMPLETE && problems.len() == reported) {
+            let (cause, remedy) = (out_of_order::LOSS.to_owned(), loss::remedy(&who.destination));
+            problems.push(problem(&who, stamp.lane, LedgerProblem::DataLost { cause, remedy }));
         }
         match destination.factory.signatures(&who).await {
             Ok(signatures) if signatures.is_empty() => {}
@@ -85,7 +91,7 @@ pub enum Loss {
     Unreachable(String),
     /// Its ledger is older than anything that the file knows of its lanes.
     TooOld,
-    /// What it lacks; no lane when it has everything.
+    /// What it lacks; [empty](Lost::is_empty) when it has everything.
     Of(Lost),
 }
 
@@ -95,11 +101,15 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
     let splits = history.splits_that_count();
-    let (confirmed, newest, rows) = match ask(destination, &who, &history).await {
-        Ok(Some((_, Some(loss)))) => (loss.confirmed, loss.generation, loss.rows),
-        Ok(Some((rows, None))) => (history.confirmed(), rows.iter().map(|row| row.generation).max(), rows),
+    let record = Record::read(&*outbox.location().store().route_state()?, &who.destination)?;
+    let Found { rows, earlier, kept } = match ask(destination, &who, &history, &record).await {
+        Ok(Some(found)) => found,
         Ok(None) => return Ok(Loss::NoLedger),
         Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
+    };
+    let (confirmed, newest, rows) = match earlier {
+        Some(loss) => (loss.confirmed, loss.generation, loss.rows),
+        None => (history.confirmed(), rows.iter().map(|row| row.generation).max(), rows),
     };
     let lanes: Vec<LostLane> = behind(&confirmed, &rows).map(|(lost, _)| lost).collect();
     // Without its own row a lane goes by the rows of before, and the last of those must be known.
@@ -112,17 +122,30 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let of_newest = rows.iter().filter(|row| Some(row.generation) == newest);
     let all_up_to = Seq(of_newest.map(|row| row.seq).min().unwrap_or(0));
     let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.seq))).collect();
-    Ok(Loss::Of(Lost { lanes, marks, all_up_to }))
+    Ok(Loss::Of(Lost { lanes, marks, all_up_to }.with_stamps(&kept)))
 }
 
-/// The ledger's rows of the present epoch, and what it has lost of an earlier one; `None` if there is no ledger.
+/// What a ledger holds.
+struct Found {
+    /// Its rows of the present epoch.
+    rows: Vec<LedgerRow>,
+    /// What it has lost of an earlier one.
+    earlier: Option<EarlierLoss>,
+    /// See [`Record::compare`].
+    kept: Vec<Stamp>,
+}
+
+/// `None` if there is no ledger.
 async fn ask(
     destination: &Destination,
     who: &LedgerOf,
     history: &LaneHistory,
-) -> Result<Option<(Vec<LedgerRow>, Option<EarlierLoss>)>, Unavailable> {
+    record: &Record,
+) -> Result<Option<Found>, Unavailable> {
     let Some(rows) = destination.factory.ledger(who).await? else { return Ok(None) };
-    Ok(Some((rows, in_earlier_epoch(&*destination.factory, who, history.carried_over()).await?)))
+    let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over()).await?;
+    let stamps = if record.is_empty() { None } else { destination.factory.stamps(who).await? };
+    Ok(Some(Found { rows, earlier, kept: stamps.map(|found| record.compare(who.epoch, &found)).unwrap_or_default() }))
 }
 
 fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {

@@ -12,6 +12,7 @@ use crate::StoreError;
 use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use crate::lineage::Lineage;
 use crate::loss::LossReport;
+use crate::out_of_order;
 use crate::routing::{Configured, LanePosition, Routed};
 
 /// The answer to [`LaneWrite::load_until`].
@@ -169,6 +170,12 @@ pub trait LaneWrite: Send {
 
     /// Records what a lane of this generation has found out about lost data.
     fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError>;
+
+    /// Reads which events the destination has applied out of log order.
+    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError>;
+
+    /// Adds transactions to that record, unless the lease is lost. Those of one lane are ascending.
+    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError>;
 
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;

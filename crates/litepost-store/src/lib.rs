@@ -28,6 +28,8 @@ pub mod locate;
 pub mod loss;
 pub mod operations;
 #[doc(hidden)]
+pub mod out_of_order;
+#[doc(hidden)]
 pub mod platform;
 pub mod quote;
 pub mod receipts;

@@ -35,13 +35,13 @@ use litepost_core::{Event, Seq};
 
 pub use self::change::{FilterChange, Routed, check_routing, filter_change, needs_ledger, set_routing, unfinished};
 pub use self::ending::{
-    FinalState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted, rename,
-    restarts, with_new_lanes,
+    FinalState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted,
+    queue_lost, rename, restarts, with_new_lanes,
 };
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
 pub use self::moved::{Predecessor, is_taking_over, predecessors};
-pub(crate) use self::ranges::settled_in_lane;
+pub(crate) use self::ranges::{common, settled_in_lane, span, top};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub(crate) use self::routes::last_change;
 pub use self::routes::{Era, filter, first_era, has_taken, routes_version};

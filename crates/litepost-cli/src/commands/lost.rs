@@ -56,7 +56,7 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
             },
         },
         Loss::Unreachable(_) => Answer::Unknown,
-        Loss::Of(lost) if lost.lanes.is_empty() => Answer::Intact,
+        Loss::Of(lost) if lost.is_empty() => Answer::Intact,
         Loss::Of(_) | Loss::TooOld => Answer::Lost(Failure::user(
             format!("{name} has lost events that it had confirmed; it may have been restored from a backup"),
             format!("restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"),

@@ -125,11 +125,6 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
             output::count(rewound.events, "event")
         ))?;
     }
-    if command.lost {
-        out.line(
-            "not included: events that were failed, paused or scheduled at the time of the backup and applied later",
-        )?;
-    }
     out.flush()
 }
 

@@ -12,6 +12,7 @@ use litepost_store::lanes::{Lease, Settled};
 
 use super::quotation::PayloadWords;
 use crate::clock;
+use crate::out_of_order::Unrecorded;
 use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
 
@@ -84,6 +85,7 @@ impl FailureLog {
         writer: WriterHandle,
         reader: ReaderHandle,
         lease: Lease,
+        unrecorded: Unrecorded,
         settlement: Settlement,
     ) -> BoxFuture<'static, Result<Settled, WriteError>> {
         let (failures, destination) = (self.select(&settlement), Arc::clone(&lease.destination));
@@ -94,7 +96,7 @@ impl FailureLog {
                 let events = reader.fetch(vec![failure.seq]).await.unwrap_or_default();
                 described.push(failure.about(events.first().map(|event| &**event)));
             }
-            let settled = writer.settle(lease, settlement).await;
+            let settled = writer.settle(lease, unrecorded, settlement).await;
             if matches!(settled, Ok(Settled::Committed | Settled::Unsynced)) {
                 for failure in described {
                     failure.log(&destination);

@@ -218,7 +218,8 @@ impl<'a> LeaseSession<'a> {
 
     fn settle(&mut self, settlement: Settlement) {
         let (id, reader) = (settlement.id.unwrap_or(SettlementId(0)), self.task.reader.of(&self.identity));
-        let settled = self.failures.settle(self.task.writer.clone(), reader, self.lease.clone(), settlement);
+        let (lease, unrecorded) = (self.lease.clone(), self.standing.unrecorded.clone());
+        let settled = self.failures.settle(self.task.writer.clone(), reader, lease, unrecorded, settlement);
         self.settling = Some(settled.map(move |settled| (id, settled)).boxed());
     }
 

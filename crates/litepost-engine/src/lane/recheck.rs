@@ -8,8 +8,8 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Seq};
 
-use crate::clock;
 use crate::sink::{SinkContext, SinkFactory};
+use crate::{clock, out_of_order};
 
 /// Between two checks. Each opens a connection, so many lanes check less often.
 const EVERY_MS: i64 = 20_000;
@@ -39,7 +39,7 @@ impl Recheck {
 
     /// Returns the error to report once the destination has lost events. Dropping the future loses nothing.
     pub(super) async fn loss(&mut self, confirmed: Seq) -> String {
-        if confirmed == Seq::ZERO && !self.factory.is_exclusive() {
+        if confirmed == Seq::ZERO && !self.factory.is_exclusive() && !self.factory.remembers() {
             return std::future::pending().await;
         }
         if std::mem::replace(&mut self.confirmed, confirmed) != confirmed {
@@ -67,6 +67,12 @@ impl Recheck {
         let (factory, confirmed) = (Arc::clone(&self.factory), self.confirmed);
         let context = SinkContext { confirmed: confirmed.0, ..self.context.clone() };
         async move {
+            if out_of_order::is_lost(&*factory, &context).await.ok()? {
+                return Some(out_of_order::LOSS.to_owned());
+            }
+            if confirmed == Seq::ZERO && !factory.is_exclusive() {
+                return None;
+            }
             let (who, own) = (context.ledger_of(), (context.generation, context.lane.index));
             let rows = if confirmed == Seq::ZERO { None } else { factory.ledger(&who).await.ok()? };
             let Some(rows) = rows else { return Some(factory.recheck(&context).await.ok()??.message) };

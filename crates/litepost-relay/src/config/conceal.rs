@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::mask::{self, HIDDEN, Secrets};
 use litepost_core::{Outcome, Rejection, Seq, Unavailable};
 use litepost_store::lineage::Signature;
+use litepost_store::out_of_order::Stamp;
 
 use super::reader::{Entry, Node, Value};
 use super::secrets::{REFERENCES, is_secret};
@@ -121,6 +122,10 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
 
     fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
         Box::pin(async move { self.inner.signatures(who).await.map_err(|error| self.error(error)) })
+    }
+
+    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
+        Box::pin(async move { self.inner.stamps(who).await.map_err(|error| self.error(error)) })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

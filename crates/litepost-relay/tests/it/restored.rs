@@ -1,5 +1,6 @@
 //! A SQL target that was put back to an earlier state: nothing goes on as if it had everything, and it gets what it lacks once.
 
+use litepost::operate::Scope;
 use litepost_core::Seq;
 use litepost_relay::config::{Config, OutboxFile, Purpose};
 use litepost_relay::relay::{Drained, RunReport};
@@ -71,6 +72,38 @@ async fn a_target_that_was_restored_from_its_backup_is_noticed_and_gets_what_it_
         assert_eq!(accepted, Seq(5));
         desk.drain_everything().await;
         assert_eq!(rows(), "1 2 3 4 5 6", "{}", target.kind());
+        desk.verify();
+    }
+}
+
+/// The watermark does not move for a paused key, so only the stamp shows the loss.
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_were_applied_out_of_order_are_missed_and_applied_again() {
+    for target in Target::all() {
+        target.sql(STOCK);
+        let mut desk = Desk::new();
+        with_lanes(&target, &desk, 1);
+        desk.drain_everything().await;
+        let key = |n: i64| Scope::Key(n.to_string());
+        for n in 1..=3 {
+            desk.statement(&n.to_string(), "INSERT INTO stock VALUES (?, 1)", &[n]);
+        }
+        desk.deed(move |operator| [1, 2].map(|n| operator.pause("shop.copy", &key(n)).unwrap())).await;
+        desk.drain().await;
+        for n in [2, 1] {
+            target.sql("DROP TABLE IF EXISTS backup");
+            target.sql("CREATE TABLE backup AS SELECT * FROM litepost_ledger_event");
+            desk.deed(move |operator| operator.resume("shop.copy", &key(n)).unwrap()).await;
+            desk.drain().await;
+        }
+        target.sql("DELETE FROM stock WHERE id = 1");
+        target.sql("DELETE FROM litepost_ledger_event");
+        target.sql("INSERT INTO litepost_ledger_event SELECT * FROM backup");
+        assert!(errors(&desk.drain().await).contains("has lost data"), "{}", target.kind());
+        apply_what_is_lost(&desk).await;
+        desk.drain_everything().await;
+        assert_eq!(target.rows("SELECT id FROM stock ORDER BY id"), "1 2 3", "{}", target.kind());
+        assert_eq!(remote::compare(&outbox(&desk)).await.unwrap(), [], "{}", target.kind());
         desk.verify();
     }
 }

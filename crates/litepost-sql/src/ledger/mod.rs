@@ -15,6 +15,7 @@ mod gaps;
 pub mod hash;
 pub mod rename;
 pub mod signatures;
+pub mod stamps;
 mod state;
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use litepost_engine::sink::{LedgerOf, SinkContext};
 pub use self::alarms::{alarm, dispute, lost_in_failover, passed_in_failover};
 pub use self::gaps::{Gap, complement};
 pub use self::hash::hash;
+use self::stamps::SEQ as STAMP;
 use crate::dialect::{Arguments, Dialect, translate};
 pub use state::{Change, Remembered, State};
 
@@ -98,6 +100,7 @@ pub struct Ledger {
     insert_event: Text,
     forget: [Text; 2],
     forget_gaps: Text,
+    forget_stamp: Text,
     settled_by_all: i64,
 }
 
@@ -218,17 +221,21 @@ impl Ledger {
                 ),
                 8,
             )?,
-            read_events: text(&format!("SELECT seq, hash FROM litepost_ledger_event WHERE {WHO}"), 5)?,
+            read_events: text(&format!("SELECT seq, hash, applied_at FROM litepost_ledger_event WHERE {WHO}"), 5)?,
             former_events: text(
                 &format!(
-                    "SELECT generation, seq, hash, lane FROM litepost_ledger_event WHERE {WHOSE} AND generation < ?4"
+                    "SELECT generation, seq, hash, lane, applied_at FROM litepost_ledger_event WHERE {WHOSE} AND generation < ?4"
                 ),
                 4,
             )?,
             insert_event: text(INSERT_EVENT, 8)?,
             forget: [text(&keep, 8)?, text(&forget, 8)?],
             // Gaps beyond the watermark remain if someone has deleted the lane's row.
-            forget_gaps: text(&format!("{FORGET} {WHO} AND seq < 0 AND (applied_at < ?6 OR seq < ?7)"), 7)?,
+            forget_gaps: text(
+                &format!("{FORGET} {WHO} AND seq < 0 AND seq > {STAMP} AND (applied_at < ?6 OR seq < ?7)"),
+                7,
+            )?,
+            forget_stamp: text(&format!("{FORGET} {WHO} AND seq = {STAMP}"), 5)?,
         })
     }
 
@@ -247,7 +254,7 @@ impl Ledger {
         self.of_split(&self.others, [Value::Integer(self.lanes)])
     }
 
-    /// `generation, seq, hash, lane` of what earlier splits have applied out of order, and of their gaps.
+    /// `generation, seq, hash, lane, applied_at` of what earlier splits have applied out of order, and of their gaps.
     pub fn former_events(&self) -> (&str, Vec<Value>) {
         self.of_split(&self.former_events, [])
     }

@@ -9,11 +9,13 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split, Unavailable, Value};
+use litepost_engine::out_of_order::Stamp;
 use litepost_engine::sink::{SinkContext, Uncertain};
 
 use super::alarms::{passed_in_failover, unknown_progress};
 use super::earlier::{self, Inherited, Rows, Span};
 use super::gaps::{Gap, Gaps, stamp};
+use super::stamps::Stamps;
 use super::{Guard, Ledger, Mark, alarm, event_at, former, hash, integer, other_mark, text};
 
 /// What the target remembers of a lane.
@@ -31,6 +33,7 @@ pub struct State {
     /// The lanes of earlier splits, until they are compared with the outbox.
     former_rows: Vec<FormerRow>,
     gaps: Gaps,
+    stamps: Stamps,
     /// See [`Gaps::passed`].
     passed: SeqRanges,
     /// The rows of earlier epochs, until they are compared with the log.
@@ -62,6 +65,8 @@ pub struct Remembered {
     pub events: Vec<Vec<Value>>,
     /// The answer to [`Ledger::former_events`].
     pub former_events: Vec<Vec<Value>>,
+    /// The result of [`super::stamps::read`].
+    pub stamps: Vec<Stamp>,
     /// The answers to the queries of [`earlier::statements`].
     pub earlier: Vec<Rows>,
     /// The result of [`super::signatures::check`].
@@ -79,7 +84,7 @@ impl State {
         let (gaps, former_rows) = (Gaps::read(&own, &mark), former_rows(who, &remembered));
         let (former, passed) = (without_passed(former, who, &former_rows), gaps.passed(who));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
-        let reached = Arc::new(AtomicI64::new(mark.seq));
+        let (reached, stamps) = (Arc::new(AtomicI64::new(mark.seq)), Stamps::new(who, &remembered));
         let (earlier, shared, inherited) = (remembered.earlier, remembered.shared, Arc::default());
         Ok(Self {
             ledger,
@@ -89,6 +94,7 @@ impl State {
             former_marks,
             former_rows,
             gaps,
+            stamps,
             passed,
             earlier,
             inherited,
@@ -152,7 +158,8 @@ impl State {
                 None => return Err(alarm(who, seq, "the log ends before that position")),
             }
         }
-        self.require_known_progress(who).await
+        self.require_known_progress(who).await?;
+        self.stamps.compare_with_outbox(who).await
     }
 
     /// Refuses a watermark that is beyond the outbox's if the events between them are unknown. `adopt` makes them dead letters.
@@ -226,9 +233,11 @@ impl State {
             return (guards.collect(), Change::Mark(mark, gaps.last().copied()));
         }
         let hashes: Vec<(i64, String)> = events.iter().map(|event| (event.seq.0, hash(event))).collect();
+        let (at, stamping) = self.stamps.next(&self.ledger, at);
         let mut guards = vec![self.ledger.hold(&self.mark)];
+        guards.extend(stamping);
         guards.extend(hashes.iter().map(|(seq, hash)| self.ledger.remember(*seq, hash, at)));
-        (guards, Change::Events(hashes))
+        (guards, Change::Events(at, hashes))
     }
 
     /// Whether [`State::advance`] is all that the ledger needs for these events.
@@ -253,8 +262,10 @@ impl State {
                 self.reached.store(mark.seq, Ordering::Relaxed);
                 self.mark = mark;
             }
-            Change::Events(events) => {
+            Change::Held => self.mark.updated_at += 1,
+            Change::Events(stamp, events) => {
                 self.mark.updated_at += 1;
+                self.stamps.committed(stamp, events.iter().map(|(seq, _)| Seq(*seq)));
                 self.events.extend(events);
             }
         }
@@ -294,6 +305,8 @@ fn without_passed(former: Vec<FormerLanes>, who: &SinkContext, rows: &[FormerRow
 pub enum Change {
     /// The watermark moves, perhaps past gaps, of which this is the newest.
     Mark(Mark, Option<Gap>),
-    /// Events out of order are remembered.
-    Events(Vec<(i64, String)>),
+    /// Events out of order are remembered, under this stamp.
+    Events(i64, Vec<(i64, String)>),
+    /// Only [`Ledger::hold`] is written.
+    Held,
 }

@@ -111,7 +111,11 @@ fn carry_over(tx: &dyn AdminTx) -> Result<(), StoreError> {
     let epoch = tx.identity()?.epoch;
     let destinations: BTreeSet<String> = tx.cursors()?.into_iter().map(|lane| lane.destination).collect();
     destinations.iter().try_for_each(|destination| {
-        let record = LaneHistory::read(tx, destination)?.carry_over(epoch, tx.has_lost_data(destination)?);
+        let is_stopped = tx.has_lost_data(destination)?;
+        if is_stopped {
+            crate::out_of_order::Record::read(tx.routes(), destination)?.keep_stop(tx.routes(), epoch)?;
+        }
+        let record = LaneHistory::read(tx, destination)?.carry_over(epoch, is_stopped);
         tx.save_carried_over(destination, record.as_ref())
     })
 }

@@ -176,6 +176,7 @@ pub(super) fn require_unblocked(state: &dyn Snapshot, destination: &str) -> Resu
 pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost(tx, destination)?;
     tx.save_carried_over(destination, None)?;
+    crate::out_of_order::Record::read(tx.routes(), destination)?.delete(tx.routes())?;
     let old = OldLanes::read(tx, destination)?;
     if !old.has_ledger() {
         return Ok(());

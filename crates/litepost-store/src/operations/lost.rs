@@ -18,8 +18,9 @@ use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
 use crate::ledger::{CarriedOver, LaneHistory};
-use crate::routing::lost_after;
+use crate::out_of_order::{Comparison, Record, Stamp};
 use crate::routing::undelivered::Undelivered;
+use crate::routing::{common, lost_after, queue_lost, span, top};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a destination has lost, according to its ledger.
@@ -27,10 +28,35 @@ use crate::snapshot::{Cursor, Snapshot};
 pub struct Lost {
     /// The lanes that lack events.
     pub lanes: Vec<LostLane>,
-    /// The ledger's watermarks: lane assignment, lane and position.
+    /// The ledger's watermarks: lane assignment, lane and position. Entries with a negative lane assignment describe the events
+    /// that were applied out of log order; pass them on unchanged.
     pub marks: Vec<(i64, u32, Seq)>,
     /// Up to here, the destination has every event that was delivered in order, of any lane.
     pub all_up_to: Seq,
+}
+
+impl Lost {
+    /// Whether the destination has everything.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.lanes.is_empty() && self.stamps().iter().all(|kept| kept.at == Stamp::COMPLETE)
+    }
+
+    /// Adds the result of [`Record::compare`]. It goes into `marks`, because another field would break this struct's literals.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_stamps(mut self, kept: &[Stamp]) -> Self {
+        self.marks.extend(kept.iter().map(|kept| (-(kept.epoch << 32 | kept.generation), kept.lane, Seq(kept.at))));
+        self
+    }
+
+    fn stamps(&self) -> Vec<Stamp> {
+        let stamp = |&(both, lane, at): &(i64, u32, Seq)| {
+            let both = both.checked_neg().filter(|both| *both > 0)?;
+            Some(Stamp { epoch: both >> 32, generation: both & i64::from(u32::MAX), lane, at: at.0 })
+        };
+        self.marks.iter().filter_map(stamp).collect()
+    }
 }
 
 /// A lane that lacks events.
@@ -56,6 +82,17 @@ struct LaneLoss {
     split: Split,
 }
 
+/// How a destination gets its lost events again.
+struct Recovery {
+    answer: Rewound,
+    /// The lanes that move back.
+    lanes: Vec<LaneLoss>,
+    /// The events that were applied out of log order.
+    out_of_order: Comparison,
+    /// The events up to here are left out.
+    least: Seq,
+}
+
 /// What is not read again although it follows the position that a lane moves back to.
 #[derive(Default)]
 struct PassedOver {
@@ -72,8 +109,11 @@ impl Operator {
             let former = tx.former_splits(destination)?.into_iter().filter(|former| former.counts);
             let current = cursors::of(&*tx, Some(destination))?.into_iter().map(|lane| lane.reached);
             let earlier = carried_over(&*tx, destination)?.into_iter().map(|(.., reached)| reached);
-            let reached =
+            let mut reached =
                 former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
+            if !Record::read(tx.routes(), destination)?.is_empty() {
+                reached = cursors::of(&*tx, Some(destination))?.iter().map(Cursor::furthest).fold(reached, Seq::max);
+            }
             if reached == Seq::ZERO {
                 return Err(refused(
                     format!("{destination} has not confirmed any events, so it cannot have lost any"),
@@ -94,34 +134,40 @@ impl Operator {
         from: Option<RewindTo>,
     ) -> Result<Rewound, StoreError> {
         if self.dry_run {
-            return self.read(|state| plan(state, destination, lost, from, Seq::ZERO)).map(|(answer, _)| answer);
+            return self.read(|state| plan(state, destination, lost, from, Seq::ZERO)).map(|recovery| recovery.answer);
         }
         let (mut scanned, mut letters, mut search_from) = (BTreeMap::new(), BTreeSet::new(), Seq::ZERO);
         let preview = self.read(|state| {
             // A refusal may no longer apply once the relay has saved its progress.
-            let Ok((preview, lanes)) = plan(state, destination, lost, from, Seq::ZERO) else { return Ok(None) };
+            let Ok(Recovery { answer, lanes, out_of_order, .. }) = plan(state, destination, lost, from, Seq::ZERO)
+            else {
+                return Ok(None);
+            };
             letters = undelivered_letters(state, destination, &lanes)?;
             for loss in lanes {
-                scanned.insert(loss.lane, (passed_over(state, destination, lost, &loss, &letters)?, loss));
+                let passed = passed_over(state, destination, (lost, &out_of_order), &loss, &letters)?;
+                scanned.insert(loss.lane, (passed, loss));
             }
             search_from = from.map_or(Ok(Seq::ZERO), |from| first_event(state, from, Seq::ZERO))?;
-            Ok(Some(preview))
+            Ok(Some(answer))
         })?;
         let counts = self.count_topics(preview)?;
         self.with_lanes("rewind", destination, |tx| {
-            let (answer, lanes) = plan(&*tx, destination, lost, from, search_from)?;
+            let Recovery { answer, lanes, out_of_order, least } = plan(&*tx, destination, lost, from, search_from)?;
             let current = undelivered_letters(&*tx, destination, &lanes)?;
+            let moves_back = !lanes.is_empty();
             for loss in lanes {
                 let passed = match scanned.remove(&loss.lane) {
                     Some((passed, before)) if before == loss && letters == current => passed,
-                    _ => passed_over(&*tx, destination, lost, &loss, &current)?,
+                    _ => passed_over(&*tx, destination, (lost, &out_of_order), &loss, &current)?,
                 };
                 tx.write(|tx| move_lane(tx, destination, &loss, passed))?;
             }
+            tx.write(|tx| queue_out_of_order(tx, destination, &out_of_order, least))?;
             tx.write(|tx| {
                 lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))
             })?;
-            if from.is_some() {
+            if from.is_some() && moves_back {
                 let left_out = lost.all_up_to.next()..=answer.first.prev();
                 tx.write(|tx| tx.record_undelivered(destination, Undelivered::PossiblyLost, left_out))?;
             }
@@ -160,48 +206,72 @@ pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(),
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
     tx.save_carried_over(destination, None)?;
+    Record::read(tx.routes(), destination)?.delete(tx.routes())?;
     let mut splits = tx.former_splits(destination)?.into_iter();
     splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { reached: Vec::new(), ..former }))
 }
 
-/// Checks the rewind, and returns its range and the lanes that move.
+/// Checks the rewind and plans it.
 fn plan(
     state: &dyn Snapshot,
     destination: &str,
     lost: &Lost,
     from: Option<RewindTo>,
     search_from: Seq,
-) -> Result<(Rewound, Vec<LaneLoss>), StoreError> {
+) -> Result<Recovery, StoreError> {
     let least = from.map(|from| first_event(state, from, search_from)).transpose()?.map_or(Seq::ZERO, Seq::prev);
     let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
-    let earlier = carried_over(state, destination)?;
+    let (earlier, oldest) = (carried_over(state, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
     for lane in 0..split.lanes {
         let (state, mut row) = state.load(destination, lane)?;
         if let Some((.., reached)) = earlier.iter().find(|of| (of.0, of.1) == (lane, row.generation)) {
             row.reached = *reached;
         }
         let Some(kept) = kept_up_to(&row, lane, lost).map(|kept| kept.max(least)) else { continue };
-        if let Some((oldest, _)) = bounds.filter(|(oldest, _)| kept.next() < *oldest) {
-            let first = kept.next();
-            return Err(refused(
-                format!(
-                    "the destination may be missing events from {first} onward, but the oldest event in the log is {oldest}"
-                ),
-                "restore the destination's data, or add `--to SEQ` with the oldest event to apply the events still in the \
-                 log",
-            ));
+        if kept.next() < oldest {
+            return Err(pruned(&format!("may be missing events from {} onward", kept.next()), oldest));
         }
         let furthest = state.acked_above.as_slice().last().map_or(state.acked, |range| range.1.max(state.acked));
         lanes.push(LaneLoss { lane, kept, furthest, state, former: row.former.to_vec(), split: split.clone() });
     }
-    let first = lanes.iter().map(|lane| lane.kept.next()).min();
-    let Some((first, from)) = first.zip(lanes.iter().map(|lane| lane.furthest).max()) else {
+    let record = Record::read(state.routes(), destination)?;
+    let out_of_order = record.divide(state.routes(), &lost.stamps())?;
+    if lanes.is_empty() && out_of_order.lost.is_empty() && !out_of_order.has_pruned_loss {
         return Err(refused(
             format!("no data loss was detected at {destination}"),
             "run `litepost status` to see why the destination is stalled",
         ));
-    };
-    Ok((Rewound { first, from, events: (from.0 - first.0 + 1).max(0), reapplied: false }, lanes))
+    }
+    if from.is_none() && (out_of_order.has_pruned_loss || out_of_order.lost.overlaps(Seq::ZERO, oldest.prev())) {
+        return Err(pruned("is missing older events that were retried, paused or scheduled", oldest));
+    }
+    let owed = common(&out_of_order.lost, &span(least, Seq(i64::MAX)));
+    let highest_mark = lost.marks.iter().filter(|mark| mark.0 >= 0).map(|mark| mark.2).max().unwrap_or_default();
+    let is_read_again = lanes.len() == split.lanes as usize && !owed.overlaps(Seq::ZERO, highest_mark);
+    if !owed.is_empty() && !is_read_again && !state.routes().can_set_aside()? {
+        return Err(refused(
+            format!("{destination} is missing retried events, and a format 1 file cannot deliver them in order"),
+            "run `litepost migrate` first",
+        ));
+    }
+    Ok(Recovery { answer: extent(&lanes, owed, least), lanes, out_of_order, least })
+}
+
+fn pruned(missing: &str, oldest: Seq) -> StoreError {
+    refused(
+        format!("the destination {missing}, but the oldest event in the log is {oldest}"),
+        "restore the destination's data, or add `--to SEQ` with the oldest event to apply the events still in the log",
+    )
+}
+
+/// What is read again: the events after the position to which `lanes` move back, and `owed`.
+fn extent(lanes: &[LaneLoss], mut owed: SeqRanges, least: Seq) -> Rewound {
+    let (kept, furthest) = (lanes.iter().map(|lane| lane.kept).min(), lanes.iter().map(|lane| lane.furthest).max());
+    if let Some((kept, furthest)) = kept.zip(furthest).filter(|(kept, furthest)| kept < furthest) {
+        owed.insert_range(kept.next(), furthest);
+    }
+    let first = owed.as_slice().first().map_or(kept.unwrap_or(least).next(), |range| range.0);
+    Rewound { first, from: top(&owed).max(furthest.unwrap_or(least)), events: owed.count(), reapplied: false }
 }
 
 /// Up to where the destination has everything of a lane; `None` if it has lost nothing. The losses of earlier lane assignments
@@ -233,38 +303,42 @@ fn undelivered_letters(
     Ok(letters)
 }
 
-/// Finds the events that never reached the destination: dead letters and events in blocked keys. A blocked key with an earlier lost
-/// event is read again with it, so that nothing overtakes, unless it is held.
+/// Finds the events that never reached the destination, which are dead letters and events in blocked keys, and those that it has
+/// kept out of order. A blocked key with an earlier lost event is read again with it, so that nothing overtakes, unless it is held.
 fn passed_over(
     state: &dyn Snapshot,
     destination: &str,
-    lost: &Lost,
+    (lost, out_of_order): (&Lost, &Comparison),
     loss: &LaneLoss,
     letters: &BTreeSet<Seq>,
 ) -> Result<PassedOver, StoreError> {
-    let (mut passed, blocked) = (PassedOver::default(), &loss.state.blocked);
-    if letters.is_empty() && blocked.is_empty() {
+    let events = common(&out_of_order.kept, &span(loss.kept, loss.furthest));
+    let (mut passed, blocked) = (PassedOver { events, ..PassedOver::default() }, &loss.state.blocked);
+    let former = former_lanes(&loss.former, lost);
+    if letters.is_empty() && blocked.is_empty() && (former.is_empty() || out_of_order.lost.is_empty()) {
         return Ok(passed);
     }
-    let (settled, former) = (state.routes().settled_in_lines(destination)?, former_lanes(&loss.former, lost));
+    let settled = state.routes().settled_in_lines(destination)?;
     cursors::each_logged(state, loss.kept, loss.furthest, &mut |event| {
         if loss.split.lane_of(&event) != loss.lane {
             return;
         }
         let (line, is_dead) = (Line::among(blocked, &event, loss.split.ordering), letters.contains(&event.seq));
+        let is_covered = former.iter().any(|lanes| lanes.covers(&event));
         let waits = match blocked.get(&line) {
             Some(row) if event.seq >= row.first => {
                 !passed.unblocked.contains(&line) && settled.binary_search(&event.seq).is_err()
             }
             Some(row) => {
-                if row.state != BlockedState::Held && !is_dead && !former.iter().any(|lanes| lanes.covers(&event)) {
+                if row.state != BlockedState::Held && !is_dead && !is_covered {
                     passed.unblocked.insert(line);
                 }
                 false
             }
             None => false,
         };
-        if waits || is_dead {
+        // A watermark would take a lost retry for applied if it were read again, so it is queued instead.
+        if waits || is_dead || (is_covered && out_of_order.lost.contains(event.seq)) {
             passed.events.insert_range(event.seq, event.seq);
         }
     })?;
@@ -295,6 +369,27 @@ fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: Passe
     lost_after(tx.routes(), destination, (&loss.split, loss.lane), loss.kept)
 }
 
+/// Queues the lost events after `least` that the lanes do not read again, and records the others as possibly lost.
+fn queue_out_of_order(tx: &dyn AdminTx, destination: &str, found: &Comparison, least: Seq) -> Result<(), StoreError> {
+    let owed = common(&found.lost, &span(least, Seq(i64::MAX)));
+    let mut left_out = span(Seq::ZERO, least);
+    if !found.has_pruned_loss {
+        left_out = common(&found.lost, &left_out);
+    }
+    for before in cursors::of(tx, Some(destination))? {
+        for seq in queue_lost(tx.routes(), (destination, before.lane), &owed, crate::clock::wall())? {
+            left_out.insert(seq);
+        }
+        // Queueing takes the events off the count of those for others, but these were counted as delivered.
+        let after = cursors::lane(tx, destination, before.lane)?;
+        let adjusted = after.adjusted + before.counters.unrouted - after.counters.unrouted;
+        tx.save_cursor(&Cursor { adjusted, counters: before.counters, ..after })?;
+    }
+    let record =
+        |&(first, last): &(Seq, Seq)| tx.record_undelivered(destination, Undelivered::PossiblyLost, first..=last);
+    left_out.as_slice().iter().try_for_each(record)
+}
+
 /// Lowers the confirmed positions to what is left, so that an even older backup is noticed too.
 fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(), StoreError> {
     let lower = |generation: i64, lane: u32, reached: Seq| {
@@ -305,6 +400,7 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
         tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
     }
     tx.clear_loss(destination)?;
+    Record::read(tx.routes(), destination)?.truncate(tx.routes(), &lost.stamps())?;
     if let Some(mut earlier) = tx.carried_over(destination)? {
         earlier.lower(lower);
         tx.save_carried_over(destination, Some(&earlier))?;

@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::{Millis, Seq, SeqRanges, Split};
+use litepost_core::{Event, Millis, Seq, SeqRanges, Split};
 
 use super::lane::LaneView;
 use super::queue::Plan;
@@ -186,6 +186,35 @@ pub fn lost_after(
             route.through = route.through.as_ref().map(|through| common(through, &up_to(last)));
         }
     })
+}
+
+/// Makes a lane owe the events among `lost` that it has settled. Returns those that its filter no longer takes.
+pub fn queue_lost(
+    store: &dyn RouteState,
+    (destination, index): (&str, u32),
+    lost: &SeqRanges,
+    now: Millis,
+) -> Result<Vec<Seq>, StoreError> {
+    let history = History::load(store)?;
+    let at = history.lanes_of(destination).find(|at| at.lane == index);
+    let Some((at, (first, _))) = at.zip(lost.as_slice().first()) else { return Ok(Vec::new()) };
+    let lane = LaneView::load(store, at)?;
+    let routing = history.route_of(at).map_or_else(|| routes::everything(destination), |route| route.routing.clone());
+    let mut dropped = Vec::new();
+    for &(first, last) in lost.as_slice() {
+        each_event(store, first.prev(), last, |envelope| {
+            let event = envelope.event();
+            dropped.extend((lane.owns(&event) && !routing.takes(&event)).then_some(event.seq));
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    let is_owed = |event: &Event, is_blocked| is_blocked || lost.contains(event.seq);
+    let plan = Plan::read(store, &lane, &routing, (first.prev(), now), is_owed)?;
+    plan.steps(&lane).try_for_each(|step| step(store))?;
+    if !plan.queued.is_empty() {
+        after_reinstating(store, destination, &plan.queued)?;
+    }
+    Ok(dropped)
 }
 
 /// Records that dead letters are pending again at their own positions, which are ascending.

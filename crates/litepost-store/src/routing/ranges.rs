@@ -4,9 +4,14 @@ use litepost_core::{Seq, SeqRanges};
 
 /// The positions from 1 to `last`.
 pub(super) fn up_to(last: Seq) -> SeqRanges {
+    span(Seq::ZERO, last)
+}
+
+/// The positions after `after`, up to `last`.
+pub(crate) fn span(after: Seq, last: Seq) -> SeqRanges {
     let mut ranges = SeqRanges::default();
-    if last > Seq::ZERO {
-        ranges.insert_range(Seq(1), last);
+    if last > after {
+        ranges.insert_range(after.next(), last);
     }
     ranges
 }
@@ -27,7 +32,7 @@ pub(crate) fn settled_in_lane(acked: Seq, above: &SeqRanges, own: &[Seq], all: &
 }
 
 /// The highest position in the set.
-pub(super) fn top(ranges: &SeqRanges) -> Seq {
+pub(crate) fn top(ranges: &SeqRanges) -> Seq {
     ranges.as_slice().last().map_or(Seq::ZERO, |range| range.1)
 }
 
@@ -55,7 +60,7 @@ pub(super) fn without(ranges: &SeqRanges, gaps: &[Seq]) -> SeqRanges {
 }
 
 /// The positions that are in both sets.
-pub(super) fn common(ours: &SeqRanges, theirs: &SeqRanges) -> SeqRanges {
+pub(crate) fn common(ours: &SeqRanges, theirs: &SeqRanges) -> SeqRanges {
     let mut both = SeqRanges::default();
     for &(first, last) in ours.as_slice() {
         let later = &theirs.as_slice()[theirs.as_slice().partition_point(|range| range.1 < first)..];

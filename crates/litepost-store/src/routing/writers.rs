@@ -16,6 +16,7 @@ use super::{BAD_SETTING, Configured, LanePosition, RouteState, each_event, set, 
 use crate::StoreError;
 use crate::lanes::{HolderInfo, Routing, Start, holder_is_gone};
 use crate::lineage::state_name;
+use crate::out_of_order::Record;
 
 /// A route that takes tables which its destination is no longer given.
 pub(super) struct Former<'a> {
@@ -38,6 +39,9 @@ fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> boo
 pub fn check_ledger_change(store: &dyn RouteState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
     let (history, newest) = (History::load(store)?, store.newest_position()?);
     let is_foreign = |holder: &str| HolderInfo::of(holder) != Some(HolderInfo::current());
+    if has_ledger && history.lanes_of(destination).any(|at| !at.has_ledger) {
+        forget_earlier_ledger(store, destination)?;
+    }
     let interrupted_at = history.open().filter_map(|(at, route)| {
         let upto = if at.holder.as_deref().is_some_and(is_foreign) { newest } else { route.doubt_upto };
         let changes = at.destination == destination && at.has_ledger != has_ledger;
@@ -60,7 +64,16 @@ pub fn check_ledger_change(store: &dyn RouteState, destination: &str, has_ledger
     })
 }
 
-/// The routes from which the lane `at` takes tables over, where one of the two destinations has no ledger.
+/// A destination that keeps a ledger again is not expected to have its earlier one.
+fn forget_earlier_ledger(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    if Record::read(store, destination)?.is_empty() {
+        return Ok(());
+    }
+    let tx = store.begin_write("registering a destination")?;
+    Record::read(store, destination)?.delete(store).and_then(|()| tx.commit())
+}
+
+/// The routes from which the lane `at` takes tables or topics over under these rules.
 pub(super) fn former<'a>(
     store: &dyn RouteState,
     (history, wanted): (&'a History, &[Configured]),

@@ -6,6 +6,7 @@ use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
+use litepost_store::out_of_order;
 use litepost_store::routing::{self, Configured, Routed};
 use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
 
@@ -171,6 +172,14 @@ impl LaneWrite for LaneStore {
 
     fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
         loss::report(&Routes(&self.connection), lease, generation, report)
+    }
+
+    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
+        out_of_order::Record::read(&Routes(&self.connection), destination)
+    }
+
+    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
+        out_of_order::record(&Routes(&self.connection), lease, applied)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

@@ -167,7 +167,8 @@ const LOG: Rule = Rule {
           DELETE FROM litepost_blocked; DELETE FROM litepost_skip; DELETE FROM litepost_hole;
           DELETE FROM litepost_receipt; DELETE FROM litepost_pruned; DELETE FROM litepost_split;
           DELETE FROM litepost_meta WHERE name IN ('aside_upto', 'routed_upto')
-            OR name GLOB 'routes:*' OR name GLOB 'only_for:*' OR name GLOB 'sqloutbox_kept:*';
+            OR name GLOB 'routes:*' OR name GLOB 'only_for:*' OR name GLOB 'sqloutbox_kept:*'
+            OR name GLOB 'out_of_order*';
           UPDATE litepost_meta SET value = CAST(value + 1 AS TEXT) WHERE name IN ('epoch', 'routes_version');
           UPDATE litepost_meta SET value = lower(hex(randomblob(8))) WHERE name = 'incarnation';
           $fence",
@@ -372,7 +373,8 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
     let script = Script::new(tx, &Damage::default())?;
     script.run(
         "UPDATE litepost_meta SET value = lower(hex(randomblob(16))) WHERE name = 'origin';
-         UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split; $fence",
+         UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split;
+         DELETE FROM litepost_meta WHERE name GLOB 'out_of_order*'; $fence",
     )?;
     let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
         SELECT ?1, json_array(coalesce(max(seq), 0), ?2) FROM litepost_outbox";

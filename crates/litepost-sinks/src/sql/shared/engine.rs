@@ -7,6 +7,7 @@
 mod answer;
 mod in_turn;
 mod planning;
+mod reads;
 mod trial;
 
 use std::collections::HashSet;
@@ -14,22 +15,23 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind, Value};
+use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
-use litepost_store::lineage::Signature;
 
 use self::answer::{Answer, give_up};
+pub(crate) use self::reads::{look, signatures, stamps};
+use self::reads::{read_signatures, read_stamps};
 use super::beginning::{Beginnings, GROWN_MAX};
 use super::events_table::EventsTable;
-use super::ledger::{self, Ledger, Mark, Remembered, State, earlier, integer, text};
+use super::ledger::{self, Ledger, Mark, Remembered, State, earlier};
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
 use super::session::{Failure, Session, Work};
 use super::timeouts::{LaneTimeouts, Timeouts};
 use crate::clock;
-use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext};
+use crate::sink::{Batch, Sink, SinkContext};
 
 /// After a failure so many events are tried at once, doubled with each success: a run of bad events costs each a small
 /// transaction and not a full batch.
@@ -83,65 +85,6 @@ pub(crate) async fn open<S: Session + 'static>(
     }
     sink.prepare_events_table().await?;
     Ok(Box::new(sink))
-}
-
-/// What the ledger remembers of an outbox file, without changing anything; nothing when there is no ledger yet.
-pub(crate) async fn look<S: Session>(
-    mut session: S,
-    who: &LedgerOf,
-    deadline: Duration,
-) -> Result<Vec<LedgerRow>, Unavailable> {
-    let looked = async {
-        // Either table may be missing: a crash can come between the two.
-        let mut answers = [Vec::new(), Vec::new()];
-        for (answer, (sql, values)) in answers.iter_mut().zip(ledger::look(who, session.dialect())?) {
-            *answer = match session.query(&sql, &values).await {
-                Ok(rows) => rows,
-                Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => return Ok(Vec::new()),
-                Err(fault) => return Err(unavailable(fault)),
-            };
-        }
-        let [lanes, events] = answers;
-        let lane = |value: Option<&Value>| u32::try_from(integer(value)).unwrap_or(u32::MAX);
-        let row = |row: &Vec<Value>| LedgerRow {
-            generation: integer(row.first()),
-            lane: lane(row.get(1)),
-            seq: integer(row.get(2)),
-            token: integer(row.get(3)),
-            hash: text(row.get(4)),
-            events: Vec::new(),
-        };
-        let mut found: Vec<LedgerRow> = lanes.iter().map(row).collect();
-        for event in events {
-            let of = (integer(event.first()), lane(event.get(1)));
-            if let Some(row) = found.iter_mut().find(|row| (row.generation, row.lane) == of) {
-                row.events.push((integer(event.get(2)), text(event.get(3))));
-            }
-        }
-        Ok(found)
-    };
-    let looked = tokio::time::timeout(deadline, looked).await.unwrap_or_else(|_| Err(late(deadline)));
-    session.close().await;
-    looked
-}
-
-/// See [`crate::sink::SinkFactory::signatures`].
-pub(crate) async fn signatures<S: Session>(
-    mut session: S,
-    who: &LedgerOf,
-    deadline: Duration,
-) -> Result<Vec<Signature>, Unavailable> {
-    let found = tokio::time::timeout(deadline, read_signatures(&mut session, who)).await;
-    session.close().await;
-    found.unwrap_or_else(|_| Err(late(deadline)))
-}
-
-async fn read_signatures<S: Session>(session: &mut S, who: &LedgerOf) -> Result<Vec<Signature>, Unavailable> {
-    let query = ledger::signatures::query(who, session.dialect())?;
-    match session.query(&query.sql, &query.values).await {
-        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Vec::new()),
-        rows => Ok(ledger::signatures::read(&rows.map_err(unavailable)?)),
-    }
 }
 
 pub(super) fn late(deadline: Duration) -> Unavailable {
@@ -200,7 +143,8 @@ impl<S: Session> SqlSink<S> {
             self.session.execute(&sign.sql, &sign.values).await.map_err(unavailable)?;
         }
         let earlier = self.read_earlier_epochs().await?;
-        State::new(ledger, mark, &self.context, Remembered { others, events, former_events, earlier, shared })
+        let stamps = read_stamps(&mut self.session, &self.context.ledger_of()).await?;
+        State::new(ledger, mark, &self.context, Remembered { others, events, former_events, stamps, earlier, shared })
     }
 
     async fn check_signatures(&mut self) -> Result<i64, Unavailable> {

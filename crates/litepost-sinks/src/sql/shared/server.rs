@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_sql::TimeLimits;
 use litepost_store::lineage::Signature;
+use litepost_store::out_of_order::Stamp;
 
 use super::{Options, Session, Timeouts, engine, inspect, rename};
 use crate::inspect::Finding;
@@ -67,6 +68,15 @@ impl<S: Server> SinkFactory for Factory<S> {
 
     fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
         Box::pin(async move { engine::signatures(self.server.session(true).await?, who, self.timeout).await })
+    }
+
+    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
+        Box::pin(async move {
+            if !self.options.keeps_ledger() {
+                return Ok(None);
+            }
+            engine::stamps(self.server.session(true).await?, who, self.timeout).await.map(Some)
+        })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

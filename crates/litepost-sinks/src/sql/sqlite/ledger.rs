@@ -7,9 +7,10 @@ use std::path::Path;
 
 use litepost_core::{Unavailable, Value};
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::{Guard, Ledger, Mark, Remembered, earlier, rename, signatures};
+use litepost_sql::ledger::{Guard, Ledger, Mark, Remembered, earlier, rename, signatures, stamps};
 use litepost_sql::sqlite::errors;
 use litepost_store::lineage::Signature;
+use litepost_store::out_of_order::Stamp;
 use rusqlite::types::{Value as Sqlite, ValueRef};
 use rusqlite::{Connection, Row, TransactionBehavior, named_params, params_from_iter};
 
@@ -62,6 +63,7 @@ pub(super) fn remembered(
     db: &Connection,
     ledger: &Ledger,
     earlier: &earlier::Statements,
+    stamps: Vec<Stamp>,
     shared: i64,
 ) -> rusqlite::Result<Remembered> {
     let answers = earlier.queries.iter().map(|one| query(db, (&one.sql, one.values.clone())));
@@ -69,6 +71,7 @@ pub(super) fn remembered(
         others: query(db, ledger.others())?,
         events: query(db, ledger.read_events())?,
         former_events: query(db, ledger.former_events())?,
+        stamps,
         earlier: answers.collect::<Result<_, _>>()?,
         shared,
     })
@@ -76,12 +79,22 @@ pub(super) fn remembered(
 
 /// The signatures from `who`'s epoch on; none when there is no ledger yet.
 pub(super) fn signatures(db: &Connection, who: &LedgerOf) -> Result<Vec<Signature>, Unavailable> {
+    Ok(signatures::read(&rows(db, signatures::query(who, Dialect::Sqlite)?)?))
+}
+
+/// The stamps of all epochs; none when there is no ledger yet.
+pub(super) fn stamps(db: &Connection, who: &LedgerOf) -> Result<Vec<Stamp>, Unavailable> {
+    Ok(stamps::read(&rows(db, stamps::query(who, Dialect::Sqlite)?)?))
+}
+
+fn rows(db: &Connection, Guard { sql, values, .. }: Guard) -> Result<Vec<Vec<Value>>, Unavailable> {
     let failed = |e: rusqlite::Error| errors::unavailable(&e);
-    if !db.table_exists(None, "litepost_ledger_event").map_err(failed)? {
-        return Ok(Vec::new());
+    for table in litepost_sql::ledger::TABLES {
+        if !db.table_exists(None, table).map_err(failed)? {
+            return Ok(Vec::new());
+        }
     }
-    let Guard { sql, values, .. } = signatures::query(who, Dialect::Sqlite)?;
-    Ok(signatures::read(&query(db, (&sql, values)).map_err(failed)?))
+    query(db, (&sql, values)).map_err(failed)
 }
 
 /// What the ledger remembers of an outbox file; nothing when there is no ledger yet.

@@ -22,6 +22,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_sql::sqlite::Database;
 use litepost_store::lineage::Signature;
+use litepost_store::out_of_order::Stamp;
 use rusqlite::InterruptHandle;
 
 use self::session::Target;
@@ -102,6 +103,12 @@ impl SinkFactory for Factory {
     fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
         let (path, who) = (self.settings.database.path.clone(), who.clone());
         Box::pin(blocking(move || if path.exists() { session::signatures(&path, &who) } else { Ok(Vec::new()) }))
+    }
+
+    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
+        let (path, who) = (self.settings.database.path.clone(), who.clone());
+        let keeps_ledger = self.remembers();
+        Box::pin(blocking(move || keeps_ledger.then(|| session::stamps(&path, &who)).transpose()))
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

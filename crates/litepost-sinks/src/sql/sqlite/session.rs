@@ -21,6 +21,7 @@ use litepost_sql::ledger::{self, Ledger, Mark, State};
 use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lineage::Signature;
+use litepost_store::out_of_order::Stamp;
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
 use super::guard::Guard;
@@ -75,6 +76,14 @@ impl Drop for Target {
         // Prevents the checkpoint on closing if the files have moved.
         let _ = self.files.check(&self.db);
     }
+}
+
+/// See [`crate::sink::SinkFactory::stamps`].
+pub(super) fn stamps(path: &Path, who: &LedgerOf) -> Result<Vec<Stamp>, Unavailable> {
+    if !path.exists() {
+        return Ok(Vec::new());
+    }
+    statements::stamps(&open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?, who)
 }
 
 /// See [`crate::sink::SinkFactory::signatures`].
@@ -183,7 +192,8 @@ impl Target {
         if let Some(fence) = &earlier.fence {
             statements::guard(&self.db, fence).map_err(fail)?;
         }
-        let remembered = statements::remembered(&self.db, &ledger, &earlier, shared).map_err(fail)?;
+        let stamps = statements::stamps(&self.db, &self.who.ledger_of())?;
+        let remembered = statements::remembered(&self.db, &ledger, &earlier, stamps, shared).map_err(fail)?;
         if let Some(sign) = ledger::signatures::sign(&ledger, &self.who, &remembered.events, now) {
             statements::guard(&self.db, &sign).map_err(fail)?;
         }

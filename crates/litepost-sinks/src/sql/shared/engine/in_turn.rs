@@ -73,7 +73,7 @@ impl<S: Session> SqlSink<S> {
         let work = Work { steps: &[], guards: &guards };
         match tokio::time::timeout(self.deadline, self.session.apply(&work)).await {
             Ok(Ok(())) => {
-                state.committed(Change::Events(Vec::new()));
+                state.committed(Change::Held);
                 Ok(())
             }
             Ok(Err(Failure::Unavailable(unavailable))) => Err(unavailable),

@@ -1,0 +1,266 @@
+//! Records the events that a SQL destination has applied out of log order, which its watermarks do not cover.
+//!
+//! The ledger stamps each such transaction with a number that grows per lane. Invariant: the outbox has the stamp before it settles
+//! the events. So a ledger with an older stamp has lost exactly the events of the later transactions.
+//!
+//! The record is in `litepost_meta`, under the destination's state name. A transaction is dropped once the log is pruned past it.
+
+use std::ops::Range;
+
+use litepost_core::{Seq, SeqRanges};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::StoreError;
+use crate::lanes::Lease;
+use crate::lineage::state_name;
+use crate::routing::RouteState;
+
+/// The newest transactions move to a setting of their own when they take about this many bytes.
+const PAGE_BYTES: usize = 4_096;
+/// The size of a transaction without its positions.
+const ENTRY_BYTES: usize = 24;
+/// The most pages that one write deletes.
+const PAGES_PER_WRITE: usize = 8;
+
+const BAD_RECORD: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
+
+/// A ledger row, and one of its transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Stamp {
+    /// The outbox's epoch.
+    pub epoch: i64,
+    /// The lane assignment.
+    pub generation: i64,
+    /// The lane.
+    pub lane: u32,
+    /// Grows with each transaction; 0 before the first.
+    pub at: i64,
+}
+
+impl Stamp {
+    /// The `at` that [`Record::compare`] gives a lane that has lost nothing.
+    pub const COMPLETE: i64 = i64::MAX;
+
+    /// Whether both belong to the same ledger row.
+    #[must_use]
+    pub fn is_of_lane(&self, other: &Self) -> bool {
+        (self.epoch, self.generation, self.lane) == (other.epoch, other.generation, other.lane)
+    }
+}
+
+/// The events that one transaction has applied.
+pub type Applied = (Stamp, SeqRanges);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Lane {
+    /// Its newest transaction.
+    stamp: Stamp,
+    /// Its newest transaction that was dropped.
+    pruned_at: i64,
+    /// Whether the destination was stopped for lost data when the epoch ended.
+    was_stopped: bool,
+}
+
+/// A transaction: the index of its lane, its stamp, and its positions.
+#[derive(Debug, Serialize, Deserialize)]
+struct Entry(usize, i64, String);
+
+impl Entry {
+    fn events(&self) -> Result<SeqRanges, StoreError> {
+        SeqRanges::parse(&self.2).ok_or(BAD_RECORD)
+    }
+
+    fn is_pruned(&self, oldest: Seq) -> bool {
+        self.events().is_ok_and(|events| events.as_slice().last().is_none_or(|range| range.1 < oldest))
+    }
+}
+
+/// The recorded events, divided by what a ledger still has.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Comparison {
+    /// Those that it has.
+    pub kept: SeqRanges,
+    /// Those that it has lost.
+    pub lost: SeqRanges,
+    /// Whether it has also lost events that are pruned.
+    pub has_pruned_loss: bool,
+}
+
+/// The record of one destination.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Record {
+    #[serde(skip)]
+    state_name: String,
+    lanes: Vec<Lane>,
+    /// The numbers of the settings with the older transactions.
+    pages: Range<u64>,
+    newest: Vec<Entry>,
+}
+
+fn load<T: DeserializeOwned + Default>(store: &dyn RouteState, setting: &str) -> Result<T, StoreError> {
+    store.setting(setting)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| BAD_RECORD))
+}
+
+fn save(store: &dyn RouteState, setting: &str, value: &impl Serialize) -> Result<(), StoreError> {
+    store.save_setting(setting, &serde_json::json!(value).to_string())
+}
+
+impl Record {
+    /// Reads the record, without its older transactions.
+    pub fn read(store: &dyn RouteState, destination: &str) -> Result<Self, StoreError> {
+        let empty = Self { state_name: state_name(store, destination)?, ..Self::default() };
+        let stored = load(store, &empty.setting())?;
+        Ok(Self { state_name: empty.state_name, ..stored })
+    }
+
+    fn setting(&self) -> String {
+        format!("out_of_order:{}", self.state_name)
+    }
+
+    fn page(&self, number: u64) -> String {
+        format!("out_of_order_page:{}:{number:016}", self.state_name)
+    }
+
+    /// Whether the destination has applied nothing out of order.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.lanes.is_empty()
+    }
+
+    /// Whether the transaction is recorded, or was.
+    #[must_use]
+    pub fn has(&self, stamp: &Stamp) -> bool {
+        self.lanes.iter().any(|lane| lane.stamp.is_of_lane(stamp) && lane.stamp.at >= stamp.at)
+    }
+
+    /// The stamp up to which a ledger with the stamps `found` has each lane's transactions, or [`Stamp::COMPLETE`]. `epoch` is the
+    /// outbox's. A ledger that began after an earlier epoch is that of a new database, to which a copy of the outbox may deliver.
+    #[must_use]
+    pub fn compare(&self, epoch: i64, found: &[Stamp]) -> Vec<Stamp> {
+        let first_epoch = found.iter().map(|stamp| stamp.epoch).fold(epoch, i64::min);
+        let kept = |Lane { stamp, .. }: &Lane| {
+            let at = found.iter().find(|found| found.is_of_lane(stamp)).map_or(0, |found| found.at);
+            Stamp { at: if at < stamp.at { at } else { Stamp::COMPLETE }, ..*stamp }
+        };
+        self.lanes.iter().filter(|lane| lane.was_stopped || lane.stamp.epoch >= first_epoch).map(kept).collect()
+    }
+
+    /// The lanes that have lost events, according to [`Record::compare`].
+    pub fn behind(&self, epoch: i64, found: &[Stamp]) -> impl Iterator<Item = Stamp> + use<> {
+        self.compare(epoch, found).into_iter().filter(|kept| kept.at != Stamp::COMPLETE)
+    }
+
+    /// For each lane, its stamp among `kept`.
+    fn limits(&self, kept: &[Stamp]) -> Vec<Option<i64>> {
+        self.lanes
+            .iter()
+            .map(|lane| kept.iter().find(|kept| kept.is_of_lane(&lane.stamp)).map(|kept| kept.at))
+            .collect()
+    }
+
+    /// Divides the recorded events by the result of [`Record::compare`].
+    pub(crate) fn divide(&self, store: &dyn RouteState, kept: &[Stamp]) -> Result<Comparison, StoreError> {
+        let limits = self.limits(kept);
+        let has_pruned_loss = self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < lane.pruned_at));
+        let mut found = Comparison { has_pruned_loss, ..Comparison::default() };
+        let mut add = |entry: &Entry| {
+            let Some(limit) = limits.get(entry.0).ok_or(BAD_RECORD)? else { return Ok(()) };
+            let set = if entry.1 <= *limit { &mut found.kept } else { &mut found.lost };
+            for &(first, last) in entry.events()?.as_slice() {
+                set.insert_range(first, last);
+            }
+            Ok::<_, StoreError>(())
+        };
+        for number in self.pages.clone() {
+            load::<Vec<Entry>>(store, &self.page(number))?.iter().try_for_each(&mut add)?;
+        }
+        self.newest.iter().try_for_each(add)?;
+        Ok(found)
+    }
+
+    /// Drops the transactions after `kept`, so that the ledger is no longer expected to have them.
+    pub(crate) fn truncate(mut self, store: &dyn RouteState, kept: &[Stamp]) -> Result<(), StoreError> {
+        let limits = self.limits(kept);
+        let is_kept = |entry: &Entry| limits.get(entry.0).copied().flatten().is_none_or(|limit| entry.1 <= limit);
+        if limits.iter().flatten().all(|limit| *limit == Stamp::COMPLETE) {
+            return Ok(());
+        }
+        for setting in self.pages.clone().map(|number| self.page(number)) {
+            let entries: Vec<Entry> = load(store, &setting)?;
+            if !entries.iter().all(is_kept) {
+                save(store, &setting, &entries.into_iter().filter(is_kept).collect::<Vec<_>>())?;
+            }
+        }
+        self.newest.retain(is_kept);
+        for (lane, limit) in self.lanes.iter_mut().zip(&limits).filter_map(|(lane, limit)| Some((lane, (*limit)?))) {
+            (lane.stamp.at, lane.pruned_at) = (lane.stamp.at.min(limit), lane.pruned_at.min(limit));
+        }
+        save(store, &self.setting(), &self)
+    }
+
+    /// Notes that `epoch` ends while the destination is stopped for lost data, so that an empty ledger is no new database.
+    pub(crate) fn keep_stop(mut self, store: &dyn RouteState, epoch: i64) -> Result<(), StoreError> {
+        self.lanes.iter_mut().for_each(|lane| lane.was_stopped |= lane.stamp.epoch == epoch);
+        if self.is_empty() { Ok(()) } else { save(store, &self.setting(), &self) }
+    }
+
+    /// Deletes the record.
+    pub(crate) fn delete(self, store: &dyn RouteState) -> Result<(), StoreError> {
+        self.pages.clone().try_for_each(|number| store.delete_setting(&self.page(number)))?;
+        store.delete_setting(&self.setting())
+    }
+
+    fn push(&mut self, store: &dyn RouteState, (stamp, events): &Applied) -> Result<(), StoreError> {
+        let index = self.lanes.iter().position(|lane| lane.stamp.is_of_lane(stamp)).unwrap_or(self.lanes.len());
+        match self.lanes.get_mut(index) {
+            Some(lane) => lane.stamp = *stamp,
+            None => self.lanes.push(Lane { stamp: *stamp, pruned_at: 0, was_stopped: false }),
+        }
+        self.newest.extend((!events.is_empty()).then(|| Entry(index, stamp.at, events.to_text(usize::MAX))));
+        if self.newest.iter().map(|entry| ENTRY_BYTES + entry.2.len()).sum::<usize>() >= PAGE_BYTES {
+            save(store, &self.page(self.pages.end), &self.newest)?;
+            self.pages.end += 1;
+            self.newest.clear();
+        }
+        Ok(())
+    }
+
+    /// Drops transactions whose events all precede the log.
+    fn prune(&mut self, store: &dyn RouteState) -> Result<(), StoreError> {
+        let oldest = store.oldest_position()?.unwrap_or_default();
+        let mut pruned: Vec<Entry> = self.newest.extract_if(.., |entry| entry.is_pruned(oldest)).collect();
+        for number in self.pages.clone().take(PAGES_PER_WRITE) {
+            let entries: Vec<Entry> = load(store, &self.page(number))?;
+            if !entries.iter().all(|entry| entry.is_pruned(oldest)) {
+                break;
+            }
+            store.delete_setting(&self.page(number))?;
+            self.pages.start += 1;
+            pruned.extend(entries);
+        }
+        for Entry(index, at, _) in pruned {
+            let lane = self.lanes.get_mut(index).ok_or(BAD_RECORD)?;
+            lane.pruned_at = lane.pruned_at.max(at);
+        }
+        Ok(())
+    }
+}
+
+/// See [`crate::LaneWrite::record_out_of_order`].
+pub fn record(store: &dyn RouteState, lease: &Lease, applied: &[Applied]) -> Result<(), StoreError> {
+    let tx = store.begin_write("recording events that were applied out of order")?;
+    let held = (&*lease.destination, lease.lane, lease.token);
+    if !store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
+        return Ok(());
+    }
+    let mut record = Record::read(store, &lease.destination)?;
+    for transaction in applied {
+        if !record.has(&transaction.0) {
+            record.push(store, transaction)?;
+        }
+    }
+    record.prune(store)?;
+    save(store, &record.setting(), &record)?;
+    tx.commit()
+}
