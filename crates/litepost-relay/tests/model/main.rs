@@ -67,7 +67,7 @@ fn shrink(plan: &Plan, mut message: String, server: Option<&Postgres>) -> (Plan,
     (Plan { steps, ..plan.clone() }, message)
 }
 
-fn search(seeds: u64, server: Option<&Postgres>) {
+fn search(plan_of: fn(u64) -> Plan, seeds: u64, server: Option<&Postgres>) {
     let first = setting("MODEL_SEED").unwrap_or(0);
     let (next, end, failures) =
         (AtomicU64::new(first), first + setting("MODEL_SEEDS").unwrap_or(seeds), Mutex::new(Vec::new()));
@@ -76,7 +76,7 @@ fn search(seeds: u64, server: Option<&Postgres>) {
             && seed < end
             && failures.lock().unwrap().len() < FAILURES_MAX
         {
-            let plan = Plan::random(seed);
+            let plan = plan_of(seed);
             if let Some(message) = disagreement(&plan, server) {
                 let (plan, message) = shrink(&plan, message, server);
                 let failure = format!("seed {seed}: {message}\n  {plan:?}");
@@ -92,11 +92,18 @@ fn search(seeds: u64, server: Option<&Postgres>) {
 
 #[test]
 fn sqlite_agrees_with_the_model() {
-    search(60, None);
+    search(Plan::random, 60, None);
+}
+
+#[test]
+fn a_restored_destination_agrees_with_the_model() {
+    search(Plan::with_restores, 12, None);
 }
 
 #[test]
 #[cfg(feature = "postgres")]
 fn postgres_agrees_with_the_model() {
-    search(8, Some(&Postgres::start_with(&["fsync=off", "max_connections=300"])));
+    let server = Postgres::start_with(&["fsync=off", "max_connections=300"]);
+    search(Plan::random, 8, Some(&server));
+    search(Plan::with_restores, 2, Some(&server));
 }

@@ -82,6 +82,7 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
         Step::AcceptLoss(slot) | Step::ReapplyLost(slot) if is_sql(slot) && is_alone_and_running(world, slot) => {
             lose_database(world, slot, matches!(step, Step::ReapplyLost(_)));
         }
+        Step::BackUp(slot) => world.places.back_up(slot),
         Step::Discard(slot) => discard(world, slot),
         Step::Rewind(slot) if !is_sql(slot) => {
             let oldest = world.read(|state| state.bounds()).map_or(Seq(1), |(oldest, _)| oldest);
@@ -127,15 +128,16 @@ fn is_alone_and_running(world: &World<'_>, slot: usize) -> bool {
     world.is_confirmed && twin(slot).is_none() && world.layout.0[slot].presence == Presence::Configured
 }
 
-/// Empties a SQL destination's database, and lets it continue as `litepost rewind --lost` or `--accept-loss` does.
+/// Restores a SQL destination's database, and lets it continue as `litepost rewind --lost` or `skip --lost` does.
 fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
     world.relays.drain(..).for_each(Background::stop);
-    let (name, file, lost) = (world.layout.name(slot), world.config().files().remove(0), world.places.empty(slot));
+    let (name, file, lost) = (world.layout.name(slot), world.config().files().remove(0), world.places.restore(slot));
     let (destination, _) = file.routes.iter().find(|(destination, _)| *destination.name == name).unwrap();
     let Loss::Of(loss) = runtime().block_on(remote::lost(&file, destination)).unwrap() else { panic!("no ledger") };
-    // Only the events that were confirmed in this epoch, in order and under the current filter, are applied again.
+    // Only the events that were confirmed in this epoch and under the current filter, are applied again.
     let is_exact = !world.oracle.has_new_epoch && !world.oracle.by_topic.contains(&slot);
-    let is_reapplied = reapplies && unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some();
+    let is_reapplied =
+        reapplies && (loss.is_empty() || unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some());
     if !is_reapplied {
         unless_refused(operator(world).accept_loss(&name));
     }

@@ -22,6 +22,8 @@ pub(crate) struct State {
     received: Vec<usize>,
 }
 
+const LEDGER: [&str; 2] = ["litepost_ledger", "litepost_ledger_event"];
+
 type Shared = Arc<Mutex<State>>;
 
 /// One state for each destination, and the databases of the SQL destinations.
@@ -73,13 +75,32 @@ impl Places {
         query.query_map([], |row| row.get::<_, u32>(0)).unwrap().map(|n| n.unwrap() as usize).collect()
     }
 
-    /// Empties a SQL destination's database, as restoring an early backup does. Returns what it had received.
-    pub(crate) fn empty(&self, slot: usize) -> Vec<usize> {
-        let (lost, database) = (self.received(place(slot)), self.databases[place(slot)].as_ref().unwrap());
-        let sql =
-            "DELETE FROM applied; DROP TABLE IF EXISTS litepost_ledger; DROP TABLE IF EXISTS litepost_ledger_event";
-        database.execute_batch(sql).unwrap();
-        lost
+    /// Copies the tables of a SQL destination that has a ledger.
+    pub(crate) fn back_up(&self, slot: usize) {
+        let database = self.databases[place(slot)].as_ref().unwrap();
+        if database.table_exists(None, "litepost_ledger_event").unwrap() {
+            let copy =
+                |table| format!("DROP TABLE IF EXISTS old_{table}; CREATE TABLE old_{table} AS SELECT * FROM {table};");
+            let copies = [copy("applied"), LEDGER.map(copy).concat()].concat();
+            database.execute_batch(&format!("BEGIN IMMEDIATE; {copies} COMMIT")).unwrap();
+        }
+    }
+
+    /// Restores that copy, or else empties the database. Returns the events that it loses.
+    pub(crate) fn restore(&self, slot: usize) -> Vec<usize> {
+        let (mut lost, database) = (self.received(place(slot)), self.databases[place(slot)].as_ref().unwrap());
+        let sql = if database.table_exists(None, "old_applied").unwrap() {
+            let replace = |table| format!("DELETE FROM {table}; INSERT INTO {table} SELECT * FROM old_{table};");
+            format!(
+                "DELETE FROM applied WHERE at NOT IN (SELECT at FROM old_applied); {}",
+                LEDGER.map(replace).concat()
+            )
+        } else {
+            "DELETE FROM applied; DROP TABLE IF EXISTS litepost_ledger; DROP TABLE IF EXISTS litepost_ledger_event"
+                .into()
+        };
+        database.execute_batch(&sql).unwrap();
+        lost.split_off(self.received(place(slot)).len())
     }
 
     /// The connections of a destination. A SQL destination keeps its `configured` ones, behind the faults.

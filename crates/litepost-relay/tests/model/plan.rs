@@ -84,9 +84,11 @@ pub(crate) enum Step {
     /// Starts a new epoch in which the destination's pending events count as delivered.
     FastForward(usize),
     Rewind(usize),
-    /// Empties a SQL destination's database, ledger included, and accepts the loss.
+    /// Copies a SQL destination's database.
+    BackUp(usize),
+    /// Restores its last copy, or else empties it, ledger included. Then accepts the loss.
     AcceptLoss(usize),
-    /// Empties it, and applies again what it lacks. If that is refused, the loss is accepted.
+    /// The same, but applies again what it lacks. If that is refused, the loss is accepted.
     ReapplyLost(usize),
     Rename(usize),
     Forget(usize),
@@ -157,6 +159,32 @@ impl Plan {
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
         let plan = Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, on_reject, steps };
         if seed % 4 == 3 { plan.with_moves(&mut choice) } else { plan }
+    }
+
+    /// One SQL destination that is often restored while keys are blocked.
+    pub(crate) fn with_restores(seed: u64) -> Self {
+        use Step::{
+            Add, BackUp, Crash, Drain, Lanes, LoseAnswer, PauseKey, ReapplyLost, Reject, Repair, Resume, Write,
+        };
+        let (mut choice, mut steps) =
+            (Choice { chance: Chance(seed), slots: vec![5], topics: 1 }, vec![Add(5, 0), Drain]);
+        for _ in 0..14 + choice.below(10) {
+            let (key, lanes) = (choice.below(KEYS), choice.one_of(&[1, 2, 3]));
+            steps.extend((0..choice.below(4)).map(|_| Write(0, choice.below(KEYS + 1), Kind::Plain)));
+            steps.extend(choice.one_of::<&[Step]>(&[
+                &[Reject(5, key), Write(0, key, Kind::Plain), Drain, BackUp(5)],
+                &[PauseKey(5, key), Write(0, key, Kind::Plain), Drain, BackUp(5)],
+                &[Write(0, key, Kind::Soon), Drain],
+                &[Repair, Resume, Step::Wait, Drain],
+                &[Repair, Resume, Step::Wait, Crash],
+                &[Repair, Step::ReplayInOrder(5, key), LoseAnswer(5), Drain],
+                &[Lanes(5, lanes), Drain],
+                &[Drain, ReapplyLost(5)],
+                &[Repair, Resume, Step::Wait, Drain, ReapplyLost(5)],
+            ]));
+        }
+        let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
+        Self { retain: true, format_1: false, on_reject, steps }
     }
 
     /// Replaces the first half of the steps with a topic that passes through several destinations.
