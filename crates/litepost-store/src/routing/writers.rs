@@ -1,7 +1,8 @@
-//! Moves of a table to or from a SQL destination without a ledger, such as a `writer_class`.
+//! Moves in which no ledger shows whether the two destinations share a database: to or from a SQL destination without a ledger,
+//! such as a `writer_class`, and between Redis destinations.
 //!
-//! No ledger shows whether the two share a database, so the new destination is never given a statement that the old one has
-//! settled, or that precedes the old one's start. A rewind asks for those.
+//! The new destination is never given an event that the old one has settled, nor a statement that precedes the old one's start.
+//! A rewind asks for those.
 
 use std::ops::ControlFlow;
 
@@ -38,10 +39,10 @@ fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> boo
 /// applied. An interruption from before the ledger is recorded, so that the destination can return to its `writer_class`.
 pub fn check_ledger_change(store: &dyn RouteState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
     let (history, newest) = (History::load(store)?, store.newest_position()?);
-    let is_foreign = |holder: &str| HolderInfo::of(holder) != Some(HolderInfo::current());
     if has_ledger && history.lanes_of(destination).any(|at| !at.has_ledger) {
         forget_earlier_ledger(store, destination)?;
     }
+    let is_foreign = |holder: &str| HolderInfo::of(holder) != Some(HolderInfo::current());
     let interrupted_at = history.open().filter_map(|(at, route)| {
         let upto = if at.holder.as_deref().is_some_and(is_foreign) { newest } else { route.doubt_upto };
         let changes = at.destination == destination && at.has_ledger != has_ledger;
@@ -82,10 +83,13 @@ pub(super) fn former<'a>(
 ) -> Result<Vec<Former<'a>>, StoreError> {
     let mut found = Vec::new();
     let Some(own) = Configured::find(wanted, &at.destination) else { return Ok(found) };
-    for route in history.recorded().iter().filter(|route| route.routing.statements_only) {
+    let is_sql = own.routing.statements_only;
+    // A new Redis destination receives every stored event.
+    let is_redis = !is_sql && at.has_ledger && history.route_of(at).is_some_and(|route| !route.is_new);
+    for route in history.recorded().iter().filter(|route| route.routing.statements_only == is_sql) {
         let name = route.destination();
         let kept = Configured::find(wanted, name).map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
-        let inherits = history.lanes_of(name).any(|old| inherits((own, at), old));
+        let inherits = history.lanes_of(name).any(|old| inherits((own, at), old) || (is_redis && old.has_ledger));
         if name != at.destination && inherits && topics::overlap(&topics::only_in(&route.routing, &kept), gained) {
             let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
             found.push(Former {
@@ -123,7 +127,8 @@ impl Former<'_> {
         let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
         let is_past =
             || takers().any(|route| route.through.is_some()) || (takers().next().is_none() && !self.route.is_new);
-        (self.route.took(event) || (self.route.accepts(event) && self.route.before.contains(event.seq) && is_past()))
+        let is_earlier = self.route.routing.statements_only && self.route.before.contains(event.seq);
+        (self.route.took(event) || (is_earlier && self.route.accepts(event) && is_past()))
             && !self.kept.takes(event)
             && !self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
     }
