@@ -212,3 +212,34 @@ fn a_new_origin_applies_no_statement_twice() {
         assert_eq!(column(&place.path("shop.db"), doubtful), [1, 2], "the ledger has the hash of 3");
     }
 }
+
+#[test]
+fn an_event_that_a_repair_makes_a_dead_letter_is_delivered_only_by_its_replay() {
+    let place = Place::new();
+    place.write("litepost.toml", CONFIG.replace("max_attempts = 1", "retry = { first = '1h', cap = '1h' }"));
+    place.good(&["migrate"]);
+    let target = Connection::open(place.path("copy.db")).unwrap();
+    target.execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
+    let zero = [
+        "enqueue",
+        "--topic",
+        "t",
+        "--key",
+        "k",
+        "--type",
+        "sql",
+        "--payload",
+        r#"{"sql":"INSERT INTO t VALUES (0)"}"#,
+    ];
+    place.good(&zero);
+    deliver(&place);
+    place.good(&zero);
+    target.execute_batch("DROP TABLE t; CREATE TABLE t (n)").unwrap();
+    outbox(&place).execute_batch("DELETE FROM litepost_cursor").unwrap();
+    repair(&place);
+    deliver(&place);
+    place.good(&["dead", "replay", "--error-code", "state_lost"]);
+    deliver(&place);
+    assert_eq!(applied(&place), [0, 0]);
+    place.good(&["verify"]);
+}

@@ -285,10 +285,10 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
             seq => decisions.skips.insert(Seq(seq)),
         };
     }
-    // Only of those that may be read again.
+    // Only of those that may be read again. A repair makes dead letters of events that a new cursor then reads.
     let letters = concat!(
-        "SELECT seq, replayed_as > seq FROM main.litepost_dead WHERE destination = ?1 AND coalesce(replayed_as, 0) <> seq \
-             AND seq > (SELECT ",
+        "SELECT seq, replayed_as > seq OR error_code = 'state_lost' FROM main.litepost_dead WHERE destination = ?1 \
+             AND coalesce(replayed_as, 0) <> seq AND seq > (SELECT ",
         settled_by_all!(),
         ")"
     );
