@@ -74,7 +74,7 @@ pub(crate) fn describe(
     } else {
         [
             "the configuration has these topics, but the change is not applied yet; resolve any problem of their destination, and start the relay or run `litepost reload`",
-            "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table), or set retain_unrouted = \"0s\" to drop them",
+            "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table, and none gets events from before its start), or set retain_unrouted = \"0s\" to drop them",
         ]
     };
     let groups = [waiting, others].into_iter().zip(steps).filter(|(topics, _)| !topics.is_empty());
