@@ -1,10 +1,11 @@
 //! Finds that a destination lacks what it has confirmed, and tells the outbox.
 //!
-//! Invariants: ledgers are only read. No lane writes a ledger row in a new epoch before the earlier epoch has passed this check, so any
+//! Invariants: ledgers are only read, or given their destination's present name. No lane writes a ledger row in a new epoch before the earlier epoch has passed this check, so any
 //! such row shows that it has.
 
 use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::ledger::CarriedOver;
+use litepost_store::lineage::FormerName;
 use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
 
@@ -92,6 +93,36 @@ pub async fn in_earlier_epoch(
         generation = newest(&factory.ledger(&of(epoch)).await?.unwrap_or_default());
     }
     Ok((generation.is_some() || earlier.was_stopped).then_some(EarlierLoss { confirmed, rows, generation }))
+}
+
+/// The earlier name under which the ledger has its rows, if it has none under the present one: it was restored from a backup that
+/// is older than a rename.
+pub async fn restored_name<'a>(
+    factory: &dyn SinkFactory,
+    who: &LedgerOf,
+    former: &'a [FormerName],
+) -> Result<Option<&'a FormerName>, Unavailable> {
+    if former.is_empty() || factory.stamps(who).await?.is_none_or(|rows| !rows.is_empty()) {
+        return Ok(None);
+    }
+    for former in former {
+        let old = LedgerOf { destination: former.name.clone(), ..who.clone() };
+        if factory.stamps(&old).await?.is_some_and(|rows| !rows.is_empty()) {
+            return Ok(Some(former));
+        }
+    }
+    Ok(None)
+}
+
+/// Renames such a ledger again, before a lane connects. Rows under a name that is in use may be another destination's.
+pub(crate) async fn rename_restored(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
+    let who = context.ledger_of();
+    match restored_name(factory, &who, &context.lineage().former_names).await? {
+        Some(FormerName { name, is_reused: false }) => {
+            factory.rename_ledger(&LedgerOf { destination: name.clone(), ..who }, &context.destination).await
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Stops a lane that is about to connect to a destination with such a loss.

@@ -26,8 +26,8 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
     for (destination, _) in &outbox.routes {
         let history = LaneHistory::read(&*reader.snapshot()?, &destination.name)?;
         let who = LedgerOf { origin: origin.clone(), epoch, destination: destination.name.to_string() };
-        let record = Record::read(&*outbox.location().store().route_state()?, &who.destination)?;
-        let Found { rows, earlier, kept } = match ask(destination, &who, &history, &record).await {
+        let (record, lineage) = expected(outbox, destination)?;
+        let Found { rows, earlier, kept, .. } = match ask(destination, &who, &history, (&record, &lineage)).await {
             Ok(Some(found)) => found,
             Ok(None) => continue,
             Err(unavailable) => {
@@ -101,8 +101,9 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
     let splits = history.splits_that_count();
-    let record = Record::read(&*outbox.location().store().route_state()?, &who.destination)?;
-    let Found { rows, earlier, kept } = match ask(destination, &who, &history, &record).await {
+    let (record, lineage) = expected(outbox, destination)?;
+    let Found { rows, earlier, kept, is_ambiguous } = match ask(destination, &who, &history, (&record, &lineage)).await
+    {
         Ok(Some(found)) => found,
         Ok(None) => return Ok(Loss::NoLedger),
         Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
@@ -122,7 +123,14 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let of_newest = rows.iter().filter(|row| Some(row.generation) == newest);
     let all_up_to = Seq(of_newest.map(|row| row.seq).min().unwrap_or(0));
     let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.seq))).collect();
-    Ok(Loss::Of(Lost { lanes, marks, all_up_to }.with_stamps(&kept)))
+    let lost = Lost { lanes, marks, all_up_to }.with_stamps(&kept);
+    Ok(if is_ambiguous && !lost.is_empty() { Loss::TooOld } else { Loss::Of(lost) })
+}
+
+/// What the outbox knows of a ledger besides its watermarks.
+fn expected(outbox: &OutboxFile, destination: &Destination) -> Result<(Record, Lineage), StoreError> {
+    let state = outbox.location().store().route_state()?;
+    Ok((Record::read(&*state, &destination.name)?, Lineage::read(&*state, &destination.name)?))
 }
 
 /// What a ledger holds.
@@ -133,6 +141,8 @@ struct Found {
     earlier: Option<EarlierLoss>,
     /// See [`Record::compare`].
     kept: Vec<Stamp>,
+    /// Whether its rows may be under an earlier name that another destination has now.
+    is_ambiguous: bool,
 }
 
 /// `None` if there is no ledger.
@@ -140,12 +150,16 @@ async fn ask(
     destination: &Destination,
     who: &LedgerOf,
     history: &LaneHistory,
-    record: &Record,
+    (record, lineage): (&Record, &Lineage),
 ) -> Result<Option<Found>, Unavailable> {
+    let former = loss::restored_name(&*destination.factory, who, &lineage.former_names).await?;
+    let name = former.filter(|former| !former.is_reused).map_or(&who.destination, |former| &former.name);
+    let who = &LedgerOf { destination: name.clone(), ..who.clone() };
     let Some(rows) = destination.factory.ledger(who).await? else { return Ok(None) };
     let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over()).await?;
     let stamps = if record.is_empty() { None } else { destination.factory.stamps(who).await? };
-    Ok(Some(Found { rows, earlier, kept: stamps.map(|found| record.compare(who.epoch, &found)).unwrap_or_default() }))
+    let kept = stamps.map(|found| record.compare(who.epoch, &found)).unwrap_or_default();
+    Ok(Some(Found { rows, earlier, kept, is_ambiguous: former.is_some_and(|former| former.is_reused) }))
 }
 
 fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {

@@ -3,6 +3,7 @@
 //! A term is the time that an outbox spends on one running server. Each has its own range of fencing tokens. Invariant: up to a
 //! fork's `head`, the log holds the same events as the log of that term did.
 
+mod names;
 mod signature;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,8 @@ use litepost_core::{Millis, Seq, Unavailable};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::names::FormerName;
+pub(crate) use self::names::{forget_names, record_rename};
 pub use self::signature::{Signature, UnknownEpochs};
 use crate::admin::KeyFilter;
 use crate::ledger::CarriedOver;
@@ -119,6 +122,8 @@ pub struct Lineage {
     pub idle_before_upgrade: Range<i64>,
     /// Where the log ended when a repair last replaced the outbox's origin, and when that was.
     pub new_origin: Option<(Seq, Millis)>,
+    /// The destination's earlier names, newest first.
+    pub former_names: Vec<FormerName>,
 }
 
 impl Lineage {
@@ -139,6 +144,7 @@ impl Lineage {
             filter_changed_at: routing::last_change(store, destination)?,
             carried_over: CarriedOver::read(store, &name)?,
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
+            former_names: names::former(store, destination)?,
             new_origin: read::<Option<_>>(store, NEW_ORIGIN)?.map(|(head, at)| (Seq(head), Millis(at))),
         })
     }

@@ -146,7 +146,10 @@ fn lost(command: &Rewind, location: &Location) -> Result<Lost, Failure> {
             Err(Failure::user(format!("{} has no ledger to compare with", harmless(destination)), by_number))
         }
         Loss::TooOld => Err(Failure::user(
-            format!("{} was restored from a backup older than its current lane assignment", harmless(destination)),
+            format!(
+                "{} was restored from a backup older than its current lane assignment or name",
+                harmless(destination)
+            ),
             by_number,
         )),
         Loss::Unreachable(why) => Err(Failure::user(

@@ -53,6 +53,56 @@ fn adoptions_do_not_hide_a_loss() {
 }
 
 #[test]
+fn a_backup_from_before_a_rename_lacks_only_the_later_events() {
+    for (is_complete, expected) in [(false, "1 2 3"), (true, "1 3")] {
+        let place = shop("");
+        write(&place, &[("a", 1)]);
+        run(&place);
+        copy(&place, "copy.db", "backup.db");
+        for (from, to) in [("copy", "second"), ("second", "third")] {
+            let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+            place.write("litepost.toml", config.replace(&format!("db.{from}]"), &format!("db.{to}]")));
+            place.good(&["rename", &format!("shop.{from}"), &format!("shop.{to}")]);
+        }
+        if !is_complete {
+            write(&place, &[("a", 2)]);
+            run(&place);
+        }
+        copy(&place, "backup.db", "copy.db");
+        assert_eq!(place.litepost(&["verify", "--remote"]).code == 0, is_complete);
+        if !is_complete {
+            place.good(&["rewind", "shop.third", "--lost"]);
+        }
+        write(&place, &[("a", 3)]);
+        place.good(&["run", "--until-idle"]);
+        assert_eq!(applied(&place), expected);
+        place.good(&["verify", "--remote"]);
+    }
+}
+
+#[test]
+fn a_backup_from_before_a_rename_is_refused_once_the_old_name_is_in_use_again() {
+    let place = shop("");
+    write(&place, &[("a", 1), ("a", 2)]);
+    let other = r#"{"sql":"INSERT INTO applied (n) VALUES (9)","args":[]}"#;
+    place.good(&["enqueue", "--topic", "other", "--type", "sql", "--payload", other]);
+    write(&place, &[("a", 3)]);
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap().replace("db.copy]", "db.second]");
+    place.write("litepost.toml", &config);
+    place.good(&["rename", "shop.copy", "shop.second"]);
+    let reuse = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['other']\nconnection.path = 'copy.db'\n";
+    place.write("litepost.toml", format!("{config}{reuse}"));
+    run(&place);
+    assert_eq!(applied(&place), "1 2 3 9");
+    copy(&place, "backup.db", "copy.db");
+    for name in ["shop.copy", "shop.second"] {
+        assert!(place.bad(1, &["rewind", name, "--lost"]).contains("a backup older than"), "{name}");
+    }
+}
+
+#[test]
 fn an_adopted_outbox_delivers_to_an_empty_database_unless_it_was_stopped() {
     let place = restored();
     copy(&place, "empty.db", "copy.db");

@@ -172,6 +172,11 @@ pub(super) fn require_unblocked(state: &dyn Snapshot, destination: &str) -> Resu
     Ok(())
 }
 
+/// The destination's lane assignment, as one whose ledger rows do not count.
+pub(super) fn ended_split(state: &dyn Snapshot, destination: &str) -> Result<FormerSplit, StoreError> {
+    Ok(FormerSplit { counts: false, ..OldLanes::read(state, destination)?.as_former() })
+}
+
 /// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
 pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost(tx, destination)?;

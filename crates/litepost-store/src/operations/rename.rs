@@ -8,11 +8,15 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
+use super::lanes::ended_split;
 use super::lost::clear_confirmed;
 use super::{Operator, cursors, refused};
 use crate::StoreError;
 use crate::dead::DeadFilter;
 use crate::lanes::HolderInfo;
+use crate::ledger::LaneHistory;
+use crate::lineage::record_rename;
+use crate::out_of_order::Record;
 use crate::snapshot::Snapshot;
 
 const FINISH: &str = "finish-rename";
@@ -48,7 +52,16 @@ impl Operator {
         self.with_lanes_of("rename", None, |tx| {
             require_free(&*tx, from, to)?;
             let Some(tx) = tx.writer() else { return Ok((tx.count_state(from)?, json!({}))) };
+            let history = LaneHistory::read(tx, from)?;
+            let has_confirmed = !history.confirmed().is_empty() || history.carried_over().is_some();
+            let has_rows = has_confirmed || !Record::read(tx.routes(), from)?.is_empty();
+            record_rename(tx.routes(), from, has_rows)?;
+            let last = ended_split(tx, from)?;
             let rows = tx.move_destination(from, to)?;
+            // An older backup of the ledger has rows under this name, which a later destination must not take for its own.
+            if has_rows {
+                tx.save_split(from, &last)?;
+            }
             tx.set_state_name(to, &tx.state_name(from)?)?;
             // A later destination with the old name must not share the state.
             tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
