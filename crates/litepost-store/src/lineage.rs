@@ -101,6 +101,17 @@ pub struct EpochEnd {
     pub lanes: Vec<LaneEnd>,
 }
 
+/// A repair that replaced the outbox's origin.
+#[derive(Clone, Copy, Debug)]
+pub struct NewOrigin {
+    /// Where the log ended.
+    pub head: i64,
+    /// When that was.
+    pub at: Millis,
+    /// What all lanes of the destination had passed.
+    pub cursor: i64,
+}
+
 /// The history of an outbox, as far as one destination is concerned.
 #[derive(Clone, Debug, Default)]
 pub struct Lineage {
@@ -120,8 +131,8 @@ pub struct Lineage {
     /// From the end of the last lease of an earlier version to the first lease of this one, in milliseconds. No relay of this
     /// outbox delivered then, so a ledger that moved in that time knows a history which the outbox has lost.
     pub idle_before_upgrade: Range<i64>,
-    /// Where the log ended when a repair last replaced the outbox's origin, and when that was.
-    pub new_origin: Option<(Seq, Millis)>,
+    /// The last repair that replaced the outbox's origin.
+    pub new_origin: Option<NewOrigin>,
     /// The destination's earlier names, newest first.
     pub former_names: Vec<FormerName>,
 }
@@ -134,6 +145,11 @@ impl Lineage {
             let (generation, lanes) = destinations.remove(&name).unzip();
             EpochEnd { epoch, head, at: Millis(at), branch, generation, lanes: lanes.unwrap_or_default() }
         };
+        let new_origin = |(head, at, cursors): (i64, i64, BTreeMap<String, i64>)| NewOrigin {
+            head,
+            at: Millis(at),
+            cursor: cursors.get(destination).copied().unwrap_or(0),
+        };
         let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, ADOPTIONS)?.into_iter().map(end).collect();
         let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
         Ok(Self {
@@ -145,7 +161,7 @@ impl Lineage {
             carried_over: CarriedOver::read(store, &name)?,
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
             former_names: names::former(store, destination)?,
-            new_origin: read::<Option<_>>(store, NEW_ORIGIN)?.map(|(head, at)| (Seq(head), Millis(at))),
+            new_origin: read::<Option<_>>(store, NEW_ORIGIN)?.map(new_origin),
         })
     }
 

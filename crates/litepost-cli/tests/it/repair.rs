@@ -243,3 +243,19 @@ fn an_event_that_a_repair_makes_a_dead_letter_is_delivered_only_by_its_replay() 
     assert_eq!(applied(&place), [0, 0]);
     place.good(&["verify"]);
 }
+
+#[test]
+fn a_new_origin_applies_no_held_statement_twice() {
+    use crate::recovery::{HOLD, applied, run, shop, write};
+    let place = shop(HOLD);
+    write(&place, &[("k", 1), ("k", 2), ("k", 3)]);
+    run(&place);
+    outbox(&place).execute_batch("DELETE FROM litepost_meta; DELETE FROM litepost_cursor").unwrap();
+    repair(&place);
+    for _ in 0..3 {
+        run(&place);
+        place.litepost(&["resume", "shop.copy", "--key", "k"]);
+    }
+    assert_eq!(applied(&place), "1 2 3");
+    assert_eq!(column(&place.path("shop.db"), "SELECT seq FROM litepost_dead ORDER BY seq"), [1, 2]);
+}

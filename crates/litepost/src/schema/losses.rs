@@ -377,7 +377,8 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
          DELETE FROM litepost_meta WHERE name GLOB 'out_of_order*'; $fence",
     )?;
     let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
-        SELECT ?1, json_array(coalesce(max(seq), 0), ?2) FROM litepost_outbox";
+        SELECT ?1, json_array(coalesce(max(seq), 0), ?2, json((SELECT json_group_object(destination, acked) \
+        FROM (SELECT destination, min(acked) AS acked FROM litepost_cursor GROUP BY destination)))) FROM litepost_outbox";
     tx.execute(sql, (litepost_store::lineage::NEW_ORIGIN, clock::wall().0)).doing(DOING)?;
     if script.number("$oldest")? > 1 {
         aside::cover_pruned(tx)?;

@@ -4,35 +4,36 @@
 //! because the repair may have lost the filters and lane assignments under which a watermark moved.
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Millis, Seq, SeqRanges, Unavailable, Value};
+use litepost_core::{Seq, SeqRanges, Unavailable, Value};
 use litepost_engine::sink::SinkContext;
+use litepost_store::lineage::NewOrigin;
 
 use super::inherited::{Inherited, Span, Unproven};
 use super::{Guard, Rows, Text, agrees, insert_span, integer, text};
 use crate::dialect::Dialect;
 
-/// Where the log ended at the repair, and when that was. `None` once the lane is past it, or is meant to get events again.
-fn repair(who: &SinkContext) -> Option<(Seq, Millis)> {
-    who.lineage().new_origin.filter(|(head, _)| who.acked < head.0 && who.former.iter().all(|former| former.counts))
+/// `None` once the lane is past it, or is meant to get events again.
+fn repair(who: &SinkContext) -> Option<NewOrigin> {
+    who.lineage().new_origin.filter(|repair| who.acked < repair.head && who.former.iter().all(|former| former.counts))
 }
 
 /// Selects the `seq`, `hash`, `lane` and `lanes` of what other origins have applied at the lane's pending positions.
 pub(super) fn query(who: &SinkContext, dialect: Dialect) -> Result<Option<Guard>, Unavailable> {
-    let Some((head, _)) = repair(who) else { return Ok(None) };
+    let Some(NewOrigin { head, .. }) = repair(who) else { return Ok(None) };
     let sql = "SELECT seq, last_hash, lane, lanes FROM litepost_ledger \
         WHERE origin <> ?1 AND destination = ?2 AND seq > ?3 AND seq <= ?4 \
         UNION ALL SELECT e.seq, e.hash, l.lane, l.lanes FROM litepost_ledger l JOIN litepost_ledger_event e \
         ON e.origin = l.origin AND e.epoch = l.epoch AND e.destination = l.destination AND e.generation = l.generation \
         AND e.lane = l.lane WHERE l.origin <> ?1 AND l.destination = ?2 AND e.seq > ?3 AND e.seq <= ?4 ORDER BY 1 DESC";
     let names = [&who.origin, &who.destination].map(|name| Value::Text(name.to_string()));
-    let values: Vec<Value> = names.into_iter().chain([who.acked, head.0].map(Value::Integer)).collect();
+    let values: Vec<Value> = names.into_iter().chain([who.acked, head].map(Value::Integer)).collect();
     Ok(Some(Text::new(sql, values.len(), dialect)?.guard(&values, None)))
 }
 
 /// Compares the answer to [`query`] with the log.
 pub(super) async fn add(inherited: &mut Inherited, who: &SinkContext, rows: &Rows) -> Result<(), Unavailable> {
-    let Some((head, until)) = repair(who) else { return Ok(()) };
-    inherited.head = inherited.head.max(head);
+    let Some(NewOrigin { head, at: until, cursor }) = repair(who) else { return Ok(()) };
+    inherited.head = inherited.head.max(Seq(head));
     inherited.hashes.extend(rows.iter().map(|row| text(row.get(1))));
     let may_be_own = |row: &&Vec<Value>| {
         integer(row.get(3)) != i64::from(who.lane.count) || integer(row.get(2)) == i64::from(who.lane.index)
@@ -40,10 +41,12 @@ pub(super) async fn add(inherited: &mut Inherited, who: &SinkContext, rows: &Row
     for row in rows.iter().filter(may_be_own) {
         let seq = integer(row.first());
         if agrees(who, seq, &text(row.get(1))).await? == Some(true) {
-            let mut span = Span { place: None, positions: SeqRanges::default() };
-            insert_span(&mut span.positions, 1, seq);
-            let order = Some(DeliveryOrder::InOrder);
-            inherited.doubt(Unproven { span, order, until, created_until: None, is_ahead: false });
+            // An event that was already blocked has been applied only if the ledger has its hash.
+            for (order, first) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, cursor + 1)] {
+                let mut span = Span { place: None, positions: SeqRanges::default() };
+                insert_span(&mut span.positions, first, seq);
+                inherited.doubt(Unproven { span, order: Some(order), until, created_until: None, is_ahead: false });
+            }
             break;
         }
     }
