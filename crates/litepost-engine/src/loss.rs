@@ -5,7 +5,7 @@
 
 use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::ledger::CarriedOver;
-use litepost_store::lineage::FormerName;
+use litepost_store::lineage::{FormerName, Takeover, Watermark};
 use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
 
@@ -114,9 +114,48 @@ pub async fn restored_name<'a>(
     Ok(None)
 }
 
-/// Renames such a ledger again, before a lane connects. Rows under a name that is in use may be another destination's.
+/// The watermarks of `rows`, in order.
+#[must_use]
+pub fn watermarks(rows: &[LedgerRow]) -> Vec<Watermark> {
+    let mut marks: Vec<_> = rows.iter().map(|row| (row.generation, row.lane, row.seq, row.hash.clone())).collect();
+    marks.sort_unstable();
+    marks
+}
+
+/// Whether the rows under the destination's name are older than its [`Takeover`] of that name, and so another destination's.
+pub async fn has_foreign_rows(
+    factory: &dyn SinkFactory,
+    who: &LedgerOf,
+    takeover: Option<&Takeover>,
+) -> Result<bool, Unavailable> {
+    let Some(takeover) = takeover else { return Ok(false) };
+    let newest = factory.stamps(who).await?.unwrap_or_default().iter().map(|row| row.epoch).max();
+    if newest.is_none_or(|epoch| epoch > takeover.epoch) {
+        return Ok(false);
+    }
+    let rows = factory.ledger(&LedgerOf { epoch: takeover.epoch, ..who.clone() }).await?.unwrap_or_default();
+    Ok(rows.iter().all(|row| row.token < takeover.token) && watermarks(&rows) != takeover.rows)
+}
+
+/// The cause and the remedy of a stop for [foreign rows](has_foreign_rows).
+#[must_use]
+pub fn foreign_rows(destination: &str) -> (String, String) {
+    let cause =
+        "the destination may have lost data: it was restored from a backup in which another destination had its name";
+    let remedy = format!(
+        "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the first missing event, or run \
+         `litepost skip {destination} --lost` to continue as it is"
+    );
+    (cause.to_owned(), remedy)
+}
+
+/// Renames a ledger with a [`restored_name`] again, before a lane connects. Rows under a name that is in use may be another destination's.
 pub(crate) async fn rename_restored(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
     let who = context.ledger_of();
+    if has_foreign_rows(factory, &who, context.lineage().takeover.as_ref()).await? {
+        let (cause, remedy) = foreign_rows(&context.destination);
+        return Err(stopped(context, &cause, &remedy));
+    }
     match restored_name(factory, &who, &context.lineage().former_names).await? {
         Some(FormerName { name, is_reused: false }) => {
             factory.rename_ledger(&LedgerOf { destination: name.clone(), ..who }, &context.destination).await

@@ -27,15 +27,21 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
         let history = LaneHistory::read(&*reader.snapshot()?, &destination.name)?;
         let who = LedgerOf { origin: origin.clone(), epoch, destination: destination.name.to_string() };
         let (record, lineage) = expected(outbox, destination)?;
-        let Found { rows, earlier, kept, .. } = match ask(destination, &who, &history, (&record, &lineage)).await {
-            Ok(Some(found)) => found,
-            Ok(None) => continue,
-            Err(unavailable) => {
-                let error = unavailable.message;
-                problems.push(problem(&who, 0, LedgerProblem::Unreachable { error }));
-                continue;
-            }
-        };
+        let Found { rows, earlier, kept, is_foreign, .. } =
+            match ask(destination, &who, &history, (&record, &lineage)).await {
+                Ok(Some(found)) => found,
+                Ok(None) => continue,
+                Err(unavailable) => {
+                    let error = unavailable.message;
+                    problems.push(problem(&who, 0, LedgerProblem::Unreachable { error }));
+                    continue;
+                }
+            };
+        if is_foreign {
+            let (cause, remedy) = loss::foreign_rows(&who.destination);
+            problems.push(problem(&who, 0, LedgerProblem::DataLost { cause, remedy }));
+            continue;
+        }
         let (confirmed, reported) = (history.confirmed(), problems.len());
         let earlier = earlier.iter().flat_map(|loss| behind(&loss.confirmed, &loss.rows));
         for (LostLane { lane, remembered, .. }, confirmed) in behind(&confirmed, &rows).chain(earlier) {
@@ -102,12 +108,12 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
     let splits = history.splits_that_count();
     let (record, lineage) = expected(outbox, destination)?;
-    let Found { rows, earlier, kept, is_ambiguous } = match ask(destination, &who, &history, (&record, &lineage)).await
-    {
-        Ok(Some(found)) => found,
-        Ok(None) => return Ok(Loss::NoLedger),
-        Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
-    };
+    let Found { rows, earlier, kept, is_ambiguous, is_foreign } =
+        match ask(destination, &who, &history, (&record, &lineage)).await {
+            Ok(Some(found)) => found,
+            Ok(None) => return Ok(Loss::NoLedger),
+            Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
+        };
     let (confirmed, newest, rows) = match earlier {
         Some(loss) => (loss.confirmed, loss.generation, loss.rows),
         None => (history.confirmed(), rows.iter().map(|row| row.generation).max(), rows),
@@ -124,7 +130,7 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let all_up_to = Seq(of_newest.map(|row| row.seq).min().unwrap_or(0));
     let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.seq))).collect();
     let lost = Lost { lanes, marks, all_up_to }.with_stamps(&kept);
-    Ok(if is_ambiguous && !lost.is_empty() { Loss::TooOld } else { Loss::Of(lost) })
+    Ok(if is_foreign || (is_ambiguous && !lost.is_empty()) { Loss::TooOld } else { Loss::Of(lost) })
 }
 
 /// What the outbox knows of a ledger besides its watermarks.
@@ -141,8 +147,10 @@ struct Found {
     earlier: Option<EarlierLoss>,
     /// See [`Record::compare`].
     kept: Vec<Stamp>,
-    /// Whether its rows may be under an earlier name that another destination has now.
+    /// Whether its rows may be under an earlier name that another destination has had too.
     is_ambiguous: bool,
+    /// See [`loss::has_foreign_rows`].
+    is_foreign: bool,
 }
 
 /// `None` if there is no ledger.
@@ -152,6 +160,7 @@ async fn ask(
     history: &LaneHistory,
     (record, lineage): (&Record, &Lineage),
 ) -> Result<Option<Found>, Unavailable> {
+    let is_foreign = loss::has_foreign_rows(&*destination.factory, who, lineage.takeover.as_ref()).await?;
     let former = loss::restored_name(&*destination.factory, who, &lineage.former_names).await?;
     let name = former.filter(|former| !former.is_reused).map_or(&who.destination, |former| &former.name);
     let who = &LedgerOf { destination: name.clone(), ..who.clone() };
@@ -159,7 +168,7 @@ async fn ask(
     let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over()).await?;
     let stamps = if record.is_empty() { None } else { destination.factory.stamps(who).await? };
     let kept = stamps.map(|found| record.compare(who.epoch, &found)).unwrap_or_default();
-    Ok(Some(Found { rows, earlier, kept, is_ambiguous: former.is_some_and(|former| former.is_reused) }))
+    Ok(Some(Found { rows, earlier, kept, is_ambiguous: former.is_some_and(|former| former.is_reused), is_foreign }))
 }
 
 fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {

@@ -13,7 +13,7 @@ use litepost_core::{Millis, Seq, Unavailable};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::names::FormerName;
+pub use self::names::{FormerName, Takeover, Watermark};
 pub(crate) use self::names::{forget_names, record_rename};
 pub use self::signature::{Signature, UnknownEpochs};
 use crate::admin::KeyFilter;
@@ -135,6 +135,8 @@ pub struct Lineage {
     pub new_origin: Option<NewOrigin>,
     /// The destination's earlier names, newest first.
     pub former_names: Vec<FormerName>,
+    /// Set if it was renamed to a name that another destination has had.
+    pub takeover: Option<Takeover>,
 }
 
 impl Lineage {
@@ -160,6 +162,7 @@ impl Lineage {
             filter_changed_at: routing::last_change(store, destination)?,
             carried_over: CarriedOver::read(store, &name)?,
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
+            takeover: Takeover::read(store, destination)?,
             former_names: names::former(store, destination)?,
             new_origin: read::<Option<_>>(store, NEW_ORIGIN)?.map(new_origin),
         })

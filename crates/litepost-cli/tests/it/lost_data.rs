@@ -103,6 +103,45 @@ fn a_backup_from_before_a_rename_is_refused_once_the_old_name_is_in_use_again() 
 }
 
 #[test]
+fn a_destination_that_took_over_a_name_does_not_trust_the_restored_rows_of_its_earlier_owner() {
+    let place = shop("");
+    let configure = |first: &str, second: &str| {
+        let one = |name, table| {
+            format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = ['{table}']\nconnection.path = 'copy.db'\n")
+        };
+        let both = [one(first, "applied"), one(second, "other")].concat();
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1h'\n{both}"));
+    };
+    configure("a", "b");
+    run(&place);
+    place.good(&["pause", "shop.b"]);
+    let other = r#"{"sql":"INSERT INTO applied (n) VALUES (9)","args":[]}"#;
+    place.good(&["enqueue", "--topic", "other", "--type", "sql", "--payload", other]);
+    write(&place, &[("a", 1)]);
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    place.good(&["resume", "shop.b"]);
+    run(&place);
+    configure("x", "b");
+    place.good(&["rename", "shop.a", "shop.x"]);
+    configure("x", "a");
+    place.good(&["rename", "shop.b", "shop.a"]);
+    for _ in 0..2 {
+        place.good(&["verify", "--remote"]);
+        place.good(&["run", "--until-idle"]);
+    }
+
+    copy(&place, "backup.db", "copy.db");
+    assert!(place.litepost(&["verify", "--remote"]).says("another destination had its name"));
+    assert!(place.litepost(&["run", "--until-idle"]).says("another destination had its name"));
+    assert!(place.bad(1, &["rewind", "shop.a", "--lost"]).contains("a backup older than"));
+    place.good(&["rewind", "shop.a", "--to", "1", "--reapply"]);
+    place.good(&["skip", "shop.x", "--lost"]);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(applied(&place), "1 9");
+}
+
+#[test]
 fn an_adopted_outbox_delivers_to_an_empty_database_unless_it_was_stopped() {
     let place = restored();
     copy(&place, "empty.db", "copy.db");

@@ -22,8 +22,8 @@ impl PostgresSnapshot<'_> {
 impl IdentityAdmin for PostgresSnapshot<'_> {
     fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError> {
         let token = "UPDATE litepost_cursor SET token = 1 + \
-            (SELECT max(token) FROM litepost_cursor WHERE destination IN ($1, $2)) WHERE destination = $1";
-        self.run(RENAMING, token, &[&from, &to])?;
+            (SELECT max(token) FROM litepost_cursor) WHERE destination = $1";
+        self.run(RENAMING, token, &[&from])?;
         let same_pauses = "DELETE FROM litepost_pause WHERE destination = $2 \
             AND (kind, name) IN (SELECT kind, name FROM litepost_pause WHERE destination = $1)";
         self.run(RENAMING, same_pauses, &[&from, &to])?;

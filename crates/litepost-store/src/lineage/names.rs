@@ -1,5 +1,9 @@
 //! The earlier names of a destination, under which a ledger that is restored from an older backup has its rows.
 
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
 use super::{read, save, state_name};
 use crate::StoreError;
 use crate::routing::RouteState;
@@ -9,8 +13,47 @@ use crate::routing::RouteState;
 pub struct FormerName {
     /// The name.
     pub name: String,
-    /// Whether another destination has it now.
+    /// Whether another destination has it, or has had it.
     pub is_reused: bool,
+}
+
+/// A ledger row: its generation, lane, position and hash.
+pub type Watermark = (i64, u32, i64, String);
+
+/// A rename to a name that another destination has had. An older backup of the ledger has that one's rows under the name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Takeover {
+    /// The outbox's epoch at the rename.
+    pub epoch: i64,
+    /// Only the renamed destination writes fencing tokens from here on under the name.
+    pub token: i64,
+    /// Its rows of that epoch, in order.
+    pub rows: Vec<Watermark>,
+}
+
+impl Takeover {
+    fn setting(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
+        Ok(format!("name_takeover:{}", state_name(store, destination)?))
+    }
+
+    pub(super) fn read(store: &dyn RouteState, destination: &str) -> Result<Option<Self>, StoreError> {
+        read(store, &Self::setting(store, destination)?)
+    }
+
+    /// Records the `rows` that a rename has moved, if another destination has had the name.
+    pub(crate) fn record(store: &dyn RouteState, destination: &str, rows: &[Watermark]) -> Result<(), StoreError> {
+        if !names_of_others(store, destination)?.contains(destination) {
+            return Self::delete(store, destination);
+        }
+        let lanes = store.lane_positions()?.into_iter().filter(|at| at.destination == destination);
+        let token = lanes.map(|at| at.token).min().unwrap_or_default();
+        let record = Self { epoch: read(store, "epoch")?, token, rows: rows.to_vec() };
+        save(store, &Self::setting(store, destination)?, &record)
+    }
+
+    pub(crate) fn delete(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+        store.delete_setting(&Self::setting(store, destination)?)
+    }
 }
 
 fn setting(state_name: &str) -> String {
@@ -26,11 +69,21 @@ fn recorded(store: &dyn RouteState, destination: &str) -> Result<Vec<String>, St
     Ok(names)
 }
 
+/// The present and earlier names of the other destinations.
+fn names_of_others(store: &dyn RouteState, destination: &str) -> Result<BTreeSet<String>, StoreError> {
+    let mut names = BTreeSet::new();
+    for other in store.lane_positions()?.into_iter().filter(|at| at.lane == 0 && at.destination != destination) {
+        names.extend(recorded(store, &other.destination)?);
+        names.insert(other.destination);
+    }
+    Ok(names)
+}
+
 /// Newest first.
 pub(super) fn former(store: &dyn RouteState, destination: &str) -> Result<Vec<FormerName>, StoreError> {
     let names = recorded(store, destination)?;
-    let lanes = if names.is_empty() { Vec::new() } else { store.lane_positions()? };
-    let former = |name: String| FormerName { is_reused: lanes.iter().any(|at| at.destination == name), name };
+    let others = if names.is_empty() { BTreeSet::new() } else { names_of_others(store, destination)? };
+    let former = |name: String| FormerName { is_reused: others.contains(&name), name };
     Ok(names.into_iter().rev().map(former).collect())
 }
 

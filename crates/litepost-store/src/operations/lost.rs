@@ -191,6 +191,7 @@ pub(super) fn without_stop(lane: Cursor) -> Cursor {
 
 /// Ends a stop for lost data without recovering the events, which remain possibly lost.
 pub(super) fn give_up_lost(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    crate::lineage::Takeover::delete(tx.routes(), destination)?;
     if !tx.has_lost_data(destination)? {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use crate::StoreError;
 use crate::dead::DeadFilter;
 use crate::lanes::HolderInfo;
 use crate::ledger::LaneHistory;
-use crate::lineage::record_rename;
+use crate::lineage::{Takeover, Watermark, record_rename};
 use crate::out_of_order::Record;
 use crate::snapshot::Snapshot;
 
@@ -67,6 +67,15 @@ impl Operator {
             tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
             tx.set_renaming(from, Some(to))?;
             Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
+        })
+    }
+
+    /// Records the ledger rows that an unfinished rename has moved to `to`. See [`Takeover`].
+    #[doc(hidden)]
+    pub fn record_moved_rows(&mut self, to: &str, rows: &[Watermark]) -> Result<(), StoreError> {
+        self.with_lanes("rename", to, |tx| {
+            tx.write(|tx| Takeover::record(tx.routes(), to, rows))?;
+            Ok(((), serde_json::Value::Null))
         })
     }
 

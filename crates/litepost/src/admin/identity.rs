@@ -17,8 +17,8 @@ const NEW_EPOCH: &str = "starting a new epoch";
 impl IdentityAdmin for SqliteTx<'_> {
     fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError> {
         let token = "UPDATE main.litepost_cursor SET token = 1 + \
-            (SELECT max(token) FROM main.litepost_cursor WHERE destination IN (?1, ?2)) WHERE destination = ?1";
-        self.run(RENAMING, token, [from, to])?;
+            (SELECT max(token) FROM main.litepost_cursor) WHERE destination = ?1";
+        self.run(RENAMING, token, [from])?;
         let mut rows = 0;
         for table in self.tables_with("destination")? {
             if !["main.\"litepost_pause\"", "main.\"litepost_receipt_imported\""].contains(&&*table) {
