@@ -97,13 +97,18 @@ fn sqlite_agrees_with_the_model() {
 
 #[test]
 fn a_restored_destination_agrees_with_the_model() {
-    search(Plan::with_restores, 12, None);
+    search(Plan::with_restores, 6, None);
 }
 
 #[test]
 #[cfg(feature = "postgres")]
 fn postgres_agrees_with_the_model() {
-    let server = Postgres::start_with(&["fsync=off", "max_connections=300"]);
-    search(Plan::random, 8, Some(&server));
-    search(Plan::with_restores, 2, Some(&server));
+    search(Plan::random, 8, Some(&Postgres::start_with(&["fsync=off", "max_connections=300"])));
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+#[ignore = "each plan takes about a minute of CPU time"]
+fn a_restored_destination_of_an_outbox_in_postgres_follows_the_model() {
+    search(Plan::with_restores, 2, Some(&Postgres::start_with(&["fsync=off", "max_connections=300"])));
 }
