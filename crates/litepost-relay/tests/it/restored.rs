@@ -88,12 +88,15 @@ async fn events_that_were_applied_out_of_order_are_missed_and_applied_again() {
         for n in 1..=3 {
             desk.statement(&n.to_string(), "INSERT INTO stock VALUES (?, 1)", &[n]);
         }
-        desk.deed(move |operator| [1, 2].map(|n| operator.pause("shop.copy", &key(n)).unwrap())).await;
+        let mut operator = operator(&desk.path("shop.db"));
+        for n in [1, 2] {
+            operator.pause("shop.copy", &key(n)).unwrap();
+        }
         desk.drain().await;
         for n in [2, 1] {
             target.sql("DROP TABLE IF EXISTS backup");
             target.sql("CREATE TABLE backup AS SELECT * FROM litepost_ledger_event");
-            desk.deed(move |operator| operator.resume("shop.copy", &key(n)).unwrap()).await;
+            operator.resume("shop.copy", &key(n)).unwrap();
             desk.drain().await;
         }
         target.sql("DELETE FROM stock WHERE id = 1");
