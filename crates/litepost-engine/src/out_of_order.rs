@@ -13,7 +13,7 @@ use crate::loss;
 use crate::sink::{SinkContext, SinkFactory};
 
 /// What went wrong when a lane's stamp is behind.
-pub const LOSS: &str = "the destination has lost data: its ledger lacks events that it acknowledged out of log order, such as \
+pub const LOSS: &str = "the destination has lost data: its ledger lacks transactions that were out of log order, such as \
     retries and scheduled events";
 
 /// The transactions of a lane that are committed and not recorded yet.
@@ -83,6 +83,11 @@ pub async fn compare(context: &SinkContext, found: &[Stamp], mut applied: Vec<Ap
         return Ok(());
     }
     context.log.unrecorded.lock().extend(applied);
+    record_now(context).await
+}
+
+/// Records the lane's transactions without waiting for its next settlement.
+pub async fn record_now(context: &SinkContext) -> Result<(), Unavailable> {
     read(context).await.map(drop)
 }
 

@@ -108,7 +108,7 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
     let splits = history.splits_that_count();
     let (record, lineage) = expected(outbox, destination)?;
-    let Found { rows, earlier, kept, is_ambiguous, is_foreign } =
+    let Found { rows, earlier, kept, unstamped, is_ambiguous, is_foreign } =
         match ask(destination, &who, &history, (&record, &lineage)).await {
             Ok(Some(found)) => found,
             Ok(None) => return Ok(Loss::NoLedger),
@@ -130,6 +130,7 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let all_up_to = Seq(of_newest.map(|row| row.seq).min().unwrap_or(0));
     let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.seq))).collect();
     let lost = Lost { lanes, marks, all_up_to }.with_stamps(&kept);
+    let lost = if lost.is_empty() { lost } else { lost.with_stamps(&unstamped) };
     Ok(if is_foreign || (is_ambiguous && !lost.is_empty()) { Loss::TooOld } else { Loss::Of(lost) })
 }
 
@@ -147,6 +148,8 @@ struct Found {
     earlier: Option<EarlierLoss>,
     /// See [`Record::compare`].
     kept: Vec<Stamp>,
+    /// The rows of its newest lane assignment that are [unstamped](Stamp::UNSTAMPED).
+    unstamped: Vec<Stamp>,
     /// Whether its rows may be under an earlier name that another destination has had too.
     is_ambiguous: bool,
     /// See [`loss::has_foreign_rows`].
@@ -166,9 +169,13 @@ async fn ask(
     let who = &LedgerOf { destination: name.clone(), ..who.clone() };
     let Some(rows) = destination.factory.ledger(who).await? else { return Ok(None) };
     let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over()).await?;
-    let stamps = if record.is_empty() { None } else { destination.factory.stamps(who).await? };
-    let kept = stamps.map(|found| record.compare(who.epoch, &found)).unwrap_or_default();
-    Ok(Some(Found { rows, earlier, kept, is_ambiguous: former.is_some_and(|former| former.is_reused), is_foreign }))
+    let stamps = destination.factory.stamps(who).await?;
+    let kept = stamps.as_ref().map(|found| record.compare(who.epoch, found)).unwrap_or_default();
+    let mut unstamped = stamps.unwrap_or_default();
+    let newest = unstamped.iter().map(|row| (row.epoch, row.generation)).max();
+    unstamped.retain(|row| row.at == Stamp::UNSTAMPED && Some((row.epoch, row.generation)) == newest);
+    let is_ambiguous = former.is_some_and(|former| former.is_reused);
+    Ok(Some(Found { rows, earlier, kept, unstamped, is_ambiguous, is_foreign }))
 }
 
 fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {

@@ -42,6 +42,9 @@ impl Stamp {
     /// The `at` that [`Record::compare`] gives a lane that has lost nothing.
     pub const COMPLETE: i64 = i64::MAX;
 
+    /// The `at` of a row that version 0.1.1 has moved, and that has no stamp.
+    pub const UNSTAMPED: i64 = -1;
+
     /// Whether both belong to the same ledger row.
     #[must_use]
     pub fn is_of_lane(&self, other: &Self) -> bool {
@@ -49,7 +52,7 @@ impl Stamp {
     }
 }
 
-/// The events that one transaction has applied.
+/// The events that one transaction has applied. If there are none, it stands for earlier ones whose events are unknown.
 pub type Applied = (Stamp, SeqRanges);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,6 +61,8 @@ struct Lane {
     stamp: Stamp,
     /// Its newest transaction that was dropped.
     pruned_at: i64,
+    /// Its newest transaction that stands for unknown events.
+    unknown_at: i64,
     /// Whether the destination was stopped for lost data when the epoch ended.
     was_stopped: bool,
 }
@@ -85,6 +90,8 @@ pub struct Comparison {
     pub lost: SeqRanges,
     /// Whether it has also lost events that are pruned.
     pub has_pruned_loss: bool,
+    /// Whether it may lack events that were never recorded.
+    pub has_unknown_loss: bool,
 }
 
 /// The record of one destination.
@@ -140,7 +147,7 @@ impl Record {
     pub fn compare(&self, epoch: i64, found: &[Stamp]) -> Vec<Stamp> {
         let first_epoch = found.iter().map(|stamp| stamp.epoch).fold(epoch, i64::min);
         let kept = |Lane { stamp, .. }: &Lane| {
-            let at = found.iter().find(|found| found.is_of_lane(stamp)).map_or(0, |found| found.at);
+            let at = found.iter().find(|found| found.is_of_lane(stamp)).map_or(0, |found| found.at.max(0));
             Stamp { at: if at < stamp.at { at } else { Stamp::COMPLETE }, ..*stamp }
         };
         self.lanes.iter().filter(|lane| lane.was_stopped || lane.stamp.epoch >= first_epoch).map(kept).collect()
@@ -162,8 +169,13 @@ impl Record {
     /// Divides the recorded events by the result of [`Record::compare`].
     pub(crate) fn divide(&self, store: &dyn RouteState, kept: &[Stamp]) -> Result<Comparison, StoreError> {
         let limits = self.limits(kept);
-        let has_pruned_loss = self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < lane.pruned_at));
-        let mut found = Comparison { has_pruned_loss, ..Comparison::default() };
+        let lacks =
+            |of: fn(&Lane) -> i64| self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < of(lane)));
+        let mut found = Comparison {
+            has_pruned_loss: lacks(|lane| lane.pruned_at),
+            has_unknown_loss: lacks(|lane| lane.unknown_at) || kept.iter().any(|kept| kept.at == Stamp::UNSTAMPED),
+            ..Comparison::default()
+        };
         let mut add = |entry: &Entry| {
             let Some(limit) = limits.get(entry.0).ok_or(BAD_RECORD)? else { return Ok(()) };
             let set = if entry.1 <= *limit { &mut found.kept } else { &mut found.lost };
@@ -194,7 +206,9 @@ impl Record {
         }
         self.newest.retain(is_kept);
         for (lane, limit) in self.lanes.iter_mut().zip(&limits).filter_map(|(lane, limit)| Some((lane, (*limit)?))) {
-            (lane.stamp.at, lane.pruned_at) = (lane.stamp.at.min(limit), lane.pruned_at.min(limit));
+            for at in [&mut lane.stamp.at, &mut lane.pruned_at, &mut lane.unknown_at] {
+                *at = limit.min(*at);
+            }
         }
         save(store, &self.setting(), &self)
     }
@@ -213,11 +227,15 @@ impl Record {
 
     fn push(&mut self, store: &dyn RouteState, (stamp, events): &Applied) -> Result<(), StoreError> {
         let index = self.lanes.iter().position(|lane| lane.stamp.is_of_lane(stamp)).unwrap_or(self.lanes.len());
-        match self.lanes.get_mut(index) {
-            Some(lane) => lane.stamp = *stamp,
-            None => self.lanes.push(Lane { stamp: *stamp, pruned_at: 0, was_stopped: false }),
+        if index == self.lanes.len() {
+            self.lanes.push(Lane { stamp: *stamp, pruned_at: 0, unknown_at: 0, was_stopped: false });
         }
-        self.newest.extend((!events.is_empty()).then(|| Entry(index, stamp.at, events.to_text(usize::MAX))));
+        self.lanes[index].stamp = *stamp;
+        if events.is_empty() {
+            self.lanes[index].unknown_at = stamp.at;
+        } else {
+            self.newest.push(Entry(index, stamp.at, events.to_text(usize::MAX)));
+        }
         if self.newest.iter().map(|entry| ENTRY_BYTES + entry.2.len()).sum::<usize>() >= PAGE_BYTES {
             save(store, &self.page(self.pages.end), &self.newest)?;
             self.pages.end += 1;

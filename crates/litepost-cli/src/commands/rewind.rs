@@ -110,6 +110,9 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
                 done.push(rewound);
             }
         })?;
+        if command.lost {
+            super::lost::warn_of_earlier_loss(&location, &command.destination)?;
+        }
     }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "rewound": done }));

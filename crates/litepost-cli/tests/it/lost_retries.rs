@@ -1,6 +1,7 @@
 //! A restored SQL destination has lost events that were applied out of log order. It stops, and gets each of them once.
 
 use litepost_testkit::until;
+use rusqlite::Connection;
 
 use crate::daemon::{Daemon, log_of};
 use crate::recovery::{applied, configure, run, shop, target, write};
@@ -142,4 +143,74 @@ fn a_retry_that_committed_just_before_a_crash_is_covered() {
     assert_eq!(applied(&place), "2 1");
     copy(&place, "backup.db", "copy.db");
     assert_eq!(recover(&place, &[]), "2 1");
+}
+
+/// Removes what version 0.1.1 would not have written to the outbox and to `ledgers`.
+fn as_if_by_0_1_1(place: &Place, ledgers: &[&str]) {
+    let execute = |file, sql| Connection::open(place.path(file)).unwrap().execute_batch(sql).unwrap();
+    execute("shop.db", "DELETE FROM litepost_meta WHERE name GLOB 'out_of_order*'");
+    for ledger in ledgers {
+        execute(
+            ledger,
+            "DELETE FROM litepost_ledger_event WHERE seq < 0;
+             UPDATE litepost_ledger SET updated_at = updated_at / 1000 WHERE last_hash <> ''",
+        );
+    }
+}
+
+#[test]
+fn a_backup_made_under_0_1_1_is_recovered_only_from_a_given_position() {
+    for is_upgraded_first in [false, true] {
+        let place = retried_after_the_backup();
+        write(&place, &[("a", 5)]);
+        run(&place);
+        as_if_by_0_1_1(&place, &["copy.db", "backup.db"]);
+        write(&place, &[("a", 6)]);
+        if is_upgraded_first {
+            run(&place);
+        }
+        copy(&place, "backup.db", "copy.db");
+        assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("made under version 0.1.1"));
+        assert!(place.litepost(&["rewind", "shop.copy", "--lost", "--to", "1"]).says("up to 4 may be missing"));
+        place.good(&["run", "--until-idle"]);
+        place.good(&["verify", "--remote"]);
+        assert_eq!(applied(&place), "1 4 5 6");
+        assert!(place.good(&["where", "2"]).contains("possibly lost"));
+        assert!(place.good(&["where", "5"]).contains("delivered"));
+    }
+}
+
+#[test]
+fn a_backup_that_lacks_only_retries_of_0_1_1_stops_the_destination() {
+    let place = retried_after_the_backup();
+    as_if_by_0_1_1(&place, &["copy.db", "backup.db"]);
+    target(&place, "INSERT INTO bad VALUES (5)");
+    write(&place, &[("c", 5)]);
+    run(&place);
+    copy(&place, "backup.db", "copy.db");
+    place.good(&["retry", "shop.copy"]);
+    assert_stops(&place);
+    assert_eq!(recover(&place, &["--to", "5"]), "1 4 5");
+    assert!(place.good(&["where", "3"]).contains("possibly lost"));
+}
+
+#[test]
+fn an_upgraded_ledger_and_an_empty_one_are_recovered_without_a_position() {
+    let place = shop(WAITS);
+    copy(&place, "copy.db", "empty.db");
+    write(&place, &[("a", 1)]);
+    run(&place);
+    as_if_by_0_1_1(&place, &["copy.db"]);
+    target(&place, "INSERT INTO bad VALUES (2)");
+    write(&place, &[("b", 2)]);
+    run(&place);
+    target(&place, "DELETE FROM bad");
+    copy(&place, "copy.db", "backup.db");
+    retry(&place);
+    write(&place, &[("b", 3)]);
+    run(&place);
+    for backup in ["backup.db", "empty.db"] {
+        copy(&place, backup, "copy.db");
+        assert_eq!(recover(&place, &[]), "1 2 3", "{backup}");
+    }
 }

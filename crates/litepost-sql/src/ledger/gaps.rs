@@ -14,7 +14,7 @@ use litepost_store::lineage::term_of;
 use super::{Guard, Ledger, Mark, REMEMBER_MS};
 
 /// The least `updated_at` in microseconds. See [`stamp`].
-const STAMP_MIN: i64 = 100_000_000_000_000;
+pub(super) const STAMP_MIN: i64 = 100_000_000_000_000;
 
 /// The `updated_at` of a watermark that moves at `at` (milliseconds). Version 0.1.1 stores milliseconds and this one microseconds,
 /// which shows whether that version has moved the watermark since the newest gap, for example in a rolling upgrade.

@@ -2,6 +2,9 @@
 //!
 //! A lane's newest stamp is a row of `litepost_ledger_event` whose `seq` is [`SEQ`], and the `applied_at` of its events. Invariants:
 //! a stamp commits with its events, and only grows. No version deletes the row, because its own `applied_at` is never old.
+//!
+//! Version 0.1.1 applied such events without a stamp. A lane that finds its work stamps an empty transaction, so that a backup from
+//! before then is recognised.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +12,8 @@ use litepost_core::{Seq, SeqRanges, Unavailable, Value};
 use litepost_engine::out_of_order::{self, Applied, Stamp, Unrecorded};
 use litepost_engine::sink::{LedgerOf, SinkContext};
 
-use super::{Guard, Ledger, Remembered, Text, integer, text};
+use super::gaps::STAMP_MIN;
+use super::{Guard, Ledger, Mark, Remembered, Text, integer, text};
 use crate::dialect::Dialect;
 
 /// Below every gap.
@@ -18,7 +22,8 @@ pub(super) const SEQ: i64 = -(1 << 62);
 /// Selects the stamp of each lane, in all epochs.
 pub fn query(who: &LedgerOf, dialect: Dialect) -> Result<Guard, Unavailable> {
     let sql = format!(
-        "SELECT l.epoch, l.generation, l.lane, coalesce(e.hash, '') FROM litepost_ledger l \
+        "SELECT l.epoch, l.generation, l.lane, coalesce(e.hash, ''), l.seq, l.token, l.last_hash, l.updated_at \
+         FROM litepost_ledger l \
          LEFT JOIN litepost_ledger_event e ON e.origin = l.origin AND e.epoch = l.epoch AND e.destination = l.destination \
          AND e.generation = l.generation AND e.lane = l.lane AND e.seq = {SEQ} WHERE l.origin = ?1 AND l.destination = ?2"
     );
@@ -29,13 +34,20 @@ pub fn query(who: &LedgerOf, dialect: Dialect) -> Result<Guard, Unavailable> {
 /// Reads the answer to [`query`].
 #[must_use]
 pub fn read(rows: &[Vec<Value>]) -> Vec<Stamp> {
+    let unstamped = |row: &[Value]| {
+        if is_moved_by_0_1_1(&Mark::read(row.get(4..).unwrap_or_default())) { Stamp::UNSTAMPED } else { 0 }
+    };
     let stamp = |row: &Vec<Value>| Stamp {
         epoch: integer(row.first()),
         generation: integer(row.get(1)),
         lane: lane(row.get(2)),
-        at: text(row.get(3)).parse().unwrap_or(0),
+        at: text(row.get(3)).parse().unwrap_or_else(|_| unstamped(row)),
     };
     rows.iter().map(stamp).collect()
+}
+
+fn is_moved_by_0_1_1(mark: &Mark) -> bool {
+    mark.watermark() > 0 && mark.updated_at < STAMP_MIN
 }
 
 fn lane(value: Option<&Value>) -> u32 {
@@ -51,10 +63,12 @@ pub(super) struct Stamps {
     /// The transactions of this lane and of earlier splits whose events are not forgotten, until then.
     applied: BTreeMap<Stamp, SeqRanges>,
     unrecorded: Unrecorded,
+    /// Whether version 0.1.1 had applied events since the last stamp, when the ledger was read.
+    pub(super) is_outdated: bool,
 }
 
 impl Stamps {
-    pub(super) fn new(who: &SinkContext, remembered: &Remembered) -> Self {
+    pub(super) fn new(who: &SinkContext, mark: &Mark, remembered: &Remembered) -> Self {
         let own = Stamp { epoch: who.epoch, generation: who.generation, lane: who.lane.index, at: 0 };
         let counts = |stamp: &Stamp| {
             let is_former = who.former.iter().any(|former| former.counts && former.generation == stamp.generation);
@@ -75,7 +89,10 @@ impl Stamps {
             }
         }
         let own = newest.into_iter().find(|stamp| stamp.is_of_lane(&own)).unwrap_or(own);
-        Self { own, found: remembered.stamps.clone(), applied, unrecorded: Unrecorded::of(who) }
+        let is_unstamped = |row: &Vec<Value>| integer(row.first()) > 0 && (own.at == 0 || integer(row.get(2)) > own.at);
+        let is_outdated =
+            (is_moved_by_0_1_1(mark) && own.at <= mark.updated_at) || remembered.events.iter().any(is_unstamped);
+        Self { own, found: remembered.stamps.clone(), applied, unrecorded: Unrecorded::of(who), is_outdated }
     }
 
     /// See [`out_of_order::compare`].

@@ -84,7 +84,7 @@ impl State {
         let (gaps, former_rows) = (Gaps::read(&own, &mark), former_rows(who, &remembered));
         let (former, passed) = (without_passed(former, who, &former_rows), gaps.passed(who));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
-        let (reached, stamps) = (Arc::new(AtomicI64::new(mark.seq)), Stamps::new(who, &remembered));
+        let (reached, stamps) = (Arc::new(AtomicI64::new(mark.seq)), Stamps::new(who, &mark, &remembered));
         let (earlier, shared, inherited) = (remembered.earlier, remembered.shared, Arc::default());
         Ok(Self {
             ledger,
@@ -192,6 +192,11 @@ impl State {
         }
         self.gaps.accept(cursor);
         Ok(())
+    }
+
+    /// Whether the lane must commit an out-of-order transaction without events, and record it, once it is compared with the log.
+    pub fn needs_stamp(&self) -> bool {
+        self.stamps.is_outdated
     }
 
     /// Whether the target has applied this event already; an error when it has applied another one there.

@@ -236,19 +236,36 @@ fn plan(
         lanes.push(LaneLoss { lane, kept, furthest, state, former: row.former.to_vec(), split: split.clone() });
     }
     let record = Record::read(state.routes(), destination)?;
-    let out_of_order = record.divide(state.routes(), &lost.stamps())?;
-    if lanes.is_empty() && out_of_order.lost.is_empty() && !out_of_order.has_pruned_loss {
+    let mut out_of_order = record.divide(state.routes(), &lost.stamps())?;
+    let highest_mark = lost.marks.iter().filter(|mark| mark.0 >= 0).map(|mark| mark.2).max();
+    // An empty ledger gets every event again.
+    out_of_order.has_unknown_loss &= highest_mark.is_some();
+    if lanes.is_empty()
+        && out_of_order.lost.is_empty()
+        && !out_of_order.has_pruned_loss
+        && !out_of_order.has_unknown_loss
+    {
         return Err(refused(
             format!("no data loss was detected at {destination}"),
             "run `litepost status` to see why the destination is stalled",
+        ));
+    }
+    if from.is_none() && out_of_order.has_unknown_loss {
+        return Err(refused(
+            format!(
+                "{destination} was restored from a backup that cannot show which retried, paused or scheduled events it has, \
+                 such as one made under version 0.1.1"
+            ),
+            "restore a newer backup, or find the newest event that the destination has and add `--to SEQ` with the next one; \
+             earlier events are then reported as possibly lost",
         ));
     }
     if from.is_none() && (out_of_order.has_pruned_loss || out_of_order.lost.overlaps(Seq::ZERO, oldest.prev())) {
         return Err(pruned("is missing older events that were retried, paused or scheduled", oldest));
     }
     let owed = common(&out_of_order.lost, &span(least, Seq(i64::MAX)));
-    let highest_mark = lost.marks.iter().filter(|mark| mark.0 >= 0).map(|mark| mark.2).max().unwrap_or_default();
-    let is_read_again = lanes.len() == split.lanes as usize && !owed.overlaps(Seq::ZERO, highest_mark);
+    let is_read_again =
+        lanes.len() == split.lanes as usize && !owed.overlaps(Seq::ZERO, highest_mark.unwrap_or_default());
     if !owed.is_empty() && !is_read_again && !state.routes().can_set_aside()? {
         return Err(refused(
             format!("{destination} is missing retried events, and a format 1 file cannot deliver them in order"),
@@ -378,6 +395,9 @@ fn queue_out_of_order(tx: &dyn AdminTx, destination: &str, found: &Comparison, l
         left_out = common(&found.lost, &left_out);
     }
     for before in cursors::of(tx, Some(destination))? {
+        if found.has_unknown_loss && before.furthest() > Seq::ZERO {
+            left_out.insert_range(Seq(1), before.furthest());
+        }
         for seq in queue_lost(tx.routes(), (destination, before.lane), &owed, crate::clock::wall())? {
             left_out.insert(seq);
         }

@@ -82,6 +82,7 @@ pub(crate) async fn open<S: Session + 'static>(
         let mut state = claimed.unwrap_or_else(|_| Err(late(deadline)))?;
         state.compare_with_log(context).await?;
         sink.ledger = Some(state);
+        sink.stamp_if_needed().await?;
     }
     sink.prepare_events_table().await?;
     Ok(Box::new(sink))
@@ -145,6 +146,26 @@ impl<S: Session> SqlSink<S> {
         let earlier = self.read_earlier_epochs().await?;
         let stamps = read_stamps(&mut self.session, &self.context.ledger_of()).await?;
         State::new(ledger, mark, &self.context, Remembered { others, events, former_events, stamps, earlier, shared })
+    }
+
+    /// See [`State::needs_stamp`].
+    async fn stamp_if_needed(&mut self) -> Result<(), Unavailable> {
+        if !self.ledger.as_ref().is_some_and(State::needs_stamp) {
+            return Ok(());
+        }
+        match self.commit(&[], &[], DeliveryOrder::OutOfOrder).await {
+            Ok(()) => litepost_engine::out_of_order::record_now(&self.context).await,
+            Err(failure) => Err(self.explain_ledger_failure(failure).await),
+        }
+    }
+
+    /// For a transaction that writes only to the ledger.
+    async fn explain_ledger_failure(&mut self, failure: Failure) -> Unavailable {
+        match failure {
+            Failure::Unavailable(unavailable) => unavailable,
+            Failure::Guard => self.explain_guard().await,
+            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(Fault::Rejected(refused)),
+        }
     }
 
     async fn check_signatures(&mut self) -> Result<i64, Unavailable> {

@@ -71,6 +71,10 @@ impl SinkFactory for Factory {
             });
             let mut target = opened.await?;
             target.check_against_log().await?;
+            if target.needs_stamp() {
+                target = blocking(move || target.apply(DeliveryOrder::OutOfOrder, &[]).map(|_| target)).await?;
+                litepost_engine::out_of_order::record_now(&context).await?;
+            }
             let (interrupt, applied, reached) = (target.interrupt_handle(), target.applied(), target.reached());
             let worker = Worker::begin(target)?;
             let (timeouts, limit) = (self.timeouts.of(&context), trial_limit(context.deadline));

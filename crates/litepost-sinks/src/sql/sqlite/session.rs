@@ -209,6 +209,11 @@ impl Target {
         }
     }
 
+    /// See [`State::needs_stamp`].
+    pub(super) fn needs_stamp(&self) -> bool {
+        self.ledger.as_ref().is_some_and(State::needs_stamp)
+    }
+
     /// What the ledger remembers; `None` without a ledger.
     pub(super) fn applied(&self) -> Option<Applied> {
         self.ledger.as_ref().map(State::remembered)
@@ -223,7 +228,7 @@ impl Target {
         self.db.get_interrupt_handle()
     }
 
-    /// Applies a batch.
+    /// Applies a batch. An empty one that is out of order only stamps the ledger.
     pub(super) fn apply(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
         self.files.check(&self.db)?;
         if order == DeliveryOrder::OutOfOrder {
@@ -314,7 +319,9 @@ impl Target {
         self.must_be_as_left()?;
         let mut applied: Vec<&EventRef> = Vec::with_capacity(events.len());
         let run = self.execute_all(order, events, poison, &mut applied)?;
-        let change = if matches!(run, Run::Done(_)) { self.write_ledger(order, &applied)? } else { None };
+        let is_stamp = events.is_empty() && order == DeliveryOrder::OutOfOrder;
+        let is_recorded = matches!(run, Run::Done(_)) && (is_stamp || !applied.is_empty());
+        let change = if is_recorded { self.write_ledger(order, &applied)? } else { None };
         Ok((run, change))
     }
 
@@ -379,7 +386,7 @@ impl Target {
 
     /// Notes in the ledger what the transaction has applied.
     fn write_ledger(&self, order: DeliveryOrder, applied: &[&EventRef]) -> Result<Option<ledger::Change>, Unavailable> {
-        let Some(state) = self.ledger.as_ref().filter(|_| !applied.is_empty()) else { return Ok(None) };
+        let Some(state) = &self.ledger else { return Ok(None) };
         let (guards, change) = state.after(applied, order, &self.who, clock::wall().0);
         for guard in &guards {
             if !statements::guard(&self.db, guard).map_err(|e| errors::unavailable(&e))? {

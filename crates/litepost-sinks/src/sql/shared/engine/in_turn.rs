@@ -8,13 +8,12 @@ use std::slice;
 use std::time::Duration;
 
 use litepost_core::{EventRef, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
 use litepost_sql::ledger::Change;
 use litepost_store::failpoint::{self, Point};
 
-use super::{SqlSink, late, unavailable};
+use super::{SqlSink, late};
 use crate::clock;
-use crate::sql::shared::{Failure, Planned, Session, Work};
+use crate::sql::shared::{Planned, Session, Work};
 
 /// Where a batch takes longer they are sent one by one: several would come close to the deadline of a delivery, and what they
 /// would save is little.
@@ -76,9 +75,7 @@ impl<S: Session> SqlSink<S> {
                 state.committed(Change::Held);
                 Ok(())
             }
-            Ok(Err(Failure::Unavailable(unavailable))) => Err(unavailable),
-            Ok(Err(Failure::Guard)) => Err(self.explain_guard().await),
-            Ok(Err(Failure::Step(_, refused) | Failure::Whole(refused))) => Err(unavailable(Fault::Rejected(refused))),
+            Ok(Err(failure)) => Err(self.explain_ledger_failure(failure).await),
             Err(_) => Err(late(self.deadline)),
         }
     }
