@@ -29,8 +29,8 @@ const FORKS: &str = "forks";
 /// The setting for [`Lineage::idle_before_upgrade`], a JSON array. Only the SQLite store writes it.
 pub const IDLE_BEFORE_UPGRADE: &str = "idle_before_upgrade";
 
-/// The setting for [`Lineage::new_origin`], a JSON array. Only the SQLite store writes it.
-pub const NEW_ORIGIN: &str = "new_origin";
+/// The setting for [`Lineage::repair`], a JSON array. Only the SQLite store writes it.
+pub const REPAIR: &str = "repair";
 
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
@@ -101,9 +101,9 @@ pub struct EpochEnd {
     pub lanes: Vec<LaneEnd>,
 }
 
-/// A repair that replaced the outbox's origin.
+/// A repair after which the outbox does not know all of its ledger rows: it has lost its origin or its earlier lane assignments.
 #[derive(Clone, Copy, Debug)]
-pub struct NewOrigin {
+pub struct Repair {
     /// Where the log ended.
     pub head: i64,
     /// When that was.
@@ -131,8 +131,8 @@ pub struct Lineage {
     /// From the end of the last lease of an earlier version to the first lease of this one, in milliseconds. No relay of this
     /// outbox delivered then, so a ledger that moved in that time knows a history which the outbox has lost.
     pub idle_before_upgrade: Range<i64>,
-    /// The last repair that replaced the outbox's origin.
-    pub new_origin: Option<NewOrigin>,
+    /// The last repair that lost track of ledger rows.
+    pub repair: Option<Repair>,
     /// The destination's earlier names, newest first.
     pub former_names: Vec<FormerName>,
     /// Set if it was renamed to a name that another destination has had.
@@ -147,7 +147,7 @@ impl Lineage {
             let (generation, lanes) = destinations.remove(&name).unzip();
             EpochEnd { epoch, head, at: Millis(at), branch, generation, lanes: lanes.unwrap_or_default() }
         };
-        let new_origin = |(head, at, cursors): (i64, i64, BTreeMap<String, i64>)| NewOrigin {
+        let repair = |(head, at, cursors): (i64, i64, BTreeMap<String, i64>)| Repair {
             head,
             at: Millis(at),
             cursor: cursors.get(destination).copied().unwrap_or(0),
@@ -164,7 +164,7 @@ impl Lineage {
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
             takeover: Takeover::read(store, destination)?,
             former_names: names::former(store, destination)?,
-            new_origin: read::<Option<_>>(store, NEW_ORIGIN)?.map(new_origin),
+            repair: read::<Option<_>>(store, REPAIR)?.map(repair),
         })
     }
 

@@ -4,7 +4,7 @@
 //! same hash, or up to the fork that ended the ledger's term. Even there, the watermark proves only what its gaps show.
 
 mod inherited;
-mod origin;
+mod repair;
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub struct Statements {
 /// The statements for `who`'s lane.
 pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Unavailable> {
     let mut statements = of_epochs(who, dialect)?;
-    statements.queries.extend(origin::query(who, dialect)?);
+    statements.queries.extend(repair::query(who, dialect)?);
     Ok(statements)
 }
 
@@ -146,7 +146,7 @@ fn key(row: &[Value]) -> [i64; 3] {
 pub(super) async fn inherit(who: &SinkContext, answers: &[Rows]) -> Result<Inherited, Unavailable> {
     let mut inherited = Inherited::default();
     if let Some(rows) = answers.last() {
-        origin::add(&mut inherited, who, rows).await?;
+        repair::add(&mut inherited, who, rows).await?;
     }
     let [marks, entries, ..] = answers else { return Ok(inherited) };
     let mut by_lane = BTreeMap::<_, Vec<&[Value]>>::new();

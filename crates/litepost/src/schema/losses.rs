@@ -168,7 +168,7 @@ const LOG: Rule = Rule {
           DELETE FROM litepost_receipt; DELETE FROM litepost_pruned; DELETE FROM litepost_split;
           DELETE FROM litepost_meta WHERE name IN ('aside_upto', 'routed_upto')
             OR name GLOB 'routes:*' OR name GLOB 'only_for:*' OR name GLOB 'sqloutbox_kept:*'
-            OR name GLOB 'out_of_order*';
+            OR name GLOB 'out_of_order*' OR name = 'repair';
           UPDATE litepost_meta SET value = CAST(value + 1 AS TEXT) WHERE name IN ('epoch', 'routes_version');
           UPDATE litepost_meta SET value = lower(hex(randomblob(8))) WHERE name = 'incarnation';
           $fence",
@@ -271,7 +271,11 @@ const DROPPED: [(&str, &str); 12] = [
     ("litepost_skip", "any requests to skip events. Those events are delivered"),
     ("litepost_relay_cancelled", "any cancellations. Those events may be delivered"),
     ("litepost_settled", "any records of events delivered ahead of an unrouted one. Those may be delivered again"),
-    ("litepost_split", "any earlier lane assignments. Events in flight when `lanes` changed may be applied again"),
+    (
+        "litepost_split",
+        "any earlier lane assignments. Events that a SQL destination may have applied under them become dead letters, \
+     and other destinations may get them twice",
+    ),
     ("litepost_receipt", "any delivery receipts"),
     ("litepost_receipt_imported", "any imported receipts"),
     ("litepost_audit", "the audit trail"),
@@ -338,6 +342,9 @@ pub(super) fn reconcile(tx: &Connection, damage: &Damage, lost: &mut Vec<Loss>) 
             lost.push(Loss { table: rule.table, message: rule.message.replace("{n}", &found.to_string()) });
         }
     }
+    if script.number("'litepost_split' IN $dropped AND NOT $restarted")? > 0 {
+        record_lost_ledgers(tx)?;
+    }
     let added = script.number(letters)? - before;
     if added > 0 {
         let message =
@@ -368,6 +375,15 @@ fn recount_lines(tx: &Connection) -> Result<(), StoreError> {
         .doing(DOING)
 }
 
+/// Records a [`litepost_store::lineage::Repair`]. The cursors of an earlier one stay, because its events may still be held.
+fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
+    let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
+        SELECT ?1, json_array(coalesce(max(seq), 0), ?2, json(coalesce((SELECT value -> 2 FROM litepost_meta WHERE name = ?1), \
+        (SELECT json_group_object(destination, acked) \
+        FROM (SELECT destination, min(acked) AS acked FROM litepost_cursor GROUP BY destination))))) FROM litepost_outbox";
+    tx.execute(sql, (litepost_store::lineage::REPAIR, clock::wall().0)).map(drop).doing(DOING)
+}
+
 /// Gives the file a new origin, also when only the epoch was lost: a guessed epoch could select an old ledger.
 pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
     let script = Script::new(tx, &Damage::default())?;
@@ -376,10 +392,7 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
          UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split;
          DELETE FROM litepost_meta WHERE name GLOB 'out_of_order*'; $fence",
     )?;
-    let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
-        SELECT ?1, json_array(coalesce(max(seq), 0), ?2, json((SELECT json_group_object(destination, acked) \
-        FROM (SELECT destination, min(acked) AS acked FROM litepost_cursor GROUP BY destination)))) FROM litepost_outbox";
-    tx.execute(sql, (litepost_store::lineage::NEW_ORIGIN, clock::wall().0)).doing(DOING)?;
+    record_lost_ledgers(tx)?;
     if script.number("$oldest")? > 1 {
         aside::cover_pruned(tx)?;
     }
