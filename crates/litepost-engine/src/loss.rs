@@ -114,12 +114,14 @@ pub async fn restored_name<'a>(
     Ok(None)
 }
 
-/// The watermarks of `rows`, in order.
-#[must_use]
-pub fn watermarks(rows: &[LedgerRow]) -> Vec<Watermark> {
-    let mut marks: Vec<_> = rows.iter().map(|row| (row.generation, row.lane, row.seq, row.hash.clone())).collect();
+/// The watermarks of the newest epoch that has any, in order.
+pub async fn watermarks(factory: &dyn SinkFactory, who: &LedgerOf) -> Result<Vec<Watermark>, Unavailable> {
+    let newest = factory.stamps(who).await?.unwrap_or_default().iter().map(|row| row.epoch).max();
+    let rows = factory.ledger(&LedgerOf { epoch: newest.unwrap_or(who.epoch), ..who.clone() }).await?;
+    let mut marks: Vec<_> =
+        rows.into_iter().flatten().map(|row| (row.generation, row.lane, row.seq, row.hash)).collect();
     marks.sort_unstable();
-    marks
+    Ok(marks)
 }
 
 /// Whether the rows under the destination's name are older than its [`Takeover`] of that name, and so another destination's.
@@ -129,24 +131,23 @@ pub async fn has_foreign_rows(
     takeover: Option<&Takeover>,
 ) -> Result<bool, Unavailable> {
     let Some(takeover) = takeover else { return Ok(false) };
-    let newest = factory.stamps(who).await?.unwrap_or_default().iter().map(|row| row.epoch).max();
-    if newest.is_none_or(|epoch| epoch > takeover.epoch) {
+    let newest = factory.stamps(who).await?.unwrap_or_default().iter().map(|row| row.generation).max();
+    if newest.is_none_or(|generation| generation >= takeover.generation) {
         return Ok(false);
     }
-    let rows = factory.ledger(&LedgerOf { epoch: takeover.epoch, ..who.clone() }).await?.unwrap_or_default();
-    Ok(rows.iter().all(|row| row.token < takeover.token) && watermarks(&rows) != takeover.rows)
+    // Another lane may have connected since.
+    let marks = watermarks(factory, who).await?;
+    Ok(marks.iter().all(|mark| mark.0 < takeover.generation) && marks != takeover.rows)
 }
 
 /// The cause and the remedy of a stop for [foreign rows](has_foreign_rows).
 #[must_use]
 pub fn foreign_rows(destination: &str) -> (String, String) {
-    let cause =
-        "the destination may have lost data: it was restored from a backup in which another destination had its name";
     let remedy = format!(
         "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the first missing event, or run \
          `litepost skip {destination} --lost` to continue as it is"
     );
-    (cause.to_owned(), remedy)
+    (Takeover::STOP.to_owned(), remedy)
 }
 
 /// Renames a ledger with a [`restored_name`] again, before a lane connects. Rows under a name that is in use may be another destination's.

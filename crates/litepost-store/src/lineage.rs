@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::names::{FormerName, Takeover, Watermark};
-pub(crate) use self::names::{forget_names, record_rename};
+pub(crate) use self::names::{forget_names, record_rename, was_name_of_other};
 pub use self::signature::{Signature, UnknownEpochs};
 use crate::admin::KeyFilter;
 use crate::ledger::CarriedOver;
@@ -135,7 +135,7 @@ pub struct Lineage {
     pub repair: Option<Repair>,
     /// The destination's earlier names, newest first.
     pub former_names: Vec<FormerName>,
-    /// Set if it was renamed to a name that another destination has had.
+    /// Set if it was renamed to a name that was in use before.
     pub takeover: Option<Takeover>,
 }
 

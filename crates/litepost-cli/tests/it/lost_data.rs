@@ -132,13 +132,54 @@ fn a_destination_that_took_over_a_name_does_not_trust_the_restored_rows_of_its_e
     }
 
     copy(&place, "backup.db", "copy.db");
-    assert!(place.litepost(&["verify", "--remote"]).says("another destination had its name"));
-    assert!(place.litepost(&["run", "--until-idle"]).says("another destination had its name"));
+    assert!(place.litepost(&["verify", "--remote"]).says("a name that was in use before"));
+    assert!(place.litepost(&["run", "--until-idle"]).says("a name that was in use before"));
     assert!(place.bad(1, &["rewind", "shop.a", "--lost"]).contains("a backup older than"));
     place.good(&["rewind", "shop.a", "--to", "1", "--reapply"]);
     place.good(&["skip", "shop.x", "--lost"]);
     place.good(&["run", "--until-idle"]);
     assert_eq!(applied(&place), "1 9");
+}
+
+#[test]
+fn an_accepted_loss_skips_nothing_because_of_the_rows_of_a_names_earlier_owner() {
+    let one = |name: &str, table: &str| {
+        format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = ['{table}']\nconnection.path = 'copy.db'\n")
+    };
+    for (is_forgotten, is_adopted) in [(false, false), (true, false), (false, true)] {
+        let place = shop("");
+        let configure = |destinations: String| {
+            place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1h'\n{destinations}"));
+        };
+        let enqueue = |n: i64| {
+            let payload = format!(r#"{{"sql":"INSERT INTO applied (n) VALUES ({n})"}}"#);
+            place.good(&["enqueue", "--topic", "other", "--type", "sql", "--payload", &payload]);
+        };
+        configure(one("a", "applied") + &one("b", "other"));
+        enqueue(1);
+        run(&place);
+        place.good(&["pause", "shop.b"]);
+        enqueue(2);
+        write(&place, &[("a", 3)]);
+        run(&place);
+        copy(&place, "copy.db", "backup.db");
+        if is_adopted {
+            adopt(&place);
+        }
+        let kept = if is_forgotten { String::new() } else { one("x", "applied") };
+        configure(kept.clone() + &one("b", "other"));
+        place.good(if is_forgotten { &["forget", "shop.a"] } else { &["rename", "shop.a", "shop.x"] });
+        configure(kept + &one("a", "other"));
+        place.good(&["rename", "shop.b", "shop.a"]);
+
+        copy(&place, "backup.db", "copy.db");
+        place.good(&["resume", "shop.a"]);
+        let case = (is_forgotten, is_adopted);
+        assert!(place.litepost(&["run", "--until-idle"]).says("a name that was in use before"), "{case:?}");
+        place.good(&["skip", "shop.a", "--lost"]);
+        place.litepost(&["run", "--until-idle"]);
+        assert_eq!(applied(&place), "1 3 2", "{case:?}");
+    }
 }
 
 #[test]

@@ -89,8 +89,7 @@ pub async fn rename(
         return Err(RenameError::Ledger(format!("it still has rows for {from}")));
     }
     if left.is_some() {
-        let moved = to.factory.ledger(&new).await?.unwrap_or_default();
-        operator.record_moved_rows(&to.name, &litepost_engine::loss::watermarks(&moved))?;
+        operator.record_moved_rows(&to.name, &litepost_engine::loss::watermarks(&*to.factory, &new).await?)?;
     }
     // Brokers keep their state under the first name; see `litepost::operate::state_name`.
     Ok(operator.finish_rename(from, &to.name, left.is_some() || !to.kind.statements)?)

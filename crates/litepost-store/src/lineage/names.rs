@@ -20,35 +20,29 @@ pub struct FormerName {
 /// A ledger row: its generation, lane, position and hash.
 pub type Watermark = (i64, u32, i64, String);
 
-/// A rename to a name that another destination has had. An older backup of the ledger has that one's rows under the name.
+/// A rename to a name that was in use before. An older backup of the ledger has the earlier owner's rows under the name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Takeover {
-    /// The outbox's epoch at the rename.
-    pub epoch: i64,
-    /// Only the renamed destination writes fencing tokens from here on under the name.
-    pub token: i64,
-    /// Its rows of that epoch, in order.
+    /// The lane assignment that began with the rename. Only the renamed destination writes rows from this one on.
+    pub generation: i64,
+    /// The rows of its newest epoch then, in order.
     pub rows: Vec<Watermark>,
 }
 
 impl Takeover {
+    /// The cause of the stop of a destination that finds the earlier owner's rows.
+    pub const STOP: &str = "the destination may have lost data: it was restored from a backup older than its rename to a name that was in use before";
+
     fn setting(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
         Ok(format!("name_takeover:{}", state_name(store, destination)?))
     }
 
-    pub(super) fn read(store: &dyn RouteState, destination: &str) -> Result<Option<Self>, StoreError> {
+    pub(crate) fn read(store: &dyn RouteState, destination: &str) -> Result<Option<Self>, StoreError> {
         read(store, &Self::setting(store, destination)?)
     }
 
-    /// Records the `rows` that a rename has moved, if another destination has had the name.
-    pub(crate) fn record(store: &dyn RouteState, destination: &str, rows: &[Watermark]) -> Result<(), StoreError> {
-        if !names_of_others(store, destination)?.contains(destination) {
-            return Self::delete(store, destination);
-        }
-        let lanes = store.lane_positions()?.into_iter().filter(|at| at.destination == destination);
-        let token = lanes.map(|at| at.token).min().unwrap_or_default();
-        let record = Self { epoch: read(store, "epoch")?, token, rows: rows.to_vec() };
-        save(store, &Self::setting(store, destination)?, &record)
+    pub(crate) fn save(&self, store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+        save(store, &Self::setting(store, destination)?, self)
     }
 
     pub(crate) fn delete(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
@@ -77,6 +71,12 @@ fn names_of_others(store: &dyn RouteState, destination: &str) -> Result<BTreeSet
         names.insert(other.destination);
     }
     Ok(names)
+}
+
+/// Whether a destination other than `except` was renamed from `name`.
+pub(crate) fn was_name_of_other(store: &dyn RouteState, name: &str, except: &str) -> Result<bool, StoreError> {
+    let mut others = store.lane_positions()?.into_iter().filter(|at| at.lane == 0 && at.destination != except);
+    others.try_fold(false, |found, at| Ok(found || recorded(store, &at.destination)?.iter().any(|old| old == name)))
 }
 
 /// Newest first.

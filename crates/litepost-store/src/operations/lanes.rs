@@ -180,15 +180,21 @@ pub(super) fn ended_split(state: &dyn Snapshot, destination: &str) -> Result<For
 /// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
 pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost(tx, destination)?;
+    crate::lineage::Takeover::delete(tx.routes(), destination)?;
     tx.save_carried_over(destination, None)?;
     crate::out_of_order::Record::read(tx.routes(), destination)?.delete(tx.routes())?;
     let old = OldLanes::read(tx, destination)?;
     if !old.has_ledger() {
         return Ok(());
     }
-    for former in tx.former_splits(destination)?.into_iter().chain([old.as_former()]) {
-        tx.save_split(destination, &FormerSplit { counts: false, ..former })?;
-    }
-    let generation = old.generation() + 1;
+    renumber(tx, destination, old.generation() + 1)?;
+    let mut splits = tx.former_splits(destination)?.into_iter();
+    splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { counts: false, ..former }))
+}
+
+/// Starts the lane assignment `generation` with the same lanes.
+pub(super) fn renumber(tx: &dyn AdminTx, destination: &str, generation: i64) -> Result<(), StoreError> {
+    let old = OldLanes::read(tx, destination)?;
+    tx.save_split(destination, &old.as_former())?;
     old.lanes.into_iter().try_for_each(|lane| tx.save_cursor(&Cursor { generation, reached: Seq::ZERO, ..lane }))
 }

@@ -11,6 +11,7 @@ use litepost_core::{FormerLanes, Line, Seq, SeqRanges, Split};
 use serde::Serialize;
 use serde_json::json;
 
+use super::lanes::forget_applied;
 use super::rewind::{first_event, move_back};
 use super::{Operator, RewindTo, Rewound, cursors, refused};
 use crate::StoreError;
@@ -18,6 +19,7 @@ use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
 use crate::ledger::{CarriedOver, LaneHistory};
+use crate::lineage::Takeover;
 use crate::out_of_order::{Comparison, Record, Stamp};
 use crate::routing::undelivered::Undelivered;
 use crate::routing::{common, lost_after, queue_lost, span, top};
@@ -107,20 +109,26 @@ impl Operator {
     pub fn accept_loss(&mut self, destination: &str) -> Result<Seq, StoreError> {
         self.with_lanes("accept loss", destination, |tx| {
             let former = tx.former_splits(destination)?.into_iter().filter(|former| former.counts);
-            let current = cursors::of(&*tx, Some(destination))?.into_iter().map(|lane| lane.reached);
+            let lanes = cursors::of(&*tx, Some(destination))?;
+            let current = lanes.iter().map(|lane| lane.reached);
             let earlier = carried_over(&*tx, destination)?.into_iter().map(|(.., reached)| reached);
             let mut reached =
                 former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
-            if !Record::read(tx.routes(), destination)?.is_empty() {
-                reached = cursors::of(&*tx, Some(destination))?.iter().map(Cursor::furthest).fold(reached, Seq::max);
+            let is_foreign =
+                lanes.iter().flat_map(|lane| &lane.state_error).any(|error| error.contains(Takeover::STOP));
+            if is_foreign || !Record::read(tx.routes(), destination)?.is_empty() {
+                reached = lanes.iter().map(Cursor::furthest).fold(reached, Seq::max);
             }
-            if reached == Seq::ZERO {
+            if reached == Seq::ZERO && !is_foreign {
                 return Err(refused(
                     format!("{destination} has not confirmed any events, so it cannot have lost any"),
                     "run `litepost status` to see why the destination is stalled",
                 ));
             }
             tx.write(|tx| clear_confirmed(tx, destination))?;
+            if is_foreign {
+                tx.write(|tx| forget_applied(tx, destination))?;
+            }
             tx.write(|tx| tx.record_undelivered(destination, Undelivered::PossiblyLost, Seq(1)..=reached))?;
             Ok((reached, json!({ "confirmed": reached })))
         })
@@ -191,7 +199,6 @@ pub(super) fn without_stop(lane: Cursor) -> Cursor {
 
 /// Ends a stop for lost data without recovering the events, which remain possibly lost.
 pub(super) fn give_up_lost(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
-    crate::lineage::Takeover::delete(tx.routes(), destination)?;
     if !tx.has_lost_data(destination)? {
         return Ok(());
     }

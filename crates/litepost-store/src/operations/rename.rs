@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::lanes::ended_split;
+use super::lanes::{ended_split, renumber};
 use super::lost::clear_confirmed;
 use super::{Operator, cursors, refused};
 use crate::StoreError;
 use crate::dead::DeadFilter;
 use crate::lanes::HolderInfo;
 use crate::ledger::LaneHistory;
-use crate::lineage::{Takeover, Watermark, record_rename};
+use crate::lineage::{Takeover, Watermark, record_rename, was_name_of_other};
 use crate::out_of_order::Record;
 use crate::snapshot::Snapshot;
 
@@ -57,6 +57,7 @@ impl Operator {
             let has_rows = has_confirmed || !Record::read(tx.routes(), from)?.is_empty();
             record_rename(tx.routes(), from, has_rows)?;
             let last = ended_split(tx, from)?;
+            let first_unused = first_unused_generation(tx, from, to)?;
             let rows = tx.move_destination(from, to)?;
             // An older backup of the ledger has rows under this name, which a later destination must not take for its own.
             if has_rows {
@@ -65,6 +66,11 @@ impl Operator {
             tx.set_state_name(to, &tx.state_name(from)?)?;
             // A later destination with the old name must not share the state.
             tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
+            Takeover::delete(tx.routes(), to)?;
+            if let Some(generation) = first_unused {
+                renumber(tx, to, generation)?;
+                Takeover { generation, rows: Vec::new() }.save(tx.routes(), to)?;
+            }
             tx.set_renaming(from, Some(to))?;
             Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
         })
@@ -74,7 +80,9 @@ impl Operator {
     #[doc(hidden)]
     pub fn record_moved_rows(&mut self, to: &str, rows: &[Watermark]) -> Result<(), StoreError> {
         self.with_lanes("rename", to, |tx| {
-            tx.write(|tx| Takeover::record(tx.routes(), to, rows))?;
+            if let Some(takeover) = Takeover::read(tx.routes(), to)? {
+                tx.write(|tx| Takeover { rows: rows.to_vec(), ..takeover }.save(tx.routes(), to))?;
+            }
             Ok(((), serde_json::Value::Null))
         })
     }
@@ -96,6 +104,16 @@ impl Operator {
         let renames = self.read(|state| state.audit_entries(Some(to), Some(FINISH), u32::MAX))?;
         Ok(renames.iter().any(|entry| entry.detail["from"] == from))
     }
+}
+
+/// If `from` has a ledger and `to` was in use before: a lane assignment that no ledger row of either name can have.
+fn first_unused_generation(state: &dyn Snapshot, from: &str, to: &str) -> Result<Option<i64>, StoreError> {
+    let (ended, lanes) = (state.former_splits(to)?, state.cursors()?);
+    // A rename by version 0.1.1 left no lane assignment under the old name.
+    let was_used = !ended.is_empty() || was_name_of_other(state.routes(), to, from)?;
+    let has_ledger = lanes.iter().any(|lane| lane.destination == from && lane.ledger);
+    let used = ended.iter().map(|split| split.generation).chain(lanes.iter().map(|lane| lane.generation));
+    Ok(used.max().filter(|_| was_used && has_ledger).map(|last| last + 1))
 }
 
 fn require_free(state: &dyn Snapshot, from: &str, to: &str) -> Result<(), StoreError> {
