@@ -214,3 +214,23 @@ fn an_upgraded_ledger_and_an_empty_one_are_recovered_without_a_position() {
         assert_eq!(recover(&place, &[]), "1 2 3", "{backup}");
     }
 }
+
+#[test]
+fn a_gained_event_is_recovered_without_the_later_events_of_its_key() {
+    let place = shop("lanes = 2");
+    let gained = r#"{"sql":"INSERT INTO applied (n) VALUES (1)"}"#;
+    place.good(&["enqueue", "--topic", "other", "--key", "k", "--type", "sql", "--payload", gained]);
+    write(&place, &[("k", 2)]);
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    let config =
+        std::fs::read_to_string(place.path("litepost.toml")).unwrap().replace("['applied']", "['applied', 'other']");
+    for (lanes, n) in [("lanes = 2", 3), ("lanes = 3", 4)] {
+        place.write("litepost.toml", config.replace("lanes = 2", lanes));
+        write(&place, &[("k", n)]);
+        run(&place);
+    }
+    assert_eq!(applied(&place), "2 1 3 4");
+    copy(&place, "backup.db", "copy.db");
+    assert_eq!(recover(&place, &[]), "2 1 3 4");
+}

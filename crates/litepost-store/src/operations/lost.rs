@@ -350,10 +350,11 @@ fn passed_over(
         }
         let (line, is_dead) = (Line::among(blocked, &event, loss.split.ordering), letters.contains(&event.seq));
         let is_covered = former.iter().any(|lanes| lanes.covers(&event));
+        let is_passed = event.seq <= loss.state.acked || loss.state.acked_above.contains(event.seq);
+        let is_blocked =
+            blocked.get(&line).is_some_and(|row| event.seq >= row.first) && settled.binary_search(&event.seq).is_err();
         let waits = match blocked.get(&line) {
-            Some(row) if event.seq >= row.first => {
-                !passed.unblocked.contains(&line) && settled.binary_search(&event.seq).is_err()
-            }
+            Some(row) if event.seq >= row.first => is_blocked && !passed.unblocked.contains(&line),
             Some(row) => {
                 if row.state != BlockedState::Held && !is_dead && !is_covered {
                     passed.unblocked.insert(line);
@@ -362,8 +363,9 @@ fn passed_over(
             }
             None => false,
         };
-        // A watermark would take a lost retry for applied if it were read again, so it is queued instead.
-        if waits || is_dead || (is_covered && out_of_order.lost.contains(event.seq)) {
+        // A watermark would take a lost retry for applied if it were read again, so it is queued instead. It would not answer for
+        // the events that are then blocked behind that one.
+        if waits || is_dead || (is_covered && is_passed && !is_blocked) {
             passed.events.insert_range(event.seq, event.seq);
         }
     })?;
