@@ -73,6 +73,7 @@ pub async fn in_earlier_epoch(
     factory: &dyn SinkFactory,
     who: &LedgerOf,
     earlier: Option<&CarriedOver>,
+    former_names: &[FormerName],
 ) -> Result<Option<EarlierLoss>, Unavailable> {
     let Some(earlier) = earlier else { return Ok(None) };
     let of = |epoch| LedgerOf { epoch, ..who.clone() };
@@ -92,7 +93,12 @@ pub async fn in_earlier_epoch(
         epoch -= 1;
         generation = newest(&factory.ledger(&of(epoch)).await?.unwrap_or_default());
     }
-    Ok((generation.is_some() || earlier.was_stopped).then_some(EarlierLoss { confirmed, rows, generation }))
+    let mut is_known = generation.is_some() || earlier.was_stopped;
+    for former in former_names {
+        let rows = factory.stamps(&LedgerOf { destination: former.name.clone(), ..who.clone() }).await?;
+        is_known |= rows.iter().flatten().any(|row| row.epoch <= earlier.epoch);
+    }
+    Ok(is_known.then_some(EarlierLoss { confirmed, rows, generation }))
 }
 
 /// The earlier name under which the ledger has its rows, if it has none under the present one: it was restored from a backup that
@@ -172,7 +178,7 @@ pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &Si
     };
     let (origin, destination) = (context.origin.to_string(), context.destination.to_string());
     let who = LedgerOf { origin, epoch: context.epoch, destination };
-    let found = in_earlier_epoch(factory, &who, Some(earlier)).await?;
+    let found = in_earlier_epoch(factory, &who, Some(earlier), &context.lineage().former_names).await?;
     match found.and_then(|loss| behind(&loss.confirmed, &loss.rows).min_by_key(|(lost, _)| lost.remembered)) {
         Some((lost, confirmed)) => Err(stop(context, confirmed, lost.remembered)),
         None => Ok(()),

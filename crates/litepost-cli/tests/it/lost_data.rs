@@ -177,8 +177,9 @@ fn an_accepted_loss_skips_nothing_because_of_the_rows_of_a_names_earlier_owner()
         let case = (is_forgotten, is_adopted);
         assert!(place.litepost(&["run", "--until-idle"]).says("a name that was in use before"), "{case:?}");
         place.good(&["skip", "shop.a", "--lost"]);
-        place.litepost(&["run", "--until-idle"]);
+        let ended = place.litepost(&["run", "--until-idle"]);
         assert_eq!(applied(&place), "1 3 2", "{case:?}");
+        assert_eq!(ended.says("rewind shop.x --lost"), !is_forgotten, "its rows are under the reused name: {case:?}");
     }
 }
 
