@@ -8,6 +8,7 @@ use litepost_store::ledger::CarriedOver;
 use litepost_store::lineage::{FormerName, Takeover, Watermark};
 use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
+use litepost_store::out_of_order::Stamp;
 
 use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
 
@@ -54,8 +55,6 @@ pub struct EarlierLoss {
     pub confirmed: Vec<(u32, i64, Seq)>,
     /// Its rows of that epoch.
     pub rows: Vec<LedgerRow>,
-    /// The newest lane assignment in it, of that epoch or one before.
-    pub generation: Option<i64>,
 }
 
 /// The lanes of which a ledger holds less than was confirmed, and what was.
@@ -76,29 +75,22 @@ pub async fn in_earlier_epoch(
     former_names: &[FormerName],
 ) -> Result<Option<EarlierLoss>, Unavailable> {
     let Some(earlier) = earlier else { return Ok(None) };
-    let of = |epoch| LedgerOf { epoch, ..who.clone() };
-    let newest = |rows: &[LedgerRow]| rows.iter().map(|row| row.generation).max();
-    let Some(rows) = factory.ledger(&of(earlier.epoch)).await? else { return Ok(None) };
+    let Some(rows) = factory.ledger(&LedgerOf { epoch: earlier.epoch, ..who.clone() }).await? else { return Ok(None) };
     let confirmed = earlier.confirmed();
     if behind(&confirmed, &rows).next().is_none() {
         return Ok(None);
     }
-    for epoch in earlier.epoch + 1..=who.epoch {
-        if factory.ledger(&of(epoch)).await?.is_some_and(|rows| !rows.is_empty()) {
-            return Ok(None);
-        }
+    let own = factory.stamps(who).await?.unwrap_or_default();
+    if own.iter().any(|row| (earlier.epoch + 1..=who.epoch).contains(&row.epoch)) {
+        return Ok(None);
     }
-    let (mut generation, mut epoch) = (newest(&rows), earlier.epoch);
-    while generation.is_none() && epoch > 1 {
-        epoch -= 1;
-        generation = newest(&factory.ledger(&of(epoch)).await?.unwrap_or_default());
-    }
-    let mut is_known = generation.is_some() || earlier.was_stopped;
+    let is_old = |row: &Stamp| row.epoch <= earlier.epoch;
+    let mut is_known = earlier.was_stopped || own.iter().any(is_old);
     for former in former_names {
         let rows = factory.stamps(&LedgerOf { destination: former.name.clone(), ..who.clone() }).await?;
-        is_known |= rows.iter().flatten().any(|row| row.epoch <= earlier.epoch);
+        is_known |= rows.iter().flatten().any(is_old);
     }
-    Ok(is_known.then_some(EarlierLoss { confirmed, rows, generation }))
+    Ok(is_known.then_some(EarlierLoss { confirmed, rows }))
 }
 
 /// The earlier name under which the ledger has its rows, if it has none under the present one: it was restored from a backup that

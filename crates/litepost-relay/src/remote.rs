@@ -4,6 +4,8 @@
 //! fails. For that the order of looking matters: the ledger first, the file after it, since the file is written first (a
 //! lease, an event) and the ledger follows. What a destination has confirmed is written the other way round, and read so.
 
+mod position;
+
 use litepost::operate::{Lost, LostLane};
 use litepost::{LedgerProblem, Problem, StoreError};
 use litepost_core::{Seq, Unavailable};
@@ -15,6 +17,7 @@ use litepost_store::lineage::{self, Lineage, UnknownEpochs};
 use litepost_store::snapshot::Identity;
 use litepost_store::{Snapshot, operations};
 
+use self::position::EarlierRows;
 use crate::config::{Destination, OutboxFile};
 use crate::sink::{LedgerOf, LedgerRow};
 
@@ -108,26 +111,26 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
     let splits = history.splits_that_count();
     let (record, lineage) = expected(outbox, destination)?;
-    let Found { rows, earlier, kept, unstamped, is_ambiguous, is_foreign } =
+    let Found { mut rows, earlier, earlier_rows, kept, unstamped, is_ambiguous, is_foreign } =
         match ask(destination, &who, &history, (&record, &lineage)).await {
             Ok(Some(found)) => found,
             Ok(None) => return Ok(Loss::NoLedger),
             Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
         };
-    let (confirmed, newest, rows) = match earlier {
-        Some(loss) => (loss.confirmed, loss.generation, loss.rows),
-        None => (history.confirmed(), rows.iter().map(|row| row.generation).max(), rows),
+    let lanes: Vec<LostLane> = match &earlier {
+        Some(loss) => behind(&loss.confirmed, &loss.rows).map(|(lost, _)| lost).collect(),
+        None => behind(&history.confirmed(), &rows).map(|(lost, _)| lost).collect(),
     };
-    let lanes: Vec<LostLane> = behind(&confirmed, &rows).map(|(lost, _)| lost).collect();
-    // Without its own row a lane goes by the rows of before, and the last of those must be known.
-    let untold = lanes.iter().any(|lane| lane.remembered.is_none());
     // An adoption forgets the lane assignments that have no pending events.
     let is_forgotten = lanes.iter().any(|lane| lane.remembered.is_some() && !splits.contains(&lane.generation));
-    if is_forgotten || (untold && newest.is_some_and(|newest| !splits.contains(&newest))) {
+    let needs_position =
+        !lanes.is_empty() && (!earlier_rows.are_superseded() || lanes.iter().any(|lane| lane.remembered.is_none()));
+    let agrees = outbox.location().store().read(|log| earlier_rows.agree_with(log, &lineage))?;
+    let covered = earlier_rows.complete(&mut rows, &history).filter(|_| agrees);
+    if is_forgotten || (needs_position && covered.is_none()) {
         return Ok(Loss::TooOld);
     }
-    let of_newest = rows.iter().filter(|row| Some(row.generation) == newest);
-    let all_up_to = Seq(of_newest.map(|row| row.seq).min().unwrap_or(0));
+    let all_up_to = covered.unwrap_or_default();
     let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.seq))).collect();
     let lost = Lost { lanes, marks, all_up_to }.with_stamps(&kept);
     let lost = if lost.is_empty() { lost } else { lost.with_stamps(&unstamped) };
@@ -146,6 +149,7 @@ struct Found {
     rows: Vec<LedgerRow>,
     /// What it has lost of an earlier one.
     earlier: Option<EarlierLoss>,
+    earlier_rows: EarlierRows,
     /// See [`Record::compare`].
     kept: Vec<Stamp>,
     /// The rows of its newest lane assignment that are [unstamped](Stamp::UNSTAMPED).
@@ -172,10 +176,11 @@ async fn ask(
     let stamps = destination.factory.stamps(who).await?;
     let kept = stamps.as_ref().map(|found| record.compare(who.epoch, found)).unwrap_or_default();
     let mut unstamped = stamps.unwrap_or_default();
+    let earlier_rows = EarlierRows::read(&*destination.factory, who, &unstamped).await?;
     let newest = unstamped.iter().map(|row| (row.epoch, row.generation)).max();
     unstamped.retain(|row| row.at == Stamp::UNSTAMPED && Some((row.epoch, row.generation)) == newest);
     let is_ambiguous = former.is_some_and(|former| former.is_reused);
-    Ok(Some(Found { rows, earlier, kept, unstamped, is_ambiguous, is_foreign }))
+    Ok(Some(Found { rows, earlier, earlier_rows, kept, unstamped, is_ambiguous, is_foreign }))
 }
 
 fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {

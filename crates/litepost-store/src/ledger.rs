@@ -107,6 +107,13 @@ impl LaneHistory {
         self.cursors.iter().map(|cursor| cursor.generation).chain(earlier).collect()
     }
 
+    /// The number of lanes of one of those.
+    pub fn lane_count(&self, generation: i64) -> Option<usize> {
+        let earlier = self.former.iter().find(|former| former.counts && former.generation == generation);
+        let is_present = self.cursors.iter().any(|cursor| cursor.generation == generation);
+        earlier.map(|former| former.split.lanes as usize).or(is_present.then_some(self.cursors.len()))
+    }
+
     /// The generations whose ledger rows a rewind has invalidated.
     pub fn forgotten_splits(&self) -> Vec<i64> {
         self.former.iter().filter(|former| !former.counts).map(|former| former.generation).collect()

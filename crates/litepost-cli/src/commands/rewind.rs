@@ -150,7 +150,7 @@ fn lost(command: &Rewind, location: &Location) -> Result<Lost, Failure> {
         }
         Loss::TooOld => Err(Failure::user(
             format!(
-                "{} was restored from a backup older than its current lane assignment or name",
+                "{} was restored from a backup older than its current lane assignment, name or history",
                 harmless(destination)
             ),
             by_number,

@@ -6,7 +6,7 @@ use crate::daemon::{Daemon, log_of};
 use crate::recovery::{applied, configure, run, shop, write};
 use crate::support::{Place, column};
 
-fn copy(place: &Place, from: &str, to: &str) {
+pub(crate) fn copy(place: &Place, from: &str, to: &str) {
     std::fs::copy(place.path(from), place.path(to)).unwrap();
 }
 
@@ -24,7 +24,7 @@ fn restored() -> Place {
     place
 }
 
-fn adopt(place: &Place) {
+pub(crate) fn adopt(place: &Place) {
     copy(place, "shop.db", "moved.db");
     std::fs::rename(place.path("moved.db"), place.path("shop.db")).unwrap();
     place.good(&["adopt"]);

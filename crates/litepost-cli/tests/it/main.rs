@@ -45,6 +45,7 @@ mod logging;
 #[cfg(feature = "failpoints")]
 mod logrotate;
 mod lost_data;
+mod lost_positions;
 mod lost_retries;
 mod many_hands;
 mod masking;

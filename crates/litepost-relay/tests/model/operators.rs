@@ -133,11 +133,17 @@ fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
     world.relays.drain(..).for_each(Background::stop);
     let (name, file, lost) = (world.layout.name(slot), world.config().files().remove(0), world.places.restore(slot));
     let (destination, _) = file.routes.iter().find(|(destination, _)| *destination.name == name).unwrap();
-    let Loss::Of(loss) = runtime().block_on(remote::lost(&file, destination)).unwrap() else { panic!("no ledger") };
+    let loss = match runtime().block_on(remote::lost(&file, destination)).unwrap() {
+        Loss::Of(loss) => Some(loss),
+        Loss::TooOld if world.oracle.has_new_epoch => None,
+        other => panic!("{other:?}"),
+    };
     // Only the events that were confirmed in this epoch and under the current filter, are applied again.
     let is_exact = !world.oracle.has_new_epoch && !world.oracle.by_topic.contains(&slot);
-    let is_reapplied =
-        reapplies && (loss.is_empty() || unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some());
+    let reapply = |loss: litepost::operate::Lost| {
+        loss.is_empty() || unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some()
+    };
+    let is_reapplied = reapplies && loss.is_some_and(reapply);
     if !is_reapplied {
         unless_refused(operator(world).accept_loss(&name));
     }

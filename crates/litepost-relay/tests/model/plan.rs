@@ -161,7 +161,7 @@ impl Plan {
         if seed % 4 == 3 { plan.with_moves(&mut choice) } else { plan }
     }
 
-    /// One SQL destination that is often restored while keys are blocked, and that changes its name, lanes and topics.
+    /// One SQL destination that is often restored while keys are blocked, and that changes its name, lanes, topics and epoch.
     pub(crate) fn with_restores(seed: u64) -> Self {
         use Step::{
             Add, BackUp, Crash, Drain, Lanes, LoseAnswer, PauseKey, ReapplyLost, Reject, Repair, Resume, Write,
@@ -180,6 +180,7 @@ impl Plan {
                 &[Repair, Step::ReplayInOrder(5, key), LoseAnswer(5), Drain],
                 &[Lanes(5, lanes), Drain],
                 &[Step::Rename(5), Step::Prune, Drain],
+                &[Drain, Step::Adopt, Drain],
                 &[Write(1, key, Kind::Plain), Write(0, key, Kind::Plain), Drain, BackUp(5), Add(5, 1), Drain],
                 &[Drain, ReapplyLost(5)],
                 &[Repair, Resume, Step::Wait, Drain, ReapplyLost(5)],

@@ -306,7 +306,9 @@ fn kept_up_to(row: &CursorRow, lane: u32, lost: &Lost) -> Option<Seq> {
         lost.generation == row.generation && lost.lane == lane && lost.remembered.unwrap_or_default() < row.reached
     };
     let earlier = |lost: &&LostLane| lost.generation < row.generation;
-    let unknown = lost.all_up_to.max(row.start_after);
+    // A lane without a row in this epoch may have one in an earlier one.
+    let mark = lost.marks.iter().find(|mark| (mark.0, mark.1) == (row.generation, lane));
+    let unknown = mark.map_or(lost.all_up_to, |mark| mark.2).max(row.start_after);
     lost.lanes.iter().filter(|lost| own(lost) || earlier(lost)).map(|lost| lost.remembered.unwrap_or(unknown)).min()
 }
 
@@ -433,7 +435,9 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
     Record::read(tx.routes(), destination)?.truncate(tx.routes(), &lost.stamps())?;
     if let Some(mut earlier) = tx.carried_over(destination)? {
         earlier.lower(lower);
-        tx.save_carried_over(destination, Some(&earlier))?;
+        // A backup that lacks a row may be older than anything that was carried over.
+        let has_rows = lost.lanes.iter().all(|lane| lane.remembered.is_some());
+        tx.save_carried_over(destination, has_rows.then_some(&earlier))?;
     }
     for former in tx.former_splits(destination)? {
         let reached =

@@ -1,0 +1,58 @@
+//! A restored ledger lacks the rows of the present lanes. Each lane continues from its own position, or the recovery is refused.
+
+use crate::lost_data::{adopt, copy};
+use crate::recovery::{applied, configure, run, shop, target, write};
+use crate::support::column;
+
+#[test]
+fn a_backup_from_before_an_adoption_is_recovered_exactly_or_refused() {
+    let cases = [
+        (1, "adopt", true),
+        (2, "adopt", true),
+        (2, "adopt adopt", true),
+        (1, "adopt 3", true),
+        (2, "adopt 3", false),
+        (1, "3 adopt", false),
+    ];
+    for (lanes, changes, is_recovered) in cases {
+        let place = shop(&format!("lanes = {lanes}"));
+        let mut written = 0;
+        let mut deliver = || {
+            write(&place, &[("a", written + 1), ("b", written + 2), ("c", written + 3), ("d", written + 4)]);
+            written += 4;
+            run(&place);
+        };
+        deliver();
+        // The ledger deletes its gaps after a day.
+        target(&place, "DELETE FROM litepost_ledger_event");
+        copy(&place, "copy.db", "backup.db");
+        for change in changes.split(' ') {
+            match change {
+                "adopt" => adopt(&place),
+                lanes => configure(&place, &format!("lanes = {lanes}")),
+            }
+            deliver();
+        }
+        copy(&place, "backup.db", "copy.db");
+        let rewound = place.litepost(&["rewind", "shop.copy", "--lost"]);
+        let ended = place.litepost(&["run", "--until-idle"]);
+        let expected: Vec<i64> = (1..=if is_recovered { written } else { 4 }).collect();
+        assert_eq!(column(&place.path("copy.db"), "SELECT n FROM applied ORDER BY n"), expected, "{lanes} {changes}");
+        assert_eq!((rewound.code == 0, ended.code == 0), (is_recovered, is_recovered), "{rewound:?} {ended:?}");
+    }
+}
+
+#[test]
+fn a_lane_that_had_not_connected_at_the_backup_is_recovered_from_its_start() {
+    let place = shop("lanes = 2");
+    write(&place, &[("a", 1), ("b", 2)]);
+    run(&place);
+    assert_eq!(column(&place.path("copy.db"), "SELECT seq FROM litepost_ledger ORDER BY seq"), [1, 2], "one per lane");
+    target(
+        &place,
+        "DELETE FROM litepost_ledger WHERE seq = 1; DELETE FROM litepost_ledger_event WHERE seq = -1; DELETE FROM applied WHERE n = 1",
+    );
+    place.good(&["rewind", "shop.copy", "--lost"]);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(applied(&place), "2 1");
+}
