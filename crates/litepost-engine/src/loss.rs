@@ -142,8 +142,8 @@ pub async fn has_foreign_rows(
 #[must_use]
 pub fn foreign_rows(destination: &str) -> (String, String) {
     let remedy = format!(
-        "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the first missing event, or run \
-         `litepost skip {destination} --lost` to continue as it is"
+        "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the event after the newest one \
+         that it has, or run `litepost skip {destination} --lost` to continue as it is"
     );
     (Takeover::STOP.to_owned(), remedy)
 }

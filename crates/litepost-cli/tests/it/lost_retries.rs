@@ -234,3 +234,13 @@ fn a_gained_event_is_recovered_without_the_later_events_of_its_key() {
     copy(&place, "backup.db", "copy.db");
     assert_eq!(recover(&place, &[]), "2 1 3 4");
 }
+
+#[test]
+fn the_given_position_may_follow_the_log() {
+    let place = retried_after_the_backup();
+    as_if_by_0_1_1(&place, &["copy.db", "backup.db"]);
+    run(&place);
+    copy(&place, "backup.db", "copy.db");
+    assert_eq!(recover(&place, &["--to", "5"]), "1 4");
+    assert!(place.good(&["where", "3"]).contains("possibly lost"));
+}

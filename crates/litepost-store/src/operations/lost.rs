@@ -156,7 +156,7 @@ impl Operator {
                 let passed = passed_over(state, destination, (lost, &out_of_order), &loss, &letters)?;
                 scanned.insert(loss.lane, (passed, loss));
             }
-            search_from = from.map_or(Ok(Seq::ZERO), |from| first_event(state, from, Seq::ZERO))?;
+            search_from = start(state, from, Seq::ZERO)?;
             Ok(Some(answer))
         })?;
         let counts = self.count_topics(preview)?;
@@ -227,7 +227,7 @@ fn plan(
     from: Option<RewindTo>,
     search_from: Seq,
 ) -> Result<Recovery, StoreError> {
-    let least = from.map(|from| first_event(state, from, search_from)).transpose()?.map_or(Seq::ZERO, Seq::prev);
+    let least = start(state, from, search_from)?.prev();
     let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
     let (earlier, oldest) = (carried_over(state, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
     for lane in 0..split.lanes {
@@ -280,6 +280,15 @@ fn plan(
         ));
     }
     Ok(Recovery { answer: extent(&lanes, owed, least), lanes, out_of_order, least })
+}
+
+/// The first event that may be applied again. It follows the log if the destination has the newest one.
+fn start(state: &dyn Snapshot, from: Option<RewindTo>, search_from: Seq) -> Result<Seq, StoreError> {
+    match from {
+        None => Ok(Seq(1)),
+        Some(RewindTo::Seq(seq)) if seq == cursors::head(state)?.next() => Ok(seq),
+        Some(from) => first_event(state, from, search_from),
+    }
 }
 
 fn pruned(missing: &str, oldest: Seq) -> StoreError {
