@@ -166,6 +166,16 @@ fn an_accepted_loss_skips_nothing_because_of_the_rows_of_a_names_earlier_owner()
         if is_adopted {
             adopt(&place);
         }
+        if is_forgotten {
+            // Its name is free only once its statements are pruned, so event 2 is lost instead of pending.
+            place.good(&["resume", "shop.b"]);
+            run(&place);
+            enqueue(4);
+            run(&place);
+            enqueue(5);
+            place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{}", one("b", "other")));
+            place.good(&["prune"]);
+        }
         let kept = if is_forgotten { String::new() } else { one("x", "applied") };
         configure(kept.clone() + &one("b", "other"));
         place.good(if is_forgotten { &["forget", "shop.a"] } else { &["rename", "shop.a", "shop.x"] });
@@ -173,12 +183,12 @@ fn an_accepted_loss_skips_nothing_because_of_the_rows_of_a_names_earlier_owner()
         place.good(&["rename", "shop.b", "shop.a"]);
 
         copy(&place, "backup.db", "copy.db");
-        place.good(&["resume", "shop.a"]);
+        place.litepost(&["resume", "shop.a"]);
         let case = (is_forgotten, is_adopted);
         assert!(place.litepost(&["run", "--until-idle"]).says("a name that was in use before"), "{case:?}");
         place.good(&["skip", "shop.a", "--lost"]);
         let ended = place.litepost(&["run", "--until-idle"]);
-        assert_eq!(applied(&place), "1 3 2", "{case:?}");
+        assert_eq!(applied(&place), if is_forgotten { "1 3 5" } else { "1 3 2" }, "{case:?}");
         assert_eq!(ended.says("rewind shop.x --lost"), !is_forgotten, "its rows are under the reused name: {case:?}");
     }
 }
