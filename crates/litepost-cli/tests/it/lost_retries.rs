@@ -244,3 +244,26 @@ fn the_given_position_may_follow_the_log() {
     assert_eq!(recover(&place, &["--to", "5"]), "1 4");
     assert!(place.good(&["where", "3"]).contains("possibly lost"));
 }
+
+#[test]
+fn events_that_a_restored_outbox_has_skipped_as_applied_are_missed_when_they_are_lost() {
+    for is_retried in [true, false] {
+        let place = shop(WAITS);
+        target(&place, "INSERT INTO bad VALUES (1)");
+        write(&place, &[("b", 1), ("a", 2)]);
+        run(&place);
+        write(&place, if is_retried { &[] } else { &[("a", 3)] });
+        place.good(&["backup", "--database", "shop.db", "outbox.db"]);
+        if is_retried {
+            target(&place, "DELETE FROM bad");
+        }
+        copy(&place, "copy.db", "backup.db");
+        retry(&place);
+        place.good(&["restore", "outbox.db", "--database", "shop.db", "--replace"]);
+        retry(&place);
+        assert_eq!(applied(&place), if is_retried { "2 1" } else { "2 3" });
+        copy(&place, "backup.db", "copy.db");
+        assert_stops(&place);
+        assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--to SEQ"));
+    }
+}

@@ -3,14 +3,15 @@
 //! A lane's newest stamp is a row of `litepost_ledger_event` whose `seq` is [`SEQ`], and the `applied_at` of its events. Invariants:
 //! a stamp commits with its events, and only grows. No version deletes the row, because its own `applied_at` is never old.
 //!
-//! Version 0.1.1 applied such events without a stamp. A lane that finds its work stamps an empty transaction, so that a backup from
-//! before then is recognised.
+//! A lane stamps an empty transaction when it finds work that the outbox has no record of: that of version 0.1.1, or of an epoch that
+//! went on after the outbox's backup. A ledger from before then may lack any of it.
 
 use std::collections::BTreeMap;
 
 use litepost_core::{Seq, SeqRanges, Unavailable, Value};
 use litepost_engine::out_of_order::{self, Applied, Stamp, Unrecorded};
 use litepost_engine::sink::{LedgerOf, SinkContext};
+use litepost_store::clock;
 
 use super::gaps::STAMP_MIN;
 use super::{Guard, Ledger, Mark, Remembered, Text, integer, text};
@@ -64,7 +65,9 @@ pub(super) struct Stamps {
     applied: BTreeMap<Stamp, SeqRanges>,
     unrecorded: Unrecorded,
     /// Whether version 0.1.1 had applied events since the last stamp, when the ledger was read.
-    pub(super) is_outdated: bool,
+    is_outdated: bool,
+    /// The stamp of the empty transaction that must come next.
+    pub(super) due: Option<i64>,
 }
 
 impl Stamps {
@@ -92,24 +95,30 @@ impl Stamps {
         let is_unstamped = |row: &Vec<Value>| integer(row.first()) > 0 && (own.at == 0 || integer(row.get(2)) > own.at);
         let is_outdated =
             (is_moved_by_0_1_1(mark) && own.at <= mark.updated_at) || remembered.events.iter().any(is_unstamped);
-        Self { own, found: remembered.stamps.clone(), applied, unrecorded: Unrecorded::of(who), is_outdated }
+        Self { own, found: remembered.stamps.clone(), applied, unrecorded: Unrecorded::of(who), is_outdated, due: None }
     }
 
-    /// See [`out_of_order::compare`].
-    pub(super) async fn compare_with_outbox(&mut self, who: &SinkContext) -> Result<(), Unavailable> {
+    /// See [`out_of_order::compare`]. `has_inherited` tells whether the lane skips events that the outbox has no record of.
+    pub(super) async fn compare_with_outbox(
+        &mut self,
+        who: &SinkContext,
+        has_inherited: bool,
+    ) -> Result<(), Unavailable> {
         let (found, applied) = (std::mem::take(&mut self.found), std::mem::take(&mut self.applied));
-        out_of_order::compare(who, &found, applied.into_iter().collect()).await
+        out_of_order::compare(who, &found, applied.into_iter().collect()).await?;
+        self.due = (self.is_outdated || (has_inherited && self.own.at == 0)).then(|| clock::wall().0);
+        Ok(())
     }
 
     /// The stamp of a transaction at the time `at`, and the writes that store it.
     pub(super) fn next(&self, ledger: &Ledger, at: i64) -> (i64, [Guard; 2]) {
-        let at = at.max(self.own.at + 1);
+        let at = self.due.unwrap_or(at).max(self.own.at + 1);
         (at, [ledger.forget_stamp.guard(&ledger.with([]), None), ledger.remember(SEQ, &at.to_string(), i64::MAX)])
     }
 
     /// The transaction with the stamp `at` is committed.
     pub(super) fn committed(&mut self, at: i64, events: impl Iterator<Item = Seq>) {
-        self.own.at = at;
+        (self.own.at, self.due) = (at, None);
         let mut applied: Applied = (self.own, SeqRanges::default());
         events.for_each(|seq| _ = applied.1.insert(seq));
         self.unrecorded.push(applied);

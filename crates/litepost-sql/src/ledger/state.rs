@@ -159,7 +159,7 @@ impl State {
             }
         }
         self.require_known_progress(who).await?;
-        self.stamps.compare_with_outbox(who).await
+        self.stamps.compare_with_outbox(who, self.inherited.is_unrecorded).await
     }
 
     /// Refuses a watermark that is beyond the outbox's if the events between them are unknown. `adopt` makes them dead letters.
@@ -196,7 +196,7 @@ impl State {
 
     /// Whether the lane must commit an out-of-order transaction without events, and record it, once it is compared with the log.
     pub fn needs_stamp(&self) -> bool {
-        self.stamps.is_outdated
+        self.stamps.due.is_some()
     }
 
     /// Whether the target has applied this event already; an error when it has applied another one there.

@@ -261,7 +261,7 @@ fn plan(
         return Err(refused(
             format!(
                 "{destination} was restored from a backup that cannot show which retried, paused or scheduled events it has, \
-                 such as one made under version 0.1.1"
+                 such as one made under version 0.1.1 or before a restore of the outbox"
             ),
             "restore a newer backup, or find the newest event that the destination has and add `--to SEQ` with the next one; \
              earlier events are then reported as possibly lost",

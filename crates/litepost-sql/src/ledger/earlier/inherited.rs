@@ -63,6 +63,8 @@ pub(crate) struct Inherited {
     pub(crate) events: Vec<Seq>,
     /// Of applied events, whatever their positions were.
     pub(crate) hashes: HashSet<String>,
+    /// Whether any of that was applied without the outbox's knowledge.
+    pub(crate) is_unrecorded: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
     unproven: Vec<Unproven>,

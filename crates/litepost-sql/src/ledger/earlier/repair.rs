@@ -45,6 +45,7 @@ pub(super) async fn add(inherited: &mut Inherited, who: &SinkContext, rows: &Row
     for row in rows.iter().filter(may_be_own) {
         let seq = integer(row.first());
         if agrees(who, seq, &text(row.get(1))).await? == Some(true) {
+            inherited.is_unrecorded = true;
             // An event that was already blocked has been applied only if the ledger has its hash.
             for (order, first) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, cursor + 1)] {
                 let mut span = Span { place: None, positions: SeqRanges::default() };
