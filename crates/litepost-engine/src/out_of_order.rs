@@ -72,18 +72,22 @@ fn has_loss(context: &SinkContext, record: &Record, found: &[Stamp]) -> bool {
 }
 
 /// Stops a connecting lane whose ledger, with the stamps `found`, has lost events. Otherwise records the transactions among
-/// `applied` that the outbox lacks.
-pub async fn compare(context: &SinkContext, found: &[Stamp], mut applied: Vec<Applied>) -> Result<(), Unavailable> {
+/// `applied` that the outbox lacks, and returns [`Record::due_stamp`].
+pub async fn compare(
+    context: &SinkContext,
+    found: &[Stamp],
+    mut applied: Vec<Applied>,
+) -> Result<Option<i64>, Unavailable> {
     let record = read(context).await?;
     if has_loss(context, &record, found) {
         return Err(loss::stop_for(context, LOSS));
     }
     applied.retain(|(stamp, _)| !record.has(stamp));
     if applied.is_empty() {
-        return Ok(());
+        return Ok(record.due_stamp());
     }
     context.log.unrecorded.lock().extend(applied);
-    record_now(context).await
+    read(context).await.map(|record| record.due_stamp())
 }
 
 /// Records the lane's transactions without waiting for its next settlement.

@@ -81,6 +81,33 @@ impl Entry {
     }
 }
 
+/// A recovery that applies in order what the ledger had passed or retried. A backup made between its starting point and the recovery
+/// belongs to a history that has ended, and the record says nothing about it.
+#[derive(Debug, Serialize, Deserialize)]
+struct Fork {
+    /// The stamp of the empty transaction that begins the new history.
+    at: i64,
+    /// The restored ledger's watermarks.
+    marks: Vec<(i64, u32, i64)>,
+    /// Its stamps.
+    stamps: Vec<Stamp>,
+}
+
+impl Fork {
+    /// Whether a ledger is no further than the restored one.
+    fn contains(&self, marks: &[Watermark], stamps: &[Stamp]) -> bool {
+        let has_mark = |&(generation, lane, seq): &Watermark| {
+            self.marks.iter().any(|own| (own.0, own.1) == (generation, lane) && seq.0 <= own.2)
+        };
+        let has_stamp =
+            |stamp: &Stamp| stamp.at <= 0 || self.stamps.iter().any(|own| own.is_of_lane(stamp) && stamp.at <= own.at);
+        marks.iter().all(has_mark) && stamps.iter().all(has_stamp)
+    }
+}
+
+/// A ledger row's lane assignment, lane and position.
+type Watermark = (i64, u32, Seq);
+
 /// The recorded events, divided by what a ledger still has.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Comparison {
@@ -100,6 +127,7 @@ pub struct Record {
     #[serde(skip)]
     state_name: String,
     lanes: Vec<Lane>,
+    forks: Vec<Fork>,
     /// The numbers of the settings with the older transactions.
     pages: Range<u64>,
     newest: Vec<Entry>,
@@ -141,6 +169,12 @@ impl Record {
         self.lanes.iter().any(|lane| lane.stamp.is_of_lane(stamp) && lane.stamp.at >= stamp.at)
     }
 
+    /// The stamp that a lane must write before it applies anything, if none has since the last recovery.
+    #[must_use]
+    pub fn due_stamp(&self) -> Option<i64> {
+        self.forks.last().map(|fork| fork.at).filter(|at| self.lanes.iter().all(|lane| lane.stamp.at < *at))
+    }
+
     /// The stamp up to which a ledger with the stamps `found` has each lane's transactions, or [`Stamp::COMPLETE`]. `epoch` is the
     /// outbox's. A ledger that began after an earlier epoch is that of a new database, to which a copy of the outbox may deliver.
     #[must_use]
@@ -166,14 +200,29 @@ impl Record {
             .collect()
     }
 
-    /// Divides the recorded events by the result of [`Record::compare`].
-    pub(crate) fn divide(&self, store: &dyn RouteState, kept: &[Stamp]) -> Result<Comparison, StoreError> {
+    /// Whether the ledger belongs to a history that a recovery has ended.
+    fn is_superseded(&self, marks: &[Watermark], kept: &[Stamp]) -> bool {
+        let stamp = |(lane, at): (&Lane, Option<i64>)| Some(Stamp { at: at?.min(lane.stamp.at), ..lane.stamp });
+        let stamps: Vec<Stamp> = self.lanes.iter().zip(self.limits(kept)).filter_map(stamp).collect();
+        let ends_it = |fork: &Fork| stamps.iter().all(|stamp| stamp.at < fork.at) && !fork.contains(marks, &stamps);
+        self.forks.iter().any(ends_it)
+    }
+
+    /// Divides the recorded events by a ledger's watermarks and the result of [`Record::compare`].
+    pub(crate) fn divide(
+        &self,
+        store: &dyn RouteState,
+        marks: &[Watermark],
+        kept: &[Stamp],
+    ) -> Result<Comparison, StoreError> {
         let limits = self.limits(kept);
         let lacks =
             |of: fn(&Lane) -> i64| self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < of(lane)));
         let mut found = Comparison {
             has_pruned_loss: lacks(|lane| lane.pruned_at),
-            has_unknown_loss: lacks(|lane| lane.unknown_at) || kept.iter().any(|kept| kept.at == Stamp::UNSTAMPED),
+            has_unknown_loss: lacks(|lane| lane.unknown_at)
+                || kept.iter().any(|kept| kept.at == Stamp::UNSTAMPED)
+                || self.is_superseded(marks, kept),
             ..Comparison::default()
         };
         let mut add = |entry: &Entry| {
@@ -191,11 +240,19 @@ impl Record {
         Ok(found)
     }
 
-    /// Drops the transactions after `kept`, so that the ledger is no longer expected to have them.
-    pub(crate) fn truncate(mut self, store: &dyn RouteState, kept: &[Stamp]) -> Result<(), StoreError> {
+    /// Drops the transactions after `kept`, so that the ledger is no longer expected to have them. If there are any, or the recovery
+    /// `unblocks` keys, it is a [`Fork`].
+    pub(crate) fn truncate(
+        mut self,
+        store: &dyn RouteState,
+        (marks, kept): (&[Watermark], &[Stamp]),
+        unblocks: bool,
+    ) -> Result<(), StoreError> {
+        let used = self.lanes.iter().map(|lane| lane.stamp.at).chain(self.forks.iter().map(|fork| fork.at));
+        let at = used.map(|at| at + 1).fold(crate::clock::wall().0, i64::max);
         let limits = self.limits(kept);
         let is_kept = |entry: &Entry| limits.get(entry.0).copied().flatten().is_none_or(|limit| entry.1 <= limit);
-        if limits.iter().flatten().all(|limit| *limit == Stamp::COMPLETE) {
+        if !unblocks && limits.iter().flatten().all(|limit| *limit == Stamp::COMPLETE) {
             return Ok(());
         }
         for setting in self.pages.clone().map(|number| self.page(number)) {
@@ -210,6 +267,8 @@ impl Record {
                 *at = limit.min(*at);
             }
         }
+        let marks = marks.iter().map(|&(generation, lane, seq)| (generation, lane, seq.0)).collect();
+        self.forks.push(Fork { at, marks, stamps: self.lanes.iter().map(|lane| lane.stamp).collect() });
         save(store, &self.setting(), &self)
     }
 
@@ -231,10 +290,10 @@ impl Record {
             self.lanes.push(Lane { stamp: *stamp, pruned_at: 0, unknown_at: 0, was_stopped: false });
         }
         self.lanes[index].stamp = *stamp;
-        if events.is_empty() {
-            self.lanes[index].unknown_at = stamp.at;
-        } else {
+        if !events.is_empty() {
             self.newest.push(Entry(index, stamp.at, events.to_text(usize::MAX)));
+        } else if self.forks.iter().all(|fork| fork.at != stamp.at) {
+            self.lanes[index].unknown_at = stamp.at;
         }
         if self.newest.iter().map(|entry| ENTRY_BYTES + entry.2.len()).sum::<usize>() >= PAGE_BYTES {
             save(store, &self.page(self.pages.end), &self.newest)?;

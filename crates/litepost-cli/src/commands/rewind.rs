@@ -142,8 +142,7 @@ fn lost(command: &Rewind, location: &Location) -> Result<Lost, Failure> {
             "name the configuration that delivers to it, with --config FILE",
         ));
     };
-    let by_number =
-        "use --to SEQ --reapply with the event after the newest one that it has; every event from there on is applied";
+    let by_number = "use --to SEQ --reapply with the event after the newest one that it has, or `litepost skip DESTINATION --lost` if there is none";
     match hands::asking(remote::lost(outbox, route))?.map_err(|error| Failure::from(error).about(location))? {
         Loss::Of(lost) => Ok(lost),
         Loss::NoLedger => {

@@ -267,3 +267,30 @@ fn events_that_a_restored_outbox_has_skipped_as_applied_are_missed_when_they_are
         assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--to SEQ"));
     }
 }
+
+#[test]
+fn a_backup_that_a_recovery_has_superseded_is_not_taken_for_complete() {
+    for is_retried_first in [true, false] {
+        let place = shop(WAITS);
+        write(&place, &[("b", 1)]);
+        run(&place);
+        copy(&place, "copy.db", "first.db");
+        target(&place, "INSERT INTO bad VALUES (3)");
+        write(&place, &[("b", 2), ("b", 3), ("a", 4)]);
+        run(&place);
+        target(&place, "DELETE FROM bad");
+        copy(&place, "copy.db", "second.db");
+        if is_retried_first {
+            retry(&place);
+        }
+        for _ in 0..2 {
+            copy(&place, "first.db", "copy.db");
+            assert_eq!(recover(&place, &[]), "1 2 3 4");
+        }
+        copy(&place, "second.db", "copy.db");
+        assert_stops(&place);
+        assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("an earlier recovery"));
+        assert_eq!(recover(&place, &["--to", "5"]), "1 2 4");
+        assert!(place.good(&["where", "3"]).contains("possibly lost"));
+    }
+}

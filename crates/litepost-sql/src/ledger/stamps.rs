@@ -4,7 +4,7 @@
 //! a stamp commits with its events, and only grows. No version deletes the row, because its own `applied_at` is never old.
 //!
 //! A lane stamps an empty transaction when it finds work that the outbox has no record of: that of version 0.1.1, or of an epoch that
-//! went on after the outbox's backup. A ledger from before then may lack any of it.
+//! went on after the outbox's backup. A ledger from before then may lack any of it. It also does so after a recovery.
 
 use std::collections::BTreeMap;
 
@@ -105,8 +105,9 @@ impl Stamps {
         has_inherited: bool,
     ) -> Result<(), Unavailable> {
         let (found, applied) = (std::mem::take(&mut self.found), std::mem::take(&mut self.applied));
-        out_of_order::compare(who, &found, applied.into_iter().collect()).await?;
-        self.due = (self.is_outdated || (has_inherited && self.own.at == 0)).then(|| clock::wall().0);
+        let of_recovery = out_of_order::compare(who, &found, applied.into_iter().collect()).await?;
+        let is_unrecorded = self.is_outdated || (has_inherited && self.own.at == 0);
+        self.due = is_unrecorded.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1)).or(of_recovery);
         Ok(())
     }
 

@@ -52,6 +52,10 @@ impl Lost {
         self
     }
 
+    fn watermarks(&self) -> Vec<(i64, u32, Seq)> {
+        self.marks.iter().copied().filter(|mark| mark.0 >= 0).collect()
+    }
+
     fn stamps(&self) -> Vec<Stamp> {
         let stamp = |&(both, lane, at): &(i64, u32, Seq)| {
             let both = both.checked_neg().filter(|both| *both > 0)?;
@@ -163,16 +167,19 @@ impl Operator {
         self.with_lanes("rewind", destination, |tx| {
             let Recovery { answer, lanes, out_of_order, least } = plan(&*tx, destination, lost, from, search_from)?;
             let current = undelivered_letters(&*tx, destination, &lanes)?;
-            let moves_back = !lanes.is_empty();
+            let (moves_back, mut unblocks) = (!lanes.is_empty(), false);
             for loss in lanes {
                 let passed = match scanned.remove(&loss.lane) {
                     Some((passed, before)) if before == loss && letters == current => passed,
                     _ => passed_over(&*tx, destination, (lost, &out_of_order), &loss, &current)?,
                 };
+                unblocks |= !passed.unblocked.is_empty();
                 tx.write(|tx| move_lane(tx, destination, &loss, passed))?;
             }
             tx.write(|tx| queue_out_of_order(tx, destination, &out_of_order, least))?;
             tx.write(|tx| {
+                let record = Record::read(tx.routes(), destination)?;
+                record.truncate(tx.routes(), (&lost.watermarks(), &lost.stamps()), unblocks)?;
                 lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))
             })?;
             if from.is_some() && moves_back {
@@ -243,8 +250,8 @@ fn plan(
         lanes.push(LaneLoss { lane, kept, furthest, state, former: row.former.to_vec(), split: split.clone() });
     }
     let record = Record::read(state.routes(), destination)?;
-    let mut out_of_order = record.divide(state.routes(), &lost.stamps())?;
-    let highest_mark = lost.marks.iter().filter(|mark| mark.0 >= 0).map(|mark| mark.2).max();
+    let mut out_of_order = record.divide(state.routes(), &lost.watermarks(), &lost.stamps())?;
+    let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
     // An empty ledger gets every event again.
     out_of_order.has_unknown_loss &= highest_mark.is_some();
     if lanes.is_empty()
@@ -261,7 +268,7 @@ fn plan(
         return Err(refused(
             format!(
                 "{destination} was restored from a backup that cannot show which retried, paused or scheduled events it has, \
-                 such as one made under version 0.1.1 or before a restore of the outbox"
+                 such as one made under version 0.1.1, or before an earlier recovery or a restore of the outbox"
             ),
             "restore a newer backup, or find the newest event that the destination has and add `--to SEQ` with the next one; \
              earlier events are then reported as possibly lost",
@@ -441,7 +448,6 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
         tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
     }
     tx.clear_loss(destination)?;
-    Record::read(tx.routes(), destination)?.truncate(tx.routes(), &lost.stamps())?;
     if let Some(mut earlier) = tx.carried_over(destination)? {
         earlier.lower(lower);
         // A backup that lacks a row may be older than anything that was carried over.
