@@ -111,6 +111,8 @@ type Watermark = (i64, u32, Seq);
 /// The recorded events, divided by what a ledger still has.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Comparison {
+    /// Whether it lacks any transaction, even an empty one.
+    pub is_behind: bool,
     /// Those that it has.
     pub kept: SeqRanges,
     /// Those that it has lost.
@@ -219,6 +221,7 @@ impl Record {
         let lacks =
             |of: fn(&Lane) -> i64| self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < of(lane)));
         let mut found = Comparison {
+            is_behind: lacks(|lane| lane.stamp.at),
             has_pruned_loss: lacks(|lane| lane.pruned_at),
             has_unknown_loss: lacks(|lane| lane.unknown_at)
                 || kept.iter().any(|kept| kept.at == Stamp::UNSTAMPED)

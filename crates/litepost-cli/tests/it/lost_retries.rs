@@ -249,6 +249,7 @@ fn the_given_position_may_follow_the_log() {
 fn events_that_a_restored_outbox_has_skipped_as_applied_are_missed_when_they_are_lost() {
     for is_retried in [true, false] {
         let place = shop(WAITS);
+        copy(&place, "copy.db", "empty.db");
         target(&place, "INSERT INTO bad VALUES (1)");
         write(&place, &[("b", 1), ("a", 2)]);
         run(&place);
@@ -265,6 +266,17 @@ fn events_that_a_restored_outbox_has_skipped_as_applied_are_missed_when_they_are
         copy(&place, "backup.db", "copy.db");
         assert_stops(&place);
         assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("--to SEQ"));
+        if is_retried {
+            for _ in 0..2 {
+                assert_eq!(recover(&place, &["--to", "3"]), "2");
+                copy(&place, "backup.db", "copy.db");
+                assert_stops(&place);
+            }
+        } else {
+            copy(&place, "empty.db", "copy.db");
+            place.good(&["retry", "shop.copy"]);
+            assert_eq!(recover(&place, &[]), "2 3 1");
+        }
     }
 }
 

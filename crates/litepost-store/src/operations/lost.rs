@@ -237,28 +237,25 @@ fn plan(
     let least = start(state, from, search_from)?.prev();
     let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
     let (earlier, oldest) = (carried_over(state, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
+    let record = Record::read(state.routes(), destination)?;
+    let mut out_of_order = record.divide(state.routes(), &lost.watermarks(), &lost.stamps())?;
+    let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
+    // An empty ledger gets every event again, so it does not matter which ones it had.
+    let reads_all = highest_mark.is_none() && std::mem::take(&mut out_of_order.has_unknown_loss);
     for lane in 0..split.lanes {
         let (state, mut row) = state.load(destination, lane)?;
         if let Some((.., reached)) = earlier.iter().find(|of| (of.0, of.1) == (lane, row.generation)) {
             row.reached = *reached;
         }
-        let Some(kept) = kept_up_to(&row, lane, lost).map(|kept| kept.max(least)) else { continue };
+        let kept = kept_up_to(&row, lane, lost).or(reads_all.then_some(row.start_after));
+        let Some(kept) = kept.map(|kept| kept.max(least)) else { continue };
         if kept.next() < oldest {
             return Err(pruned(&format!("may be missing events from {} onward", kept.next()), oldest));
         }
         let furthest = state.acked_above.as_slice().last().map_or(state.acked, |range| range.1.max(state.acked));
         lanes.push(LaneLoss { lane, kept, furthest, state, former: row.former.to_vec(), split: split.clone() });
     }
-    let record = Record::read(state.routes(), destination)?;
-    let mut out_of_order = record.divide(state.routes(), &lost.watermarks(), &lost.stamps())?;
-    let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
-    // An empty ledger gets every event again.
-    out_of_order.has_unknown_loss &= highest_mark.is_some();
-    if lanes.is_empty()
-        && out_of_order.lost.is_empty()
-        && !out_of_order.has_pruned_loss
-        && !out_of_order.has_unknown_loss
-    {
+    if lanes.is_empty() && !out_of_order.is_behind {
         return Err(refused(
             format!("no data loss was detected at {destination}"),
             "run `litepost status` to see why the destination is stalled",
