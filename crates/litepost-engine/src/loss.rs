@@ -55,6 +55,9 @@ pub struct EarlierLoss {
     pub confirmed: Vec<(u32, i64, Seq)>,
     /// Its rows of that epoch.
     pub rows: Vec<LedgerRow>,
+    /// Whether it has no row of the outbox, and the destination was not stopped. It is then taken for a new database, to which a copy
+    /// may deliver.
+    pub is_new: bool,
 }
 
 /// The lanes of which a ledger holds less than was confirmed, and what was.
@@ -66,8 +69,7 @@ pub fn behind(confirmed: &[(u32, i64, Seq)], rows: &[LedgerRow]) -> impl Iterato
     })
 }
 
-/// Compares the ledger with what was carried over. A ledger without any row of the outbox is that of a new database, to which a
-/// copy may deliver, unless the destination was stopped already.
+/// Compares the ledger with what was carried over.
 pub async fn in_earlier_epoch(
     factory: &dyn SinkFactory,
     who: &LedgerOf,
@@ -90,7 +92,7 @@ pub async fn in_earlier_epoch(
         let rows = factory.stamps(&LedgerOf { destination: former.name.clone(), ..who.clone() }).await?;
         is_known |= rows.iter().flatten().any(is_old);
     }
-    Ok(is_known.then_some(EarlierLoss { confirmed, rows }))
+    Ok(Some(EarlierLoss { confirmed, rows, is_new: !is_known }))
 }
 
 /// The earlier name under which the ledger has its rows, if it has none under the present one: it was restored from a backup that
@@ -163,7 +165,7 @@ pub(crate) async fn rename_restored(factory: &dyn SinkFactory, context: &SinkCon
     }
 }
 
-/// Stops a lane that is about to connect to a destination with such a loss.
+/// Stops a lane that is about to connect to a destination with such a loss. For a new database, it only records the loss.
 pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
     let Some(earlier) = context.lineage().carried_over.as_ref().filter(|_| context.confirmed == 0) else {
         return Ok(());
@@ -171,6 +173,9 @@ pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &Si
     let (origin, destination) = (context.origin.to_string(), context.destination.to_string());
     let who = LedgerOf { origin, epoch: context.epoch, destination };
     let found = in_earlier_epoch(factory, &who, Some(earlier), &context.lineage().former_names).await?;
+    if let Some(new) = found.as_ref().filter(|found| found.is_new) {
+        return record(context, new.confirmed.iter().map(|lane| lane.2).max().unwrap_or_default()).await;
+    }
     match found.and_then(|loss| behind(&loss.confirmed, &loss.rows).min_by_key(|(lost, _)| lost.remembered)) {
         Some((lost, confirmed)) => Err(stop(context, confirmed, lost.remembered)),
         None => Ok(()),

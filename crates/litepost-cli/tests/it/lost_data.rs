@@ -200,6 +200,7 @@ fn an_adopted_outbox_delivers_to_an_empty_database_unless_it_was_stopped() {
     adopt(&place);
     run(&place);
     assert_eq!(applied(&place), "4");
+    assert!(is_possibly_lost(&place, "3") && !is_possibly_lost(&place, "4"));
 
     copy(&place, "empty.db", "copy.db");
     write(&place, &[("a", 5)]);
