@@ -3,9 +3,11 @@
 //! Invariants: ledgers are only read, or given their destination's present name. No lane writes a ledger row in a new epoch before the earlier epoch has passed this check, so any
 //! such row shows that it has.
 
+use std::collections::BTreeSet;
+
 use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::ledger::CarriedOver;
-use litepost_store::lineage::{FormerName, Takeover, Watermark};
+use litepost_store::lineage::{FormerName, Lineage, Takeover, Watermark};
 use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
 use litepost_store::out_of_order::Stamp;
@@ -53,7 +55,7 @@ pub fn stopped(context: &SinkContext, cause: &str, remedy: &str) -> Unavailable 
 pub struct EarlierLoss {
     /// What it confirmed, by lane and generation.
     pub confirmed: Vec<(u32, i64, Seq)>,
-    /// Its rows of that epoch.
+    /// Its rows of that epoch, then those of the earlier ones.
     pub rows: Vec<LedgerRow>,
     /// Whether it has no row of the outbox, and the destination was not stopped. It is then taken for a new database, to which a copy
     /// may deliver.
@@ -74,21 +76,30 @@ pub async fn in_earlier_epoch(
     factory: &dyn SinkFactory,
     who: &LedgerOf,
     earlier: Option<&CarriedOver>,
-    former_names: &[FormerName],
+    lineage: &Lineage,
 ) -> Result<Option<EarlierLoss>, Unavailable> {
     let Some(earlier) = earlier else { return Ok(None) };
-    let Some(rows) = factory.ledger(&LedgerOf { epoch: earlier.epoch, ..who.clone() }).await? else { return Ok(None) };
+    let Some(mut rows) = factory.ledger(&LedgerOf { epoch: earlier.epoch, ..who.clone() }).await? else {
+        return Ok(None);
+    };
     let confirmed = earlier.confirmed();
     if behind(&confirmed, &rows).next().is_none() {
         return Ok(None);
     }
     let own = factory.stamps(who).await?.unwrap_or_default();
-    if own.iter().any(|row| (earlier.epoch + 1..=who.epoch).contains(&row.epoch)) {
+    let epochs: BTreeSet<i64> = own.iter().map(|row| row.epoch).collect();
+    // A lane's first row among these is its newest one. Positions after the end of an epoch were used again.
+    for &epoch in epochs.range(..earlier.epoch).rev() {
+        let found = factory.ledger(&LedgerOf { epoch, ..who.clone() }).await?.unwrap_or_default();
+        rows.extend(found.into_iter().filter(|row| lineage.end_of(epoch).is_some_and(|end| row.seq <= end.head)));
+    }
+    let has_connected = epochs.iter().any(|epoch| (earlier.epoch + 1..=who.epoch).contains(epoch));
+    if has_connected || behind(&confirmed, &rows).next().is_none() {
         return Ok(None);
     }
     let is_old = |row: &Stamp| row.epoch <= earlier.epoch;
     let mut is_known = earlier.was_stopped || own.iter().any(is_old);
-    for former in former_names {
+    for former in &lineage.former_names {
         let rows = factory.stamps(&LedgerOf { destination: former.name.clone(), ..who.clone() }).await?;
         is_known |= rows.iter().flatten().any(is_old);
     }
@@ -172,7 +183,7 @@ pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &Si
     };
     let (origin, destination) = (context.origin.to_string(), context.destination.to_string());
     let who = LedgerOf { origin, epoch: context.epoch, destination };
-    let found = in_earlier_epoch(factory, &who, Some(earlier), &context.lineage().former_names).await?;
+    let found = in_earlier_epoch(factory, &who, Some(earlier), context.lineage()).await?;
     if let Some(new) = found.as_ref().filter(|found| found.is_new) {
         return record(context, new.confirmed.iter().map(|lane| lane.2).max().unwrap_or_default()).await;
     }

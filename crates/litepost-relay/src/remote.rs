@@ -172,7 +172,7 @@ async fn ask(
     let name = former.filter(|former| !former.is_reused).map_or(&who.destination, |former| &former.name);
     let who = &LedgerOf { destination: name.clone(), ..who.clone() };
     let Some(rows) = destination.factory.ledger(who).await? else { return Ok(None) };
-    let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over(), &lineage.former_names).await?;
+    let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over(), lineage).await?;
     let earlier = earlier.filter(|loss| !loss.is_new);
     let stamps = destination.factory.stamps(who).await?;
     let kept = stamps.as_ref().map(|found| record.compare(who.epoch, found)).unwrap_or_default();

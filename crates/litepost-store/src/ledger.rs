@@ -20,6 +20,15 @@ pub struct CarriedOver {
 }
 
 impl CarriedOver {
+    /// What a restored ledger has in the epochs up to `epoch`: its watermarks, by generation and lane.
+    pub(crate) fn restored(epoch: i64, marks: &[(i64, u32, Seq)]) -> Self {
+        Self {
+            epoch,
+            was_stopped: true,
+            lanes: marks.iter().map(|&(generation, lane, seq)| (lane, generation, seq.0)).collect(),
+        }
+    }
+
     /// Reads the record of the destination with this state name.
     pub fn read(store: &dyn RouteState, state_name: &str) -> Result<Option<Self>, StoreError> {
         let found = store.setting(&Self::setting(state_name))?.map(|json| serde_json::from_str(&json));

@@ -56,3 +56,50 @@ fn a_lane_that_had_not_connected_at_the_backup_is_recovered_from_its_start() {
     place.good(&["run", "--until-idle"]);
     assert_eq!(applied(&place), "2 1");
 }
+
+#[test]
+fn an_even_older_backup_is_recovered_after_one_from_before_an_adoption() {
+    for (lanes, runs_between) in [(1, false), (3, false), (3, true)] {
+        let place = shop("");
+        let mut n = 0;
+        for backup in ["older.db", "newer.db"] {
+            write(&place, &[("a", n + 1), ("b", n + 2), ("c", n + 3), ("d", n + 4)]);
+            run(&place);
+            copy(&place, "copy.db", backup);
+            n += 4;
+        }
+        adopt(&place);
+        configure(&place, &format!("lanes = {lanes}"));
+        write(&place, &[("a", 9)]);
+        run(&place);
+        copy(&place, "newer.db", "copy.db");
+        place.good(&["rewind", "shop.copy", "--lost"]);
+        if runs_between {
+            run(&place);
+        }
+        copy(&place, "older.db", "copy.db");
+        assert_eq!(place.litepost(&["verify", "--remote"]).code, 1, "{lanes} {runs_between}");
+        place.good(&["rewind", "shop.copy", "--lost"]);
+        place.good(&["run", "--until-idle"]);
+        let applied = column(&place.path("copy.db"), "SELECT n FROM applied ORDER BY n");
+        assert_eq!(applied, (1..=9).collect::<Vec<_>>(), "{lanes} {runs_between}");
+    }
+}
+
+#[test]
+fn a_position_in_a_history_that_the_outbox_has_lost_hides_no_loss() {
+    let place = shop("");
+    write(&place, &[("a", 1)]);
+    run(&place);
+    place.good(&["backup", "--database", "shop.db", "outbox.db"]);
+    write(&place, &[("a", 2), ("a", 3)]);
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    place.good(&["restore", "outbox.db", "--database", "shop.db", "--replace"]);
+    write(&place, &[("a", 4)]);
+    run(&place);
+    adopt(&place);
+    copy(&place, "backup.db", "copy.db");
+    assert_eq!(place.litepost(&["verify", "--remote"]).code, 1);
+    assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("a backup older than"));
+}

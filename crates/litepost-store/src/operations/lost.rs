@@ -315,8 +315,13 @@ fn extent(lanes: &[LaneLoss], mut owed: SeqRanges, least: Seq) -> Rewound {
 /// Up to where the destination has everything of a lane; `None` if it has lost nothing. The losses of earlier lane assignments
 /// may belong to any current lane.
 fn kept_up_to(row: &CursorRow, lane: u32, lost: &Lost) -> Option<Seq> {
+    // A lane that has confirmed nothing yet depends on the same rows as those that have lost theirs.
     let own = |lost: &&LostLane| {
-        lost.generation == row.generation && lost.lane == lane && lost.remembered.unwrap_or_default() < row.reached
+        let is_behind = match lost.remembered {
+            Some(remembered) => lost.lane == lane && remembered < row.reached,
+            None => lost.lane == lane || row.reached == Seq::ZERO,
+        };
+        lost.generation == row.generation && is_behind
     };
     let earlier = |lost: &&LostLane| lost.generation < row.generation;
     // A lane without a row in this epoch may have one in an earlier one.
@@ -445,12 +450,14 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
         tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
     }
     tx.clear_loss(destination)?;
-    if let Some(mut earlier) = tx.carried_over(destination)? {
-        earlier.lower(lower);
-        // A backup that lacks a row may be older than anything that was carried over.
-        let has_rows = lost.lanes.iter().all(|lane| lane.remembered.is_some());
-        tx.save_carried_over(destination, has_rows.then_some(&earlier))?;
+    let mut earlier = tx.carried_over(destination)?;
+    earlier.iter_mut().for_each(|earlier| earlier.lower(lower));
+    // The lanes that have no row continue from those of an earlier epoch, if there is one.
+    if lost.lanes.iter().any(|lane| lane.remembered.is_none()) {
+        let epoch = tx.identity()?.epoch - 1;
+        earlier = (epoch > 0).then(|| CarriedOver::restored(epoch, &lost.watermarks()));
     }
+    tx.save_carried_over(destination, earlier.as_ref())?;
     for former in tx.former_splits(destination)? {
         let reached =
             former.reached.iter().zip(0..).map(|(reached, lane)| lower(former.generation, lane, *reached)).collect();
