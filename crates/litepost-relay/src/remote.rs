@@ -126,8 +126,9 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let needs_position =
         !lanes.is_empty() && (!earlier_rows.are_superseded() || lanes.iter().any(|lane| lane.remembered.is_none()));
     let agrees = outbox.location().store().read(|log| earlier_rows.agree_with(log, &lineage))?;
+    let is_overtaken = !lanes.is_empty() && earlier_rows.are_ahead_of(&rows, &lineage);
     let covered = earlier_rows.complete(&mut rows, &history).filter(|_| agrees);
-    if is_forgotten || (needs_position && covered.is_none()) {
+    if is_forgotten || is_overtaken || (needs_position && covered.is_none()) {
         return Ok(Loss::TooOld);
     }
     let all_up_to = covered.unwrap_or_default();

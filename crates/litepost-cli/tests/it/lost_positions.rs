@@ -103,3 +103,26 @@ fn a_position_in_a_history_that_the_outbox_has_lost_hides_no_loss() {
     assert_eq!(place.litepost(&["verify", "--remote"]).code, 1);
     assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("a backup older than"));
 }
+
+#[test]
+fn a_row_that_began_before_a_blocked_event_is_no_position_to_recover_from() {
+    let waits = "retry = { first = '1h', cap = '1h' }";
+    let place = shop(&format!("lanes = 2\n{waits}"));
+    target(&place, "INSERT INTO bad VALUES (1)");
+    write(&place, &[("a", 1), ("b", 2), ("b", 3)]);
+    run(&place);
+    configure(&place, waits);
+    for _ in 0..2 {
+        place.litepost(&["retry", "shop.copy"]);
+        run(&place);
+        target(&place, "DELETE FROM bad");
+    }
+    copy(&place, "copy.db", "backup.db");
+    write(&place, &[("b", 4)]);
+    run(&place);
+    adopt(&place);
+    copy(&place, "backup.db", "copy.db");
+    let rewound = place.litepost(&["rewind", "shop.copy", "--lost"]);
+    place.litepost(&["run", "--until-idle"]);
+    assert_eq!((applied(&place).as_str(), rewound.code), ("2 3 1", 1));
+}

@@ -17,25 +17,36 @@ use crate::sink::{LedgerOf, LedgerRow, SinkFactory};
 /// What a ledger has of the epochs before the present one.
 #[derive(Debug, Default)]
 pub(super) struct EarlierRows {
-    exist: bool,
-    /// With their epochs: the last row of each lane of its newest lane assignment that has none in the present epoch.
+    /// With their epochs, newest first.
+    all: Vec<(i64, LedgerRow)>,
+    /// The last row of each lane of its newest lane assignment that has none in the present epoch.
     last: Vec<(i64, LedgerRow)>,
 }
 
 impl EarlierRows {
     /// `stamps` are the ledger's.
     pub(super) async fn read(factory: &dyn SinkFactory, who: &LedgerOf, stamps: &[Stamp]) -> Result<Self, Unavailable> {
-        let mut stamps: Vec<&Stamp> = stamps.iter().filter(|row| row.epoch <= who.epoch).collect();
-        stamps.sort_unstable_by(|a, b| b.cmp(a));
-        let (mut lanes, mut last) = (BTreeSet::new(), Vec::new());
-        for stamp in stamps.iter().filter(|row| row.generation == stamps[0].generation) {
-            if lanes.insert(stamp.lane) && stamp.epoch < who.epoch {
-                let rows = factory.ledger(&LedgerOf { epoch: stamp.epoch, ..who.clone() }).await?.unwrap_or_default();
-                let row = rows.into_iter().find(|row| (row.generation, row.lane) == (stamp.generation, stamp.lane));
-                last.extend(row.map(|row| (stamp.epoch, row)));
-            }
+        let mut all = Vec::new();
+        for &epoch in stamps.iter().map(|row| row.epoch).collect::<BTreeSet<_>>().range(..who.epoch).rev() {
+            let rows = factory.ledger(&LedgerOf { epoch, ..who.clone() }).await?;
+            all.extend(rows.into_iter().flatten().map(|row| (epoch, row)));
         }
-        Ok(Self { exist: stamps.iter().any(|row| row.epoch < who.epoch), last })
+        let generation = stamps.iter().filter(|row| row.epoch <= who.epoch).max().map(|row| row.generation);
+        let present = stamps.iter().filter(|row| row.epoch == who.epoch && Some(row.generation) == generation);
+        let mut lanes: BTreeSet<u32> = present.map(|row| row.lane).collect();
+        let last = all.iter().filter(|(_, row)| Some(row.generation) == generation && lanes.insert(row.lane));
+        Ok(Self { last: last.cloned().collect(), all })
+    }
+
+    /// Whether one of them has applied events beyond the row that took its place. `rows` are those of the present epoch.
+    pub(super) fn are_ahead_of(&self, rows: &[LedgerRow], lineage: &Lineage) -> bool {
+        let newest = rows.iter().map(|row| row.generation).max();
+        let present = rows.iter().filter(|row| Some(row.generation) == newest);
+        let shared = self.all.iter().filter(|(_, old)| !old.hash.is_empty());
+        let shared = shared.filter_map(|(epoch, old)| Some((old, old.seq.min(lineage.end_of(*epoch)?.head))));
+        present.chain(self.last.iter().map(|(_, row)| row)).any(|row| {
+            shared.clone().any(|(old, seq)| seq > row.seq && (old.generation != row.generation || old.lane == row.lane))
+        })
     }
 
     /// Whether each watermark is an event of this log.
@@ -59,7 +70,7 @@ impl EarlierRows {
     /// the lanes cannot be moved back exactly.
     pub(super) fn complete(self, rows: &mut Vec<LedgerRow>, history: &LaneHistory) -> Option<Seq> {
         let Some(generation) = self.last.first().map(|(_, row)| row.generation) else {
-            return covered(rows, history, !self.exist);
+            return covered(rows, history, self.all.is_empty());
         };
         let is_present = history.tokens().iter().any(|lane| lane.2 == generation);
         rows.retain(|row| row.generation == generation);

@@ -227,7 +227,7 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
     {
         row.events.pop();
     }
-    inherited.is_unrecorded |= row.seq > known.reached || !row.events.is_empty();
+    inherited.is_unrecorded |= row.seq > known.reached.min(who.acked) || !row.events.is_empty();
     inherited.events.extend(row.events.iter().map(|(seq, _)| Seq(*seq)));
     Ok(())
 }

@@ -63,7 +63,7 @@ pub(crate) struct Inherited {
     pub(crate) events: Vec<Seq>,
     /// Of applied events, whatever their positions were.
     pub(crate) hashes: HashSet<String>,
-    /// Whether any of that was applied without the outbox's knowledge.
+    /// Whether any of that is beyond the lane's settled position, which is all that its own row starts with.
     pub(crate) is_unrecorded: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
