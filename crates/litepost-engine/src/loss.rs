@@ -184,8 +184,8 @@ pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &Si
     let (origin, destination) = (context.origin.to_string(), context.destination.to_string());
     let who = LedgerOf { origin, epoch: context.epoch, destination };
     let found = in_earlier_epoch(factory, &who, Some(earlier), context.lineage()).await?;
-    if let Some(new) = found.as_ref().filter(|found| found.is_new) {
-        return record(context, new.confirmed.iter().map(|lane| lane.2).max().unwrap_or_default()).await;
+    if found.as_ref().is_some_and(|found| found.is_new) {
+        return record_settled(context).await;
     }
     match found.and_then(|loss| behind(&loss.confirmed, &loss.rows).min_by_key(|(lost, _)| lost.remembered)) {
         Some((lost, confirmed)) => Err(stop(context, confirmed, lost.remembered)),

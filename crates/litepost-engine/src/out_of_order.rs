@@ -4,7 +4,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
 pub use litepost_store::out_of_order::{Applied, Record, Stamp};
 use litepost_store::{LaneWrite, StoreError};
@@ -81,6 +81,15 @@ pub async fn compare(
     let record = read(context).await?;
     if has_loss(context, &record, found) {
         return Err(loss::stop_for(context, LOSS));
+    }
+    // A destination that confirmed no watermark has nothing carried over, by which a new database is otherwise recognised.
+    let (lineage, is_new) = (context.lineage(), found.iter().all(|stamp| stamp.epoch >= context.epoch));
+    if let Some(end) = lineage
+        .ends
+        .last()
+        .filter(|_| is_new && lineage.carried_over.is_none() && record.has_epoch_before(context.epoch))
+    {
+        loss::record(context, Seq(end.head)).await?;
     }
     applied.retain(|(stamp, _)| !record.has(stamp));
     if applied.is_empty() {

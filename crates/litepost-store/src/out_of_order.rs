@@ -165,6 +165,12 @@ impl Record {
         self.lanes.is_empty()
     }
 
+    /// Whether it has transactions of an epoch before `epoch`.
+    #[must_use]
+    pub fn has_epoch_before(&self, epoch: i64) -> bool {
+        self.lanes.iter().any(|lane| lane.stamp.epoch < epoch && lane.stamp.at > 0)
+    }
+
     /// Whether the transaction is recorded, or was.
     #[must_use]
     pub fn has(&self, stamp: &Stamp) -> bool {

@@ -306,3 +306,21 @@ fn a_backup_that_a_recovery_has_superseded_is_not_taken_for_complete() {
         assert!(place.good(&["where", "3"]).contains("possibly lost"));
     }
 }
+
+#[test]
+fn a_new_database_is_not_said_to_have_the_retries_of_the_old_one() {
+    for (events, last) in [(&[("b", 2)][..], "1"), (&[("a", 1), ("b", 2)], "2")] {
+        let place = shop(WAITS);
+        copy(&place, "copy.db", "empty.db");
+        target(&place, "INSERT INTO bad VALUES (2)");
+        write(&place, events);
+        run(&place);
+        target(&place, "DELETE FROM bad");
+        retry(&place);
+        place.good(&["adopt", "--in-place"]);
+        copy(&place, "empty.db", "copy.db");
+        write(&place, &[("a", 3)]);
+        run(&place);
+        assert!(place.good(&["where", last]).contains("possibly lost"), "{events:?}");
+    }
+}
