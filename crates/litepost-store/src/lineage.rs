@@ -133,6 +133,8 @@ pub struct Lineage {
     pub idle_before_upgrade: Range<i64>,
     /// The last repair that lost track of ledger rows.
     pub repair: Option<Repair>,
+    /// When an operator recovered or accepted a loss of the destination's data, in milliseconds, oldest first.
+    pub recoveries: Vec<i64>,
     /// The destination's earlier names, newest first.
     pub former_names: Vec<FormerName>,
     /// Set if it was renamed to a name that was in use before.
@@ -162,6 +164,7 @@ impl Lineage {
             filter_changed_at: routing::last_change(store, destination)?,
             carried_over: CarriedOver::read(store, &name)?,
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
+            recoveries: read(store, &recoveries(&name))?,
             takeover: Takeover::read(store, destination)?,
             former_names: names::former(store, destination)?,
             repair: read::<Option<_>>(store, REPAIR)?.map(repair),
@@ -265,6 +268,18 @@ pub fn end_term(store: &dyn RouteState, head: Seq, is_failover: bool) -> Result<
 
 pub(crate) fn state_name(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
     Ok(store.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
+}
+
+fn recoveries(state_name: &str) -> String {
+    format!("recoveries:{state_name}")
+}
+
+/// Adds the present time to [`Lineage::recoveries`].
+pub(crate) fn record_recovery(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    let setting = recoveries(&state_name(store, destination)?);
+    let mut times: Vec<i64> = read(store, &setting)?;
+    times.push(clock::wall().0);
+    save(store, &setting, &times)
 }
 
 /// Records when a destination's first cursor in this outbox was made.

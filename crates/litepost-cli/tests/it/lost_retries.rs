@@ -324,3 +324,19 @@ fn a_new_database_is_not_said_to_have_the_retries_of_the_old_one() {
         assert!(place.good(&["where", last]).contains("possibly lost"), "{events:?}");
     }
 }
+
+#[test]
+fn an_outbox_that_is_restored_to_before_a_recovery_still_reports_the_loss() {
+    for command in ["skip", "rewind"] {
+        let place = restored();
+        place.good(&["backup", "--database", "shop.db", "outbox.db"]);
+        place.good(&[command, "shop.copy", "--lost"]);
+        target(&place, "INSERT INTO bad VALUES (2), (5)");
+        write(&place, &[("c", 6)]);
+        run(&place);
+        place.good(&["restore", "outbox.db", "--database", "shop.db", "--replace"]);
+        place.litepost(&["run", "--until-idle"]);
+        assert_eq!(applied(&place), "1 4 6");
+        assert!(place.good(&["where", "2"]).contains("possibly lost"), "{command}");
+    }
+}

@@ -16,7 +16,7 @@ use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage, Signature};
 pub(super) use self::inherited::{Inherited, Span};
 use self::inherited::{Place, Unproven};
 use super::gaps::{Gaps, complement, insert_span};
-use super::{Guard, Mark, REMEMBER_MS, TOUCH, Text, event_at, hash, integer, text};
+use super::{Guard, Mark, REMEMBER_MS, TOUCH, Text, event_at, hash, integer, recoveries, text};
 use crate::dialect::Dialect;
 
 /// Another copy of the outbox may have reached a later epoch.
@@ -38,6 +38,9 @@ pub struct Statements {
 /// The statements for `who`'s lane.
 pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Unavailable> {
     let mut statements = of_epochs(who, dialect)?;
+    if !who.lineage().ends.is_empty() {
+        statements.queries.insert(0, recoveries::query(who, dialect)?);
+    }
     statements.queries.extend(repair::query(who, dialect)?);
     Ok(statements)
 }
@@ -143,7 +146,11 @@ fn key(row: &[Value]) -> [i64; 3] {
 }
 
 /// Compares the answers to [`statements`] with the log.
-pub(super) async fn inherit(who: &SinkContext, answers: &[Rows]) -> Result<Inherited, Unavailable> {
+pub(super) async fn inherit(who: &SinkContext, mut answers: &[Rows]) -> Result<Inherited, Unavailable> {
+    if let ([notes, others @ ..], false) = (answers, who.lineage().ends.is_empty()) {
+        recoveries::report_unknown(who, notes).await?;
+        answers = others;
+    }
     let mut inherited = Inherited::default();
     if let Some(rows) = answers.last() {
         repair::add(&mut inherited, who, rows).await?;

@@ -13,6 +13,7 @@ mod alarms;
 pub mod earlier;
 mod gaps;
 pub mod hash;
+mod recoveries;
 pub mod rename;
 pub mod signatures;
 pub mod stamps;

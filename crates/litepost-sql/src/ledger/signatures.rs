@@ -33,12 +33,12 @@ pub fn read(rows: &[Vec<Value>]) -> Vec<Signature> {
     signed.iter().copied().chain(unsigned).collect()
 }
 
-/// The write that signs the ledger, unless the lane has done so. `events` answers [`Ledger::read_events`].
+/// The writes that sign the ledger and note a recovery, unless the lane has done so. `events` answers [`Ledger::read_events`].
 #[must_use]
-pub fn sign(ledger: &Ledger, who: &SinkContext, events: &[Vec<Value>], at: i64) -> Option<Guard> {
-    let signature =
-        who.lineage().signature(who.epoch).filter(|_| events.iter().all(|row| integer(row.first()) != 0))?;
-    Some(ledger.remember(0, &signature.to_string(), at))
+pub fn sign(ledger: &Ledger, who: &SinkContext, events: &[Vec<Value>], at: i64) -> Vec<Guard> {
+    let signature = who.lineage().signature(who.epoch).filter(|_| events.iter().all(|row| integer(row.first()) != 0));
+    let signature = signature.map(|signature| ledger.remember(0, &signature.to_string(), at));
+    signature.into_iter().chain(super::recoveries::note(ledger, who, events)).collect()
 }
 
 /// Returns the position up to which a copy of the outbox may have applied events, and fails unless the lane has settled those.

@@ -19,7 +19,7 @@ use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
 use crate::ledger::{CarriedOver, LaneHistory};
-use crate::lineage::Takeover;
+use crate::lineage::{Takeover, record_recovery};
 use crate::out_of_order::{Comparison, Record, Stamp};
 use crate::routing::undelivered::Undelivered;
 use crate::routing::{common, lost_after, queue_lost, span, top};
@@ -129,7 +129,7 @@ impl Operator {
                     "run `litepost status` to see why the destination is stalled",
                 ));
             }
-            tx.write(|tx| clear_confirmed(tx, destination))?;
+            tx.write(|tx| clear_confirmed(tx, destination).and_then(|()| record_recovery(tx.routes(), destination)))?;
             if is_foreign {
                 tx.write(|tx| forget_applied(tx, destination))?;
             }
@@ -178,6 +178,7 @@ impl Operator {
             }
             tx.write(|tx| queue_out_of_order(tx, destination, &out_of_order, least))?;
             tx.write(|tx| {
+                record_recovery(tx.routes(), destination)?;
                 let record = Record::read(tx.routes(), destination)?;
                 record.truncate(tx.routes(), (&lost.watermarks(), &lost.stamps()), unblocks)?;
                 lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))

@@ -140,7 +140,7 @@ impl<S: Session> SqlSink<S> {
         }
         let [others, events, former_events] = <[_; 3]>::try_from(answers).unwrap_or_default();
         let shared = self.check_signatures().await?;
-        if let Some(sign) = ledger::signatures::sign(&ledger, &self.context, &events, now) {
+        for sign in ledger::signatures::sign(&ledger, &self.context, &events, now) {
             self.session.execute(&sign.sql, &sign.values).await.map_err(unavailable)?;
         }
         let earlier = self.read_earlier_epochs().await?;

@@ -194,7 +194,7 @@ impl Target {
         }
         let stamps = statements::stamps(&self.db, &self.who.ledger_of())?;
         let remembered = statements::remembered(&self.db, &ledger, &earlier, stamps, shared).map_err(fail)?;
-        if let Some(sign) = ledger::signatures::sign(&ledger, &self.who, &remembered.events, now) {
+        for sign in ledger::signatures::sign(&ledger, &self.who, &remembered.events, now) {
             statements::guard(&self.db, &sign).map_err(fail)?;
         }
         State::new(ledger, mark, &self.who, remembered)
