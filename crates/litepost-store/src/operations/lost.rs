@@ -452,7 +452,9 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
     }
     tx.clear_loss(destination)?;
     let mut earlier = tx.carried_over(destination)?;
-    earlier.iter_mut().for_each(|earlier| earlier.lower(lower));
+    if let Some(earlier) = &mut earlier {
+        earlier.lower(lower);
+    }
     // The lanes that have no row continue from those of an earlier epoch, if there is one.
     if lost.lanes.iter().any(|lane| lane.remembered.is_none()) {
         let epoch = tx.identity()?.epoch - 1;
