@@ -2,6 +2,7 @@
 //!
 //! Called by the loop. Invariant: an acknowledgement is a double one: it returns when the server has stored it. The
 //! delay of a negative one is kept by the server. Every received message is known here, so that its `ack_wait` can be renewed.
+//! Under `max_deliver`, a retry is not a delivery.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,14 +15,17 @@ use async_nats::jetstream::consumer::{AckPolicy, Config, PullConsumer};
 use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{AckKind, Context, Message as Delivery};
 use futures_util::{FutureExt as _, StreamExt as _};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::failure::SourceError;
 use super::message::Message;
 use super::source::Source;
 
-/// A JetStream consumer as a source. Its `ack_policy` must be explicit, and `max_deliver` unlimited;
-/// [`Policy::attempts_max`](super::Policy::attempts_max) limits the attempts.
+/// A JetStream consumer as a source. Its `ack_policy` must be explicit.
+///
+/// [`Policy::attempts_max`](super::Policy::attempts_max) limits the attempts, so leave `max_deliver` unlimited. If it is set,
+/// nothing is prefetched and later messages wait for a failed one. The server still skips a message whose last delivery ends in
+/// a crash or a stop.
 pub struct Nats {
     context: Context,
     consumer: PullConsumer,
@@ -32,6 +36,10 @@ pub struct Nats {
     received: VecDeque<Delivery>,
     /// When the `ack_wait` of the received messages last began.
     renewed: Arc<Mutex<Instant>>,
+    /// Under `max_deliver`: a failed message, which stays unacknowledged for its next attempt.
+    failed: Option<Delivery>,
+    /// How often the last message was retried without a new delivery.
+    retries: u32,
 }
 
 impl std::fmt::Debug for Nats {
@@ -55,7 +63,18 @@ impl Nats {
     /// would be gone: there a dead letter is refused, and comes again, until [`Nats::dead_letters_to`] says where to put it.
     pub fn new(context: Context, consumer: PullConsumer) -> Self {
         let (received, renewed) = (VecDeque::new(), Arc::new(Mutex::new(Instant::now())));
-        Self { context, consumer, prefetch: 16, dead_letters: None, request: None, received, renewed }
+        let (failed, retries) = (None, 0);
+        let source =
+            Self { context, consumer, prefetch: 16, dead_letters: None, request: None, received, renewed, failed, retries };
+        if source.limits_deliveries() {
+            tracing::warn!(
+                consumer = source.consumer.cached_info().name,
+                max_deliver = source.config().max_deliver,
+                "the NATS consumer has max_deliver, so a crash or a stop during a message's last delivery skips it; set \
+                 max_deliver to -1, and limit attempts with Policy::attempts_max"
+            );
+        }
+        source
     }
 
     /// Publishes dead letters to a subject as well, which a stream must store, before they are terminated.
@@ -65,7 +84,7 @@ impl Nats {
         self
     }
 
-    /// How many messages are received in advance, 16 unless set.
+    /// How many messages are received in advance, 16 unless set. Ignored if the consumer has `max_deliver`.
     #[must_use]
     pub fn prefetch(mut self, messages: usize) -> Self {
         self.prefetch = messages.max(1);
@@ -78,19 +97,17 @@ impl Nats {
         &self.consumer.cached_info().config
     }
 
+    fn limits_deliveries(&self) -> bool {
+        self.config().max_deliver > 0
+    }
+
     /// Refuses a consumer that can forget a message which was not acknowledged.
     fn check(&self) -> Result<(), SourceError> {
-        let Config { ack_policy, max_ack_pending, max_deliver, .. } = *self.config();
-        let why = if !matches!((ack_policy, max_ack_pending), (AckPolicy::Explicit, _) | (AckPolicy::All, 1)) {
-            format!("its ack_policy is {ack_policy:?}, which loses failed messages; it must be explicit")
-        } else if max_deliver > 0 {
-            format!(
-                "its max_deliver is {max_deliver}, so a crash at the last delivery skips a message; set it to -1, and \
-                 limit attempts with Policy::attempts_max"
-            )
-        } else {
+        let Config { ack_policy, max_ack_pending, .. } = *self.config();
+        if matches!((ack_policy, max_ack_pending), (AckPolicy::Explicit, _) | (AckPolicy::All, 1)) {
             return Ok(());
-        };
+        }
+        let why = format!("its ack_policy is {ack_policy:?}, which loses failed messages; it must be explicit");
         Err(SourceError::new("checking the NATS consumer", why).permanent())
     }
 
@@ -99,10 +116,12 @@ impl Nats {
         let Config { max_batch, max_expires, .. } = *self.config();
         let expires = if max_expires.is_zero() { REQUEST_MAX } else { max_expires.min(REQUEST_MAX) };
         let allowed = usize::try_from(max_batch).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
+        // Each restart would use up a delivery of every prefetched message.
+        let prefetch = if self.limits_deliveries() { 1 } else { self.prefetch.min(allowed) };
         let request = if waits {
             self.consumer.batch().max_messages(1).expires(expires).messages().await
         } else {
-            self.consumer.fetch().max_messages(self.prefetch.min(allowed)).messages().await
+            self.consumer.fetch().max_messages(prefetch).messages().await
         };
         self.request = Some(request.map_err(|e| SourceError::new(RECEIVING, e))?);
         Ok(())
@@ -137,7 +156,13 @@ impl Nats {
     }
 }
 
-fn message(delivery: &Delivery) -> Message {
+/// Returns a message to the server, which delivers it again after `delay`.
+async fn give_back(delivery: &Delivery, delay: Duration) -> Result<(), SourceError> {
+    let delay = Some(delay).filter(|delay| !delay.is_zero());
+    delivery.ack_with(AckKind::Nak(delay)).await.map_err(|e| SourceError::new("returning a message to NATS", e))
+}
+
+fn message(delivery: &Delivery, retries: u32) -> Message {
     let headers = delivery.headers.iter().flat_map(HeaderMap::iter);
     let headers = headers.flat_map(|(name, values)| {
         values.iter().map(move |value| (name.to_string(), value.as_str().as_bytes().to_vec()))
@@ -148,7 +173,7 @@ fn message(delivery: &Delivery) -> Message {
         channel: delivery.subject.to_string(),
         payload: delivery.payload.clone(),
         headers: headers.collect(),
-        attempt: u32::try_from(delivered).unwrap_or(1),
+        attempt: u32::try_from(delivered).unwrap_or(1).saturating_add(retries),
         suspect: false,
     }
     .identified()
@@ -159,11 +184,16 @@ impl Source for Nats {
 
     async fn next(&mut self) -> Result<(Message, Delivery), SourceError> {
         self.check()?;
+        if let Some(delivery) = self.failed.take() {
+            self.retries = self.retries.saturating_add(1);
+            return Ok((message(&delivery, self.retries), delivery));
+        }
+        self.retries = 0;
         let mut waits = false;
         loop {
             self.finish_request().await?;
             if let Some(delivery) = self.received.pop_front() {
-                return Ok((message(&delivery), delivery));
+                return Ok((message(&delivery, 0), delivery));
             }
             self.pull(waits).await?;
             waits = true;
@@ -193,8 +223,13 @@ impl Source for Nats {
     }
 
     async fn nack(&mut self, token: Delivery, delay: Duration) -> Result<(), SourceError> {
-        let delay = Some(delay).filter(|delay| !delay.is_zero());
-        token.ack_with(AckKind::Nak(delay)).await.map_err(|e| SourceError::new("returning a message to NATS", e))
+        if !self.limits_deliveries() {
+            return give_back(&token, delay).await;
+        }
+        let keep_alive = self.keep_alive(&token).unwrap_or_else(|| Box::pin(std::future::pending()));
+        self.failed = Some(token);
+        tokio::select! { () = keep_alive => {}, () = sleep(delay) => {} }
+        Ok(())
     }
 
     async fn dead_letter(&mut self, token: Delivery, _message: &Message, reason: &str) -> Result<(), SourceError> {
@@ -221,6 +256,7 @@ impl Source for Nats {
 
     async fn close(&mut self) -> Result<(), SourceError> {
         let mut received = std::mem::take(&mut self.received);
+        received.extend(self.failed.take());
         // The server has to know first that nobody listens here, or it would answer the open request with what is returned.
         if let Some(mut request) = self.request.take() {
             // Tokio's budget would end this before everything is there.
@@ -233,7 +269,17 @@ impl Source for Nats {
         let failed = |e| SourceError::new("returning a message to NATS", e);
         self.context.client().flush().await.map_err(failed)?;
         for delivery in received {
-            self.nack(delivery, RETURNED_AFTER).await?;
+            if let Ok(info) = delivery.info()
+                && self.limits_deliveries()
+                && info.delivered >= self.config().max_deliver
+            {
+                tracing::error!(
+                    stream = info.stream,
+                    sequence = info.stream_sequence,
+                    "the message was not handled and has reached max_deliver, so NATS skips it; publish it again"
+                );
+            }
+            give_back(&delivery, RETURNED_AFTER).await?;
         }
         self.context.client().flush().await.map_err(failed)
     }
