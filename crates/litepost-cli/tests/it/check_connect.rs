@@ -152,3 +152,22 @@ fn servers_are_asked_and_left_as_they_were() {
     config(false);
     assert_eq!(at(&plan(&place, 1, &[]), "shop.bus"), ["broken: there is no stream shop"]);
 }
+
+#[test]
+fn strict_accepts_a_file_in_an_unwritable_directory_with_a_note() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let place = Place::new();
+    let sink = "[app.shop.sink.audit]\ntype = 'file'\nconnection.path = 'log/events.jsonl'\n";
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
+    let set_mode = |name, mode| std::fs::set_permissions(place.path(name), std::fs::Permissions::from_mode(mode));
+    place.write("log/events.jsonl", "");
+    set_mode("log/events.jsonl", 0o666).unwrap();
+    set_mode("log", 0o555).unwrap();
+    let [migrated, checked] = [&["migrate"][..], &["check", "--connect", "--strict"]].map(|run| place.unprivileged(run));
+    set_mode("log", 0o755).unwrap();
+    assert_eq!((migrated.code, checked.code), (0, 0), "{migrated:#?} {checked:#?}");
+    let note = checked.stdout.lines().find(|line| line.contains("can have no journal"));
+    assert!(note.is_some_and(|line| line.starts_with("  note: ")), "{checked:#?}");
+    assert!(checked.says("hint: let the relay's user write to the directory"), "{checked:#?}");
+}

@@ -126,6 +126,7 @@ fn mqtt_says_how_it_confirms_and_what_a_missing_subscriber_means() {
     let found = look("mqtt", &["*"], &url);
     assert_eq!(found[0], "Found: acknowledged by PUBACK (qos 1); topics need not be created");
     assert!(found[1].starts_with("Weaker: no_subscriber = \"accept\"") && found.len() == 3, "{found:#?}");
+    assert!(found[2].starts_with("Found: ") && found[2].contains("queue is full"), "--strict accepts it: {found:#?}");
     assert_eq!(look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold'"))[1..], found[2..]);
     let found = look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold', qos = 2, per_key_in_flight = 2"));
     assert!(

@@ -298,7 +298,8 @@ fn a_backlog_needs_the_settings_that_the_check_asks_for() {
         script(&server, "subscribe", "ready/#");
         let keys = format!("{{ url = '{}', topic = 'ready/{{key}}', no_subscriber = 'hold' }}", server.url());
         let mut desk = Desk::new("mqtt", "", &keys);
-        assert!(super::probe::weaker(&desk).contains("queue is full"));
+        let findings = super::probe::inspect(&desk).unwrap();
+        assert!(findings.iter().any(|finding| finding.message.contains("queue is full")), "{findings:#?}");
         desk.write_many(3_000, 40);
         desk.drain_everything();
         script(&server, "consume", "ready/#").len()

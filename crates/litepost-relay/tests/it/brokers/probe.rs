@@ -21,7 +21,7 @@ fn with_factory<T>(desk: &Desk, run: impl AsyncFnOnce(&dyn SinkFactory, &SinkCon
     result
 }
 
-fn inspect(desk: &Desk) -> Result<Vec<Finding>, Unavailable> {
+pub(crate) fn inspect(desk: &Desk) -> Result<Vec<Finding>, Unavailable> {
     with_factory(desk, async |factory, context| factory.inspect(context).await)
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn broken(desk: &Desk) -> String {
 }
 
 /// Every warning of `check --connect`, one per line.
-#[cfg(any(feature = "nats", feature = "mqtt", feature = "redis"))]
+#[cfg(any(feature = "nats", feature = "redis"))]
 pub(crate) fn weaker(desk: &Desk) -> String {
     let weaker = inspect(desk).unwrap().into_iter().filter(|finding| finding.kind == FindingKind::Weaker);
     weaker.map(|finding| finding.message).collect::<Vec<_>>().join("\n")

@@ -46,10 +46,12 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
             "use version = \"5\", or check packet_bytes_max and the user's permissions against the broker's settings",
         ));
     }
-    found.push(Finding::weaker(
-        "a broker acknowledges and drops messages when a subscriber's queue is full (Mosquitto: 1,000 by default), and \
-         MQTT does not show that limit",
-        "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/how-to/mqtt.md",
-    ));
+    found.push(Finding {
+        hint: "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/how-to/mqtt.md".into(),
+        ..Finding::found(
+            "a broker acknowledges and drops messages when a subscriber's queue is full (Mosquitto: 1,000 by default), and \
+             MQTT does not show that limit",
+        )
+    });
     Ok(found)
 }

@@ -26,7 +26,7 @@ pub(super) fn look(path: &Path, sync: bool) -> Vec<Finding> {
             "{shown} can have no journal, because its directory cannot be written ({error}): a crash around a rotation may \
              repeat lines, and equal lines of two outboxes count as one"
         );
-        found.push(Finding::weaker(message, "let the relay's user write to the directory"));
+        found.push(Finding { hint: "let the relay's user write to the directory".into(), ..Finding::found(message) });
     }
     if !sync {
         let message = "sync = false: a power cut may lose acknowledged events";
