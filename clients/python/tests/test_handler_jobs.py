@@ -393,6 +393,28 @@ def test_output_carries_its_level_and_event(jobs, function, processes):
     assert found == {(f"{word} {key}", level, ids[key]) for key in ids for word, level in words}
 
 
+@pytest.mark.parametrize(
+    "code",
+    [
+        "assert isinstance(sys.stdout, io.TextIOWrapper) and isinstance(sys.stderr, io.TextIOBase); print('kept')",
+        "sys.stdout.reconfigure(encoding='utf-8', line_buffering=True); print('kept', sys.stdout.mode)",
+        "sys.stdout = io.TextIOWrapper(sys.stdout.detach(), line_buffering=True); print('kept')",
+        "sys.stdout.buffer.write(b'kept\\n'); sys.stdout.flush()",
+        "subprocess.run(['echo', 'kept'], stdout=sys.stdout, check=True)",
+        "with sys.stdout as out: out.writelines(['ke', 'pt\\n'])",
+        "print('kept', end='')\n    with contextlib.suppress(TypeError): sys.stdout.write(b'')",
+    ],
+)
+def test_stdout_is_an_ordinary_text_stream(jobs, code):
+    (jobs.folder / "jobs.py").write_text(f"import contextlib, io, subprocess, sys\ndef work(event):\n    {code}\n")
+    jobs.configure("max_attempts = 1")
+    jobs.enqueue("a")
+    jobs.spawn("run")
+    until(lambda: jobs.delivered() or jobs.dead())
+    assert (jobs.delivered(), jobs.dead()) == (1, []), jobs.log()
+    until(lambda: "kept" in jobs.log())
+
+
 def test_tracebacks_are_kept_with_their_causes(jobs):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

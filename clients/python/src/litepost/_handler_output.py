@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import io
 import json
 import logging
 import sys
 import threading
 from collections.abc import Iterable
 from contextvars import ContextVar
-from typing import Any, TextIO
+from typing import TextIO
 
 _RECORD_START = "\x1e"
 _CHARS_MAX = 8000
@@ -17,21 +19,23 @@ current_event: ContextVar[str | None] = ContextVar("litepost_event", default=Non
 _current_level: ContextVar[str] = ContextVar("litepost_level", default="info")
 
 
-class TaggedOutput:
-    """Stands in for stdout and stderr. Everything but text goes to the real stream."""
+class TaggedOutput(io.TextIOWrapper):
+    """Replaces stdout and stderr, and has their class because libraries check it. Bytes go to the real stream."""
+
+    mode = "w"  # pyright: ignore[reportAssignmentType]
 
     def __init__(self, stream: TextIO) -> None:
+        super().__init__(stream.buffer, stream.encoding, stream.errors, line_buffering=True)
         self._stream = stream
         self._lock = threading.RLock()
         self._unfinished: dict[str | None, str] = {}
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stream, name)
-
     def write(self, text: str) -> int:
         event = current_event.get()
         with self._lock:
-            lines, _, rest = (self._unfinished.pop(event, "") + text).rpartition("\n")
+            # Libraries probe a stream by writing bytes. That raises here, before the unfinished line is removed.
+            lines, _, rest = (self._unfinished.get(event, "") + text).rpartition("\n")
+            self._unfinished.pop(event, None)
             self.record(_current_level.get(), lines)
             if len(rest) >= _CHARS_MAX:
                 self.record(_current_level.get(), rest)
@@ -44,7 +48,9 @@ class TaggedOutput:
             self.write(line)
 
     def flush(self) -> None:
-        """Sends the current event's unfinished line."""
+        """Sends the current event's unfinished line, and any bytes."""
+        with contextlib.suppress(ValueError):  # The handler has detached or closed the stream.
+            super().flush()
         if self._unfinished:
             with self._lock:
                 self.record(_current_level.get(), self._unfinished.pop(current_event.get(), ""))
