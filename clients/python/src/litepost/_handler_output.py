@@ -22,7 +22,7 @@ _current_level: ContextVar[str] = ContextVar("litepost_level", default="info")
 class TaggedOutput(io.TextIOWrapper):
     """Replaces stdout and stderr, and has their class because libraries check it. Bytes go to the real stream."""
 
-    mode = "w"  # pyright: ignore[reportAssignmentType]
+    mode = "w"  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, stream: TextIO) -> None:
         super().__init__(stream.buffer, stream.encoding, stream.errors, line_buffering=True)
