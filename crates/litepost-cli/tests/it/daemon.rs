@@ -54,7 +54,7 @@ impl Daemon {
     /// The whole answer, headers included; a stream is read for a moment.
     pub(crate) fn get(&self, path: &str) -> String {
         let mut socket = TcpStream::connect(&self.address).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
         let token = self.token.as_ref().map_or_else(String::new, |token| format!("Authorization: Bearer {token}\r\n"));
         let address = &self.address;
         write!(socket, "GET {path} HTTP/1.1\r\nHost: {address}\r\n{token}Connection: close\r\n\r\n").unwrap();
@@ -62,8 +62,13 @@ impl Daemon {
         // A stream goes on until its reader has had enough: a few events of it.
         while let Ok(length @ 1..) = socket.read(&mut buffer) {
             answer.push_str(&String::from_utf8_lossy(&buffer[..length]));
-            if answer.contains("text/event-stream") && answer.matches("\ndata:").count() >= 2 {
-                break;
+            if answer.split("\r\n\r\n").next().is_some_and(|head| head.contains("text/event-stream")) {
+                match answer.matches("\ndata:").count() {
+                    0 => {}
+                    // Only a change sends a second one.
+                    1 => socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap(),
+                    _ => break,
+                }
             }
         }
         answer
