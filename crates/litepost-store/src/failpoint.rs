@@ -112,6 +112,12 @@ pub const fn clock_ms() -> i64 {
 #[cfg(feature = "failpoints")]
 pub use armed::clock_ms;
 
+/// The length of a timer that tests wait for. With failpoints, `LITEPOST_SHORT_TIMERS` shortens it to a tenth.
+pub fn timer_ms(usual: u32) -> u32 {
+    let is_short = cfg!(feature = "failpoints") && std::env::var_os("LITEPOST_SHORT_TIMERS").is_some();
+    if is_short { usual / 10 } else { usual }
+}
+
 /// Fails with an I/O error when armed so.
 pub fn pass(point: Point, doing: &'static str) -> Result<(), crate::StoreError> {
     // SQLITE_IOERR, which a full or failing disk gives, and which may pass.

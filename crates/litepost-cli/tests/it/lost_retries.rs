@@ -121,7 +121,7 @@ fn an_idle_relay_notices_the_loss() {
     let place = retried_after_the_backup();
     let token = || column(&place.path("copy.db"), "SELECT token FROM litepost_ledger");
     let before = token();
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[("LITEPOST_SHORT_TIMERS", "1")], None);
     until("it has connected", || token() != before);
     target(&place, "DELETE FROM litepost_ledger_event WHERE seq > 0 OR applied_at = 9223372036854775807");
     until("the destination stops", || log_of(&place).contains("has lost data"));

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Seq};
+use litepost_store::failpoint::timer_ms;
 
 use crate::sink::{SinkContext, SinkFactory};
 use crate::{clock, out_of_order};
 
 /// Between two checks. Each opens a connection, so many lanes check less often.
-const EVERY_MS: i64 = 20_000;
+const EVERY_MS: u32 = 20_000;
 const LANES_PER_INTERVAL: u32 = 8;
 
 pub(super) struct Recheck {
@@ -30,7 +31,7 @@ impl Recheck {
         Self {
             factory: Arc::clone(factory),
             context: context.clone(),
-            every_ms: EVERY_MS * i64::from(context.lane.count.div_ceil(LANES_PER_INTERVAL)),
+            every_ms: i64::from(timer_ms(EVERY_MS)) * i64::from(context.lane.count.div_ceil(LANES_PER_INTERVAL)),
             confirmed: Seq::ZERO,
             due_at: Millis(0),
             request: None,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
 use litepost_postgres::PostgresStore;
+use litepost_store::failpoint::timer_ms;
 use litepost_store::relays::{Sleep, set_sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +16,7 @@ use crate::clock;
 use crate::stores::PostgresOutbox;
 
 /// How long an outbox must have been idle.
-const IDLE_FOR: Duration = Duration::from_secs(10);
+const IDLE_FOR_MS: u32 = 10_000;
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The relay stays connected for work that is due this soon.
 const SOON_MS: i64 = 10_000;
@@ -31,7 +32,8 @@ pub(super) async fn stop_when_idle(
 ) -> Millis {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        let is_idle = store.idle_since().is_some_and(|since| clock::instant() >= since + IDLE_FOR);
+        let idle_for = Duration::from_millis(timer_ms(IDLE_FOR_MS).into());
+        let is_idle = store.idle_since().is_some_and(|since| clock::instant() >= since + idle_for);
         let Some(sleep_ms) = outbox.sleep_ms().filter(|_| is_idle) else { continue };
         let (queried, names) = (store.clone(), coverage.names());
         let Ok(Ok(due)) = tokio::task::spawn_blocking(move || queried.next_work(&names)).await else { continue };
