@@ -1,13 +1,13 @@
-//! Servers for the documentation's blocks: starts those that the arguments name, prints how they are reached, a line
+//! Servers for other processes: starts those that the arguments name, prints how they are reached, a line
 //! `NAME=value` each and an empty one behind the last, and stops them when its standard input ends.
 //!
-//! Called by `cargo xtask blocks`. Invariant: a name that it does not know starts nothing.
+//! Called by xtask. Invariant: a name that it does not know starts nothing.
 #![allow(clippy::print_stdout, reason = "what it prints is what it is for")]
 
 use std::any::Any;
 use std::io::Read as _;
 
-use litepost_testkit::servers::{Kafka, MariaDb, Mosquitto, Nats, Postgres, RabbitMq, Redis, Turso};
+use litepost_testkit::servers::{Kafka, MariaDb, Mosquitto, Nats, Postgres, RabbitMq, Redis, SharedRabbitMq, Turso};
 
 fn main() -> Result<(), String> {
     let mut running: Vec<Box<dyn Any>> = Vec::new();
@@ -62,6 +62,11 @@ fn start(name: &str) -> Result<(Box<dyn Any>, Variables), String> {
         "rabbitmq" => {
             let server = RabbitMq::start();
             let variables = vec![("AMQP_URL", server.url())];
+            (Box::new(server), variables)
+        }
+        "shared-rabbitmq" => {
+            let server = SharedRabbitMq::start();
+            let variables = vec![(SharedRabbitMq::VARIABLE, server.address())];
             (Box::new(server), variables)
         }
         "redis" => {

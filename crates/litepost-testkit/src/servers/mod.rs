@@ -62,6 +62,7 @@ mod redis_cluster;
 mod rotel;
 mod template;
 mod turso;
+mod virtual_host;
 mod webhooks;
 
 pub use kafka::Kafka;
@@ -77,6 +78,7 @@ pub use redis::Redis;
 pub use redis_cluster::RedisCluster;
 pub use rotel::Rotel;
 pub use turso::Turso;
+pub use virtual_host::{SharedRabbitMq, VirtualHost};
 pub use webhooks::Webhooks;
 
 use std::net::TcpStream;
@@ -275,6 +277,8 @@ pub(crate) fn package(environment: &str, file: &str) -> PathBuf {
 
 /// A new temporary folder. The supervisor removes it.
 pub(crate) fn new_folder(prefix: &str) -> PathBuf {
+    let is_base = std::env::var_os("LITEPOST_TEST_TIER").is_some_and(|tier| tier == "base");
+    assert!(!is_base, "a test that starts a server belongs in a module named `system`; see CONTRIBUTING.md");
     tempfile::Builder::new().prefix(prefix).tempdir().expect("a temporary folder").keep()
 }
 
