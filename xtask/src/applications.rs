@@ -1,6 +1,4 @@
 //! `cargo xtask applications`: moves other projects' applications from SQLite to PostgreSQL, and uses them there.
-//!
-//! `test` moves the one that installs and starts fastest.
 
 use std::path::PathBuf;
 
@@ -24,15 +22,18 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<()> {
     setup::everything()?;
     let mut summary = Summary::default();
-    for name in NAMES.into_iter().filter(|name| args.names.is_empty() || args.names.iter().any(|chosen| chosen == name))
-    {
-        summary.step(name, || move_one(name));
-    }
+    test(&mut summary, &args.names);
     summary.close()
 }
 
-/// Installs and moves one application.
-pub fn move_one(name: &str) -> Result<()> {
+/// Moves the named applications, or all of them, as steps of `summary`.
+pub fn test(summary: &mut Summary, names: &[String]) {
+    for name in NAMES.into_iter().filter(|name| names.is_empty() || names.iter().any(|chosen| chosen == name)) {
+        summary.step(name, || move_one(name));
+    }
+}
+
+fn move_one(name: &str) -> Result<()> {
     let mut python = command("python3", &["-B", "tests/applications/move.py"]);
     sh(python.arg(blocks::litepost()?).arg(name).arg(programs(name)?).current_dir(root()))
 }

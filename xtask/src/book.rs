@@ -1,6 +1,6 @@
 //! `cargo xtask book`: makes the mdBook of the documentation, and follows every link in it.
 //!
-//! Called by people and by `ci`. Invariant: what is checked is what a reader gets: the HTML, with the anchors that mdBook
+//! Called by people and by `release`. Invariant: what is checked is what a reader gets: the HTML, with the anchors that mdBook
 //! has given the headings. Links to elsewhere are not asked for.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! What lies in `contrib/`, judged by the tools that will read it: alert rules, the Dockerfile, the unit.
 //!
-//! Called by `test`. Invariant: nothing is started and nothing is installed on the machine.
+//! Called by the system tier. Invariant: nothing is started and nothing is installed on the machine.
 
 use anyhow::Result;
 

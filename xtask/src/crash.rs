@@ -7,9 +7,9 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use crate::runners::Build;
 use crate::setup;
-use crate::shell::{cargo, run as sh};
-use crate::test::FEATURES;
+use crate::shell::run as sh;
 
 const STATEMENTS: u64 = 100_000;
 const KILLS: u64 = 50;
@@ -49,11 +49,12 @@ pub fn run(args: &Args) -> Result<()> {
 
 /// The command that does.
 pub fn command(args: &Args) -> Command {
-    let filter = format!("crash::{}", args.target.as_deref().unwrap_or_default());
+    let filters =
+        ["crash::", "crash::system::"].map(|module| module.to_owned() + args.target.as_deref().unwrap_or_default());
     // Of the whole workspace, as every other test: nothing is compiled for this alone.
-    let mut crash = cargo(&["test", "--workspace", "--test", "it"]);
-    crash.args(FEATURES).args(["--", "--nocapture", "--test-threads=1"]);
-    crash.arg(filter).env("LITEPOST_CRASH", format!("{},{},{}", args.statements, args.kills, args.restarts));
+    let mut crash = Build::Usual.cargo(&["test", "--test", "it"]);
+    crash.args(["--", "--nocapture", "--test-threads=1"]);
+    crash.args(filters).env("LITEPOST_CRASH", format!("{},{},{}", args.statements, args.kills, args.restarts));
     if let Some(seed) = args.seed {
         crash.env("LITEPOST_CRASH_SEED", seed.to_string());
     }

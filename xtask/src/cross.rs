@@ -19,7 +19,7 @@ const NATIVE_LIBRARIES: [&str; 5] = ["ring_core_0_17_14_", "zstd", "z", "openssl
 const INBOX_FEATURES: [&str; 6] = ["nats", "redis", "amqp", "kafka", "digest", "opentelemetry"];
 
 /// Options of `cargo xtask cross`.
-#[derive(clap::Args)]
+#[derive(clap::Args, Default)]
 pub struct Args {
     /// The target to check; all of them by default
     #[arg(value_parser = TARGETS)]

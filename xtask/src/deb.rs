@@ -1,7 +1,7 @@
 //! `cargo xtask deb`: builds the Debian package, installs it into a root of its own, starts it by its unit's command line,
 //! upgrades it, and purges it.
 //!
-//! Called by people before a release, and by `test` with the debug build. Invariant: nothing of this machine is changed:
+//! Called by people before a release, and by `release` with the debug build. Invariant: nothing of this machine is changed:
 //! dpkg gets a root in a temporary folder, and the unit's paths are read below that.
 
 use std::net::TcpListener;

@@ -1,6 +1,6 @@
 //! `cargo xtask docs`: texts that are made from code, so that they cannot fall behind it.
 //!
-//! Called by people after a change, and by `ci` and `tidy`, which only compare. Two kinds: programs included in
+//! Called by people after a change, and by `tidy`, which only compares. Two kinds: programs included in
 //! a page (a line `<!-- include PATH -->` above a fenced block), and whatever the binary writes about itself.
 //! Invariant: `check` changes nothing.
 
@@ -9,7 +9,8 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use crate::Finding;
-use crate::shell::{cargo, root, run as sh};
+use crate::runners::Build;
+use crate::shell::{root, run as sh};
 use crate::tidy::{Problem, Source};
 
 /// Options of `cargo xtask docs`.
@@ -41,8 +42,7 @@ pub fn run(args: &Args) -> Result<()> {
 /// The test that compares what the code writes about itself (the reference of the configuration, its JSON Schema)
 /// with the files; told to, it writes them.
 fn generated() -> Command {
-    // With every feature: the pages name every destination that the code has.
-    cargo(&["test", "--quiet", "--workspace", "--all-features", "--test", "it", "generated::"])
+    Build::Usual.cargo(&["test", "--quiet", "--test", "it", "generated::"])
 }
 
 /// An error when anything generated is out of date.

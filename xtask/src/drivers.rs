@@ -1,14 +1,14 @@
 //! `cargo xtask drivers`: applications on older SQLite drivers can depend on an adapter and enqueue.
 //!
-//! Also a part of `test`. Each application has its own lock file, so a conflict over `links = "sqlite3"` fails here.
+//! Also a part of `release`. Each application has its own lock file, so a conflict over `links = "sqlite3"` fails here.
 
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 
+use crate::runners::adapters_target;
 use crate::shell::{cargo, root, tee};
 use crate::summary::Summary;
-use crate::test::adapters_target;
 use crate::{blocks, quickstart};
 
 /// The applications' manifests, in the order of `PROGRAMS`.
@@ -41,15 +41,6 @@ pub fn test(summary: &mut Summary) {
             Ok(tested)
         });
     }
-}
-
-/// The commands that compile everything `test` runs.
-pub fn builds() -> [Command; 2] {
-    MANIFESTS.map(|manifest| {
-        let mut build = cargo_test(manifest);
-        build.arg("--no-run");
-        build
-    })
 }
 
 fn cargo_test(manifest: &str) -> Command {

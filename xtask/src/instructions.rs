@@ -1,6 +1,6 @@
 //! `cargo xtask instructions`: what an event costs in processor instructions, against a budget.
 //!
-//! Called by people and by `ci`. Times depend on the machine and on who else uses it; instructions counted by valgrind
+//! Called by people and by `release`. Times depend on the machine and on who else uses it; instructions counted by valgrind
 //! repeat, so a change that makes the path longer is seen before it lands. Invariant: a part without a budget fails the
 //! run, and so does one above it; the budget is raised in the commit that needs it, never by itself.
 

@@ -6,9 +6,9 @@
 use anyhow::Result;
 
 use crate::Finding;
+use crate::runners::Build;
 use crate::setup;
 use crate::shell::{cargo, run as sh, target, tee};
-use crate::test::FEATURES;
 
 /// The broker whose package for Python the other tests use, with the one storage in which it keeps users.
 const BROKER: &[&str] = &["tansu", "--version", "0.6.0", "--no-default-features", "--features", "libsql"];
@@ -22,8 +22,8 @@ pub fn users() -> Result<()> {
         let place = tools.display().to_string();
         sh(cargo(&["install", "--locked", "--root", &place]).args(BROKER))?;
     }
-    let mut tests = cargo(&["test", "--workspace", "--test", "it"]);
-    tests.args(FEATURES).args(["--", "brokers::kafka::a_broker_with_users", "--ignored", "--nocapture"]);
+    let mut tests = Build::Usual.cargo(&["test", "--test", "it"]);
+    tests.args(["--", "brokers::kafka::a_broker_with_users", "--ignored", "--nocapture"]);
     match tee(tests.env("LITEPOST_TEST_TANSU", broker))? {
         (true, _) => Ok(()),
         (false, _) => Err(Finding("a test failed".to_owned()).into()),

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 
 use crate::Finding;
+use crate::runners::ADAPTERS;
 use crate::shell::{cargo, read, root};
-use crate::test::ADAPTERS;
 
 /// Packages that a crate must never link, directly or through others.
 const NEVER: &[(&str, &[&str])] = &[

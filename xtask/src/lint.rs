@@ -1,25 +1,28 @@
 //! `cargo xtask lint`: formatters, linters and the type checker, for source and tests alike.
 //!
-//! Called by `.ci/run` and `ci`. Invariant: every step runs even if an earlier one failed. A new language adds its formatter,
+//! Also a part of `ci`. Invariant: every step runs even if an earlier one failed. A new language adds its formatter,
 //! linter and type checker here.
+
+use std::process::Command;
 
 use anyhow::Result;
 
+use crate::runners::{ADAPTERS, Build};
 use crate::shell::{cargo, command, run as sh};
 use crate::summary::Summary;
-use crate::test::{ADAPTERS, MANIFESTS, own_target};
 use crate::{drivers, laws, node, setup, tidy, unused};
 
 /// Installs the tools and runs every check.
 pub fn run() -> Result<()> {
     setup::linters()?;
     let mut summary = Summary::default();
-    all(&mut summary);
+    without_clippy(&mut summary);
+    summary.step("clippy", clippy);
     summary.close()
 }
 
-/// Every check, as steps of `summary`.
-pub fn all(summary: &mut Summary) {
+/// The checks that compile nothing, as steps of `summary`.
+pub fn without_clippy(summary: &mut Summary) {
     summary.step("rustfmt", rustfmt);
     summary.step("house rules", tidy::run);
     summary.step("link laws", laws::check);
@@ -28,7 +31,6 @@ pub fn all(summary: &mut Summary) {
     summary.step("pyright", pyright);
     summary.step("biome", node::biome);
     summary.step("tsc", node::tsc);
-    summary.step("clippy", clippy);
 }
 
 fn rustfmt() -> Result<()> {
@@ -38,13 +40,21 @@ fn rustfmt() -> Result<()> {
         .try_for_each(|manifest| sh(&mut cargo(&["fmt", "--all", "--check", "--manifest-path", manifest])))
 }
 
-fn clippy() -> Result<()> {
-    for manifest in MANIFESTS {
-        let scope = ["clippy", "--manifest-path", manifest, "--workspace", "--all-targets", "--all-features"];
-        sh(own_target(manifest, cargo(&scope).args(["--", "-D", "warnings"])))?;
-    }
+pub fn clippy() -> Result<()> {
+    clippy_commands().iter_mut().try_for_each(sh)
+}
+
+pub fn clippy_commands() -> Vec<Command> {
     // The adapters use litepost without its driver, which must leave no unused code.
-    sh(&mut cargo(&["clippy", "--package", "litepost", "--no-default-features", "--lib", "--", "-D", "warnings"]))
+    let driverless =
+        cargo(&["clippy", "--package", "litepost", "--no-default-features", "--lib", "--", "-D", "warnings"]);
+    vec![clippy_on(Build::Usual), clippy_on(Build::Adapters), driverless]
+}
+
+pub fn clippy_on(build: Build) -> Command {
+    let mut clippy = build.cargo(&["clippy", "--all-targets"]);
+    clippy.args(["--", "-D", "warnings"]);
+    clippy
 }
 
 /// Every Python file in the repository. The package has its own settings; `ruff.toml` covers the rest.

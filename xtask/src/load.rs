@@ -8,8 +8,8 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::Finding;
+use crate::runners::Build;
 use crate::shell::{cargo, tee};
-use crate::test::FEATURES;
 
 /// Until the first event leaves, milliseconds.
 const START_MS: u64 = 1_000;
@@ -27,8 +27,8 @@ pub struct Args {
 /// Runs it.
 pub fn run(args: &Args) -> Result<()> {
     let mut load = if args.quick {
-        let mut load = cargo(&["test", "--workspace", "--test", "it"]);
-        load.args(FEATURES).args(["--", "--nocapture", "--test-threads=1", "load::"]);
+        let mut load = Build::Usual.cargo(&["test", "--test", "it"]);
+        load.args(["--", "--nocapture", "--test-threads=1", "system::load::"]);
         load
     } else {
         // The whole workspace's features, so that nothing is compiled twice.

@@ -1,5 +1,4 @@
-//! The project's own commands: `cargo xtask demo | test | lint | semver | ci | bench | instructions | plots | docs | blocks | book | sim |
-//! crash | cross | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | npm | dist | package | drivers | sbom | pythons | setup`.
+//! The project's own commands; `cargo xtask --help` lists them.
 //!
 //! Called by people and by `.ci/run`. Invariant: a command that could not do all of its work exits with
 //! something else than 0: 1 for a finding (a failing test, a broken rule), 2 for anything unexpected. Nothing
@@ -37,12 +36,15 @@ mod peers;
 mod plots;
 mod pythons;
 mod quickstart;
+mod release;
+mod runners;
 mod sandbox;
 mod sbom;
 mod semver;
 mod setup;
 mod shell;
 mod sim;
+mod slowest;
 mod soak;
 mod summary;
 mod test;
@@ -66,14 +68,16 @@ struct Cli {
 enum Command {
     /// Write orders and events, deliver them by a relay of its own, prove that nothing is lost or doubled
     Demo(demo::Args),
-    /// Install what the tests need, then run every test of the project
+    /// Run the tests that need no root and no servers
     Test(test::Args),
     /// Run rustfmt, clippy, ruff, pyright and the house rules
     Lint,
     /// Compare the libraries' Rust API with the last release
     Semver,
-    /// Everything that must hold before a change lands: format, lints, tests, docs, house rules, link laws
-    Ci(ci::Args),
+    /// What must pass before a change lands: the linters, `test` and `test --system`
+    Ci,
+    /// The slow checks: packages, applications, old drivers, AWS, long seeds, semver, licences, instruction budgets
+    Release(release::Args),
     /// Measure side by side with the peers; the figures go to target/bench/*.json
     Bench(bench::Args),
     /// Count the instructions an event costs, against the budget
@@ -151,7 +155,8 @@ fn main() -> ExitCode {
         Command::Test(args) => test::run(&args),
         Command::Lint => lint::run(),
         Command::Semver => semver::run(),
-        Command::Ci(args) => ci::run(&args),
+        Command::Ci => ci::run(),
+        Command::Release(args) => release::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Instructions(args) => instructions::run(&args),
         Command::Plots => plots::run(),

@@ -8,9 +8,9 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
+use crate::runners::{Build, pytest};
 use crate::shell::{command, read, tee};
 use crate::summary::Summary;
-use crate::test::{ADAPTERS, adapters_target, python_tests, rust_tests};
 use crate::{crash, setup};
 
 /// What names the folder of MySQL's programs; the test kit starts them when it is set.
@@ -33,17 +33,11 @@ pub fn run(args: &Args) -> Result<()> {
     let bin = programs(&args.release)?;
     let version = read(&mut command(bin.join("mysqld"), &["--version"]))?;
     println!("{}", version.trim());
-    let nextest = setup::nextest();
     let with = |mut command: Command| tee(command.env(VARIABLE, &bin));
     let mut summary = Summary::default();
-    let words = [&["--workspace", "--"], &WORDS[..]].concat();
-    summary.tests("Rust tests", || with(rust_tests(nextest.as_deref(), &words)));
-    summary.tests("Rust tests of the adapters", || {
-        let mut tests = rust_tests(nextest.as_deref(), &["--manifest-path", ADAPTERS, "--workspace"]);
-        tests.env("CARGO_TARGET_DIR", adapters_target());
-        with(tests)
-    });
-    summary.tests("Python tests", || with(python_tests(&["-k", "inbox"])?));
+    summary.tests("Rust tests", || tee(Build::Usual.nextest("system")?.args(WORDS).env(VARIABLE, &bin)));
+    summary.tests("Rust tests of the adapters", || with(Build::Adapters.nextest("default")?));
+    summary.tests("Python tests", || with(pytest(&["-k", "inbox"])?));
     summary.tests("mixed statements while all is killed", || with(crash::command(&crash::Args::of("mariadb"))));
     summary.close()
 }

@@ -1,6 +1,6 @@
 //! The npm packages: the client alone, and the client with the binary, so that `npx litepost` works.
 //!
-//! Called by `dist`, and by `test` and `cargo xtask npm` with the debug build. Invariant: the package's `bin` is the binary itself, so
+//! Called by `dist`, and by `release` and `cargo xtask npm` with the debug build. Invariant: the package's `bin` is the binary itself, so
 //! no wrapper stands between it and its signals, and installing runs no script.
 
 use std::path::{Path, PathBuf};

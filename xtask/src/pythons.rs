@@ -1,6 +1,6 @@
 //! `cargo xtask pythons`: the Python package's tests on every Python that it promises.
 //!
-//! Called by people and by `ci`. Invariant: a version that cannot be had is named and is a finding, unless `--found` asks
+//! Called by people and by `release`. Invariant: a version that cannot be had is named and is a finding, unless `--found` asks
 //! only for what is on the machine; what is promised and runs nowhere is never passed over in silence.
 
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use crate::Finding;
-use crate::quickstart;
+use crate::runners;
 use crate::setup;
 use crate::shell::{command, read, root, run, target, tee};
 use crate::summary::Summary;
@@ -43,7 +43,7 @@ pub fn pythons(args: &Args) -> Result<()> {
     summary.close()
 }
 
-/// As steps of `ci`: those that are on the machine.
+/// As steps of `release`: those that are on the machine.
 pub fn found(summary: &mut Summary) {
     for version in VERSIONS {
         match interpreter(version, false) {
@@ -58,7 +58,7 @@ fn tests(version: &str, python: &Path) -> Result<(bool, String)> {
     let bin = setup::venv_with(python, &name, setup::PYTHON_CLIENT)?;
     django_6()?;
     let mut pytest = command(bin.join("python"), &["-m", "pytest", "-q", "-rs"]);
-    pytest.current_dir(root().join("clients/python")).env("LITEPOST_BIN", quickstart::litepost()?);
+    pytest.current_dir(root().join("clients/python")).env("LITEPOST_BIN", runners::litepost()?);
     tee(&mut pytest)
 }
 

@@ -1,6 +1,6 @@
 //! The quick starts of the README, run as a newcomer would run them.
 //!
-//! Called by `test`. Invariant: each is run from its file in examples/quickstart, the file that the README
+//! Called by the system tier. Invariant: each is run from its file in examples/quickstart, the file that the README
 //! includes, in an empty folder, and its event must come out at the end of a real relay.
 
 use std::path::{Path, PathBuf};
@@ -9,7 +9,8 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-use crate::shell::{cargo, command, read, root, run as sh, target};
+use crate::runners::litepost;
+use crate::shell::{command, read, root, target};
 
 /// A quick start: its name, and what runs it.
 type Start = (&'static str, fn() -> Command);
@@ -18,7 +19,6 @@ const STARTS: &[Start] = &[("Rust", rust), ("Python", python), ("SQL", sql)];
 
 /// Runs them all; says what it did in the words of a test runner.
 pub fn test() -> Result<(bool, String)> {
-    sh(&mut programs())?;
     let litepost = litepost()?;
     let mut failed = 0;
     for (name, start) in STARTS {
@@ -33,18 +33,6 @@ pub fn test() -> Result<(bool, String)> {
     let closing = format!("test result: {} passed; {failed} failed", STARTS.len() - failed);
     println!("{closing}");
     Ok((failed == 0, closing))
-}
-
-/// Builds the programs that tests run. With `--examples`, dependencies have the same features as in the Rust tests, so none is
-/// compiled again.
-pub fn programs() -> Command {
-    cargo(&["build", "--quiet", "--workspace", "--all-features", "--bins", "--examples"])
-}
-
-/// Builds the binary and returns where it is.
-pub fn litepost() -> Result<PathBuf> {
-    sh(&mut cargo(&["build", "--quiet", "--package", "litepost-cli", "--bin", "litepost"]))?;
-    Ok(target().join("debug/litepost"))
 }
 
 /// Runs one quick start in a folder of its own, delivers, and returns the line that came out.

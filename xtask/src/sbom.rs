@@ -1,7 +1,7 @@
 //! `cargo xtask sbom`: the bill of materials of the program (CycloneDX): every crate that is linked into it, and every C
 //! library that a crate brings along, which no tool finds that reads Cargo.lock alone.
 //!
-//! Called by people, by `ci`, and by `deb`, which ships it. Invariants: a crate that links a C library has its line below, or
+//! Called by people, by `release`, and by `deb`, which ships it. Invariants: a crate that links a C library has its line below, or
 //! the command fails; the document is the same for the same lock file, so it has no time and no random number in it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,7 +123,7 @@ pub fn document() -> Result<String> {
     Ok(serde_json::to_string_pretty(&bill.json()?)? + "\n")
 }
 
-/// As a step of `ci`: the document is one, and true.
+/// As a step of `release`: the document is one, and true.
 pub fn test() -> Result<()> {
     check(&document()?)
 }

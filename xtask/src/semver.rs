@@ -1,6 +1,6 @@
 //! `cargo xtask semver`: compares the Rust API of every published library with the last release, using cargo-semver-checks.
 //!
-//! Called by people; it is not part of CI, because the first run compiles the tool and the release. Each release passed this
+//! A part of `release` and not of CI, because the first run compiles the tool and the release. Each release passed this
 //! check, so the last one contains the API of all earlier ones.
 
 mod document;

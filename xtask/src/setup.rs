@@ -30,6 +30,13 @@ const COMPILERS: &[Need] = &[
     Need { what: "Perl", present: || has("perl"), packages: &["perl"] },
 ];
 
+/// With these, lint and test need not compile OpenSSL.
+const OPENSSL: Need = Need {
+    what: "OpenSSL's headers",
+    present: || has("pkg-config") && Path::new("/usr/include/openssl/ssl.h").is_file(),
+    packages: &["libssl-dev", "pkg-config"],
+};
+
 const PYTHON: Need = Need { what: "Python 3 with venv", present: python, packages: &["python3", "python3-venv"] };
 
 const NEEDS: &[Need] = &[
@@ -105,12 +112,33 @@ const NEEDS: &[Need] = &[
         present: || has("dpkg-shlibdeps") && has("strip"),
         packages: &["dpkg-dev", "binutils"],
     },
+    OPENSSL,
     Need { what: "openssl", present: || has("openssl"), packages: &["openssl"] },
     Need { what: "strace", present: || has("strace"), packages: &["strace"] },
     Need { what: "jq", present: || has("jq"), packages: &["jq"] },
     Need { what: "curl", present: || has("curl"), packages: &["curl"] },
     Need { what: "git", present: || has("git"), packages: &["git"] },
 ];
+
+/// Fails unless the machine has what the base tier cannot install.
+pub fn base_tools() -> Result<()> {
+    let missing = COMPILERS.iter().chain([&PYTHON]).filter(|need| !(need.present)());
+    let (names, packages): (Vec<_>, Vec<_>) = missing.map(|need| (need.what, need.packages.join(" "))).unzip();
+    ensure!(
+        names.is_empty(),
+        "missing: {}; on Debian, run: sudo apt-get install {}",
+        names.join(", "),
+        packages.join(" ")
+    );
+    Ok(())
+}
+
+/// Installs what the base tier needs, into the target directory.
+pub fn base() -> Result<()> {
+    nextest()?;
+    python_client()?;
+    sqloutbox()
+}
 
 /// Installs whatever is missing.
 pub fn everything() -> Result<()> {
@@ -125,17 +153,16 @@ pub fn compilers() -> Result<()> {
     install(COMPILERS)
 }
 
+/// Installs OpenSSL's headers, which must be there before the first build.
+pub fn openssl() -> Result<()> {
+    install(&[OPENSSL])
+}
+
 /// What `lint` needs: the compilers for build scripts, Python for ruff, Node.js for pyright, Biome and tsc.
 pub fn linters() -> Result<()> {
     compilers()?;
     crate::node::install()?;
     install(&[PYTHON])
-}
-
-/// Fails unless the machine has micromamba. Debian has no Gitea, and only one version each of Python and Node.js.
-pub fn micromamba() -> Result<()> {
-    ensure!(has("micromamba"), "the tests install programs from conda-forge; put micromamba on the PATH and try again");
-    Ok(())
 }
 
 /// What comes from other places than the system's own packages.
@@ -316,23 +343,17 @@ pub fn venv_with(python: &Path, name: &str, requirements: &str) -> Result<PathBu
     run(&mut command(python, &["-m", "venv", "--clear", &path(&folder)]))?;
     let mut pip = command(bin.join("pip"), &["install", "--quiet", "--disable-pip-version-check", "-r"]);
     // What is imported is compiled then; most of it never is.
-    run(pip.arg(&requirements).env("PIP_NO_COMPILE", "1"))?;
+    run(pip.arg(&requirements).env("PIP_NO_COMPILE", "1").env("PIP_NO_CACHE_DIR", "1"))?;
     std::fs::write(stamp, wanted)?;
     Ok(bin)
 }
 
-/// cargo-nextest: the machine's, or a ready-made one; `None` when none runs here (`cargo test` then does). To compile it would
-/// take longer than it saves.
-pub fn nextest() -> Option<Vec<PathBuf>> {
-    if has("cargo-nextest") {
-        return Some(Vec::new());
-    }
-    let ready = ready_made("cargo-nextest@0.9.132");
-    let bin = ready.inspect_err(|error| println!("no cargo-nextest ({error:#}): using `cargo test`")).ok()?;
-    Some(vec![bin])
+/// cargo-nextest, which selects the tiers.
+pub fn nextest() -> Result<PathBuf> {
+    program("cargo-nextest@0.9.132")
 }
 
-/// cargo-deny, which only `ci` needs.
+/// cargo-deny, which only `release` needs.
 pub fn deny() -> Result<PathBuf> {
     program("cargo-deny@0.19.0")
 }
@@ -396,6 +417,7 @@ pub fn conda_file(package: &str, version: &str, file: &str) -> Option<PathBuf> {
     let _ = std::fs::remove_dir_all(&folder);
     let mut create = command("micromamba", &["create", "--yes", "--quiet", "--override-channels"]);
     create.args(["--channel", "conda-forge", &format!("{package}={version}"), "--prefix"]).arg(&folder);
+    create.env("MAMBA_ROOT_PREFIX", target().join("micromamba")).env("MAMBA_REGISTER_ENVS", "false");
     run(&mut create).inspect_err(|error| println!("not from conda-forge: {error:#}")).ok()?;
     file.is_file().then_some(file)
 }

@@ -42,6 +42,8 @@ pub fn path_with(first: &[PathBuf]) -> OsString {
 pub fn command(program: impl AsRef<OsStr>, args: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(args).current_dir(root()).env("PATH", path_with(&[]));
+    // Without cached bytecode, every Python process that a test starts would compile its libraries again.
+    command.env_remove("PYTHONDONTWRITEBYTECODE");
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
             command.env_remove(name);

@@ -1,12 +1,16 @@
 //! Counting tests and steps, and saying at the end what became of them.
 //!
-//! Called by `test` and `ci`. Invariant: a step that failed, or a test step that ran no test, makes the whole
+//! Called by every command that has steps. Invariant: a step that failed, or a test step that ran no test, makes the whole
 //! run fail, whatever else went well.
 
-use anyhow::Result;
+use std::process::{Command, Stdio};
+
+use anyhow::{Result, anyhow};
 
 use crate::Finding;
 use crate::clock::Watch;
+use crate::shell::shown;
+use crate::slowest::Slowest;
 
 /// How many tests a runner reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,7 +77,7 @@ impl Tally {
 }
 
 /// Takes terminal colours (`ESC [ … m`) out of a line.
-fn without_colours(line: &str) -> String {
+pub fn without_colours(line: &str) -> String {
     let mut plain = String::with_capacity(line.len());
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
@@ -97,9 +101,16 @@ struct Step {
 }
 
 /// The steps done so far.
-#[derive(Default)]
 pub struct Summary {
     steps: Vec<Step>,
+    slowest: Slowest,
+    watch: Watch,
+}
+
+impl Default for Summary {
+    fn default() -> Self {
+        Self { steps: Vec::new(), slowest: Slowest::default(), watch: Watch::start() }
+    }
 }
 
 impl Summary {
@@ -110,19 +121,41 @@ impl Summary {
 
     /// Runs a step that runs tests. Running none is a failure.
     pub fn tests(&mut self, name: &str, work: impl FnOnce() -> Result<(bool, String)>) {
-        self.record(name, || {
-            let (fine, output) = work()?;
-            Ok(Some((fine, Tally::of(&output))))
-        });
+        self.record(name, || work().map(Some));
     }
 
-    fn record(&mut self, name: &str, work: impl FnOnce() -> Result<Option<(bool, Tally)>>) {
+    /// Runs `steps`, and beside them another test command. Its output follows theirs.
+    pub fn beside(&mut self, steps: impl FnOnce(&mut Self), name: &str, tests: impl FnOnce() -> Result<Command>) {
+        let tests = tests();
+        let run = move || {
+            let (mut tests, watch) = (tests?, Watch::start());
+            let output = tests.stdin(Stdio::null()).output()?;
+            let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            anyhow::Ok((output.status.success(), format!("$ {}\n{text}", shown(&tests)), watch.seconds()))
+        };
+        let ended = std::thread::scope(|scope| {
+            let running = scope.spawn(run);
+            steps(self);
+            running.join().unwrap_or_else(|_| Err(anyhow!("its thread has panicked")))
+        });
+        let seconds = ended.as_ref().map_or(0.0, |(_, _, seconds)| *seconds);
+        self.tests(name, || ended.map(|(fine, output, _)| (fine, output)).inspect(|(_, output)| print!("{output}")));
+        if let Some(step) = self.steps.last_mut() {
+            step.seconds = seconds;
+        }
+    }
+
+    fn record(&mut self, name: &str, work: impl FnOnce() -> Result<Option<(bool, String)>>) {
         println!("\n== {name}");
         let watch = Watch::start();
         let (error, tally) = match work() {
             Err(error) => (Some(format!("{error:#}")), None),
             Ok(None) => (None, None),
-            Ok(Some((fine, tally))) => (verdict(fine, tally), Some(tally)),
+            Ok(Some((fine, output))) => {
+                self.slowest.read(&output);
+                let tally = Tally::of(&output);
+                (verdict(fine, tally), Some(tally))
+            }
         };
         if let Some(error) = &error {
             println!("FAILED: {error}");
@@ -130,8 +163,14 @@ impl Summary {
         self.steps.push(Step { name: name.to_owned(), seconds: watch.seconds(), error, tally });
     }
 
-    /// Prints the table; an error when any step failed.
+    /// Whether a step has failed so far.
+    pub fn has_failed(&self) -> bool {
+        self.steps.iter().any(|step| step.error.is_some())
+    }
+
+    /// Prints the slowest tests and the table of steps; an error when any step failed.
     pub fn close(self) -> Result<()> {
+        print!("{}", self.slowest.table());
         println!("\n{:<36}{:>8}{:>8}{:>9}{:>9}", "", "passed", "failed", "skipped", "seconds");
         for step in &self.steps {
             let counts = step.tally.map_or_else(
@@ -140,6 +179,7 @@ impl Summary {
             );
             println!("{:<36}{counts}{:>9.1}", step.name, step.seconds);
         }
+        println!("{:<61}{:>9.1}", "the whole run (some steps overlap)", self.watch.seconds());
         let failed: Vec<&Step> = self.steps.iter().filter(|step| step.error.is_some()).collect();
         for step in &failed {
             println!("{}: {}", step.name, step.error.as_deref().unwrap_or_default());

@@ -1,186 +1,122 @@
-//! `cargo xtask test`: install what is missing, then run every test of the project.
+//! `cargo xtask test`: the base tier or, with `--system`, the system tier. CONTRIBUTING.md describes the tiers.
 //!
-//! Called by people, `ci` and `.ci/run`. Invariant: the exit code is 0 only when every test ran and passed;
-//! a part of the project that has no tests yet is not mentioned, one that has them is never left out.
+//! Invariant: the base tier needs no root, and installs only into the target directory.
 
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 
-use crate::shell::{cargo, command, path_with, root, target, tee};
+use crate::runners::{Build, Servers, base_targets, building_meanwhile, cores, litepost, pytest};
+use crate::shell::{command, root, run as sh, tee};
 use crate::summary::Summary;
-use crate::{applications, blocks, contrib, deb, drivers, node, quickstart, sbom, setup, wheel};
+use crate::{blocks, contrib, node, quickstart, setup};
 
-/// The workspace of adapters to drivers that bring a SQLite of their own.
-pub const ADAPTERS: &str = "adapters/Cargo.toml";
+/// Makes a test fail if it starts a server.
+const BASE: (&str, &str) = ("LITEPOST_TEST_TIER", "base");
 
-/// The manifests of both workspaces.
-pub const MANIFESTS: [&str; 2] = ["Cargo.toml", ADAPTERS];
-
-/// What the workspaces are tested with. One build serves all tests, since another takes minutes.
-pub const FEATURES: [&str; 1] = ["--all-features"];
-
-/// Where the adapters are built.
-pub fn adapters_target() -> PathBuf {
-    target().join("adapters")
-}
-
-/// The adapters build into a directory of their own: they have another lock file, with other versions.
-pub fn own_target<'a>(manifest: &str, command: &'a mut Command) -> &'a mut Command {
-    if manifest == ADAPTERS {
-        command.env("CARGO_TARGET_DIR", adapters_target());
-    }
-    command
-}
+const OTHER_TIERS: &str = "
+This was the base tier. The others need Debian, root and micromamba; see CONTRIBUTING.md.
+  .ci/run               the linters, this tier, and the system tier: real servers, Node.js, the browser, the manual's examples
+  cargo xtask release   packages, real applications, old drivers, AWS, long seeds, semver, licences, instruction budgets";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Only tests whose name contains this (Rust tests of the main workspace only)
+    /// Only the Rust tests whose name contains this
     filter: Option<String>,
-    /// Only the Rust tests that need no root, no server and no system package; nothing is installed on the system
+    /// Run the system tier instead, and install the servers that it needs
     #[arg(long)]
+    system: bool,
+    /// The same as without it
+    #[arg(long, conflicts_with = "system")]
     quick: bool,
 }
 
-/// Runs everything, or what the filter names.
+/// Runs a tier, or what the filter names in it.
 pub fn run(args: &Args) -> Result<()> {
-    if args.quick {
-        return quick(args.filter.as_deref());
-    }
-    if args.filter.is_none() {
-        setup::micromamba()?;
-    }
-    setup::compilers()?;
-    compiled_meanwhile(setup::everything)?;
-    let nextest = setup::nextest();
     let mut summary = Summary::default();
-    if let Some(filter) = &args.filter {
-        summary.tests("Rust tests", || tee(&mut rust_tests(nextest.as_deref(), &["--workspace", filter])));
+    if args.system {
+        summary.step("installing", setup::everything);
     } else {
-        all(&mut summary, nextest.as_deref());
+        setup::base_tools()?;
+        summary.step("installing and compiling", || install_and_compile(setup::base));
     }
-    summary.close()
-}
-
-/// The tests of the profile `quick` in `.config/nextest.toml`.
-fn quick(filter: Option<&str>) -> Result<()> {
-    let nextest = setup::nextest().context("--quick needs cargo-nextest: cargo install --locked cargo-nextest")?;
-    let mut summary = Summary::default();
-    summary.tests("quick Rust tests", || {
-        tee(rust_tests(Some(&nextest), &["--workspace", "--profile", "quick"]).args(filter))
-    });
-    summary.close()
-}
-
-/// Does `work` while the Rust tests are being compiled. What a compiler says is said again, and counts, when they are run.
-fn compiled_meanwhile(work: impl FnOnce() -> Result<()>) -> Result<()> {
-    let mut compile = rust_tests(None, &["--workspace", "--no-run", "--quiet"]);
-    let compiling = compile.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    let done = work();
-    if let Ok(mut compiling) = compiling {
-        if done.is_err() {
-            let _ = compiling.kill();
-        }
-        let _ = compiling.wait();
+    if summary.has_failed() {
+        return summary.close();
     }
-    done
-}
-
-/// Compiles what the later steps need, when the processors have nothing better to do: half of the tests wait. Whatever does not
-/// compile is said by the step that needs it.
-fn compile_for_later() {
-    let mut adapters = rust_tests(None, &["--manifest-path", ADAPTERS, "--workspace", "--no-run"]);
-    adapters.env("CARGO_TARGET_DIR", adapters_target());
-    // Not the CLI: its default build would replace the binary that the running tests start.
-    for build in [adapters].into_iter().chain(drivers::builds()) {
-        let mut gently = command("nice", &["-n", "19"]);
-        gently.arg(build.get_program()).args(build.get_args());
-        gently.envs(build.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        let _ = gently.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    match (&args.filter, args.system) {
+        (None, false) => base(&mut summary),
+        (None, true) => system(&mut summary, Vec::new()),
+        (Some(filter), false) => summary.tests("Rust tests", || tee(base_rust_tests()?.arg(filter))),
+        (Some(filter), true) => summary.tests("Rust system tests", || tee(Build::Usual.nextest("system")?.arg(filter))),
     }
+    let result = summary.close();
+    if !args.system {
+        println!("{OTHER_TIERS}");
+    }
+    result
 }
 
-/// Every test of the project, as steps of `summary`. What they need is there already.
-pub fn all(summary: &mut Summary, nextest: Option<&[PathBuf]>) {
+/// Compiles the base tier while `install` runs.
+pub fn install_and_compile(install: fn() -> Result<()>) -> Result<()> {
     std::thread::scope(|scope| {
-        scope.spawn(compile_for_later);
-        summary.tests("Rust tests", || tee(&mut rust_tests(nextest, &["--workspace"])));
-    });
-    summary.tests("documentation tests", || tee(cargo(&["test", "--workspace", "--doc"]).args(FEATURES)));
-    if root().join(ADAPTERS).is_file() {
-        let adapters = ["--manifest-path", ADAPTERS, "--workspace"];
-        let target = adapters_target();
-        summary.tests("Rust tests of the adapters", || {
-            tee(rust_tests(nextest, &adapters).env("CARGO_TARGET_DIR", &target))
-        });
-        summary.tests("documentation tests of the adapters", || {
-            let scope = ["test", "--manifest-path", ADAPTERS, "--workspace", "--all-features", "--doc"];
-            tee(cargo(&scope).env("CARGO_TARGET_DIR", &target))
-        });
-    }
-    summary.tests("quick starts", quickstart::test);
-    drivers::test(summary);
-    std::thread::scope(|scope| {
-        let python = python_beside_others().map(|mut pytest| scope.spawn(move || pytest.output()));
-        node::test(summary);
-        summary.tests("the documentation's blocks", blocks::test);
-        summary.step("Gitea, moved to PostgreSQL", || applications::move_one("gitea"));
-        summary.tests("the dashboard in Chromium", browser_tests);
-        summary.tests("Python tests", || {
-            let output = python?.join().map_err(|_| anyhow!("the thread that runs pytest has panicked"))??;
-            let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-            print!("{text}");
-            Ok((output.status.success(), text))
-        });
-    });
-    summary.tests("the Debian package, installed, started, upgraded", || Ok(deb::test()));
-    summary.step("the npm package with the binary, installed and used", crate::npm::test);
-    summary.step("alert rules, Dockerfile, unit", contrib::check);
-    summary.step("bill of materials", sbom::test);
-    summary.tests("the wheel, installed and used", wheel::test);
-    summary.step("the pure-Python wheel, installed and used", wheel::test_pure);
+        let installing = scope.spawn(install);
+        sh(Build::Usual.cargo(&["test", "--no-run"]).args(base_targets()?))?;
+        litepost()?;
+        installing.join().unwrap_or_else(|_| Err(anyhow!("the installation has panicked")))
+    })
 }
 
-/// The Python tests use one processor at most, so they run beside other steps. They get a copy of the binary, which those steps
-/// may link again.
-fn python_beside_others() -> Result<Command> {
-    let mut pytest = python_tests(&[])?;
-    let directory = target().join("python-tests");
-    std::fs::create_dir_all(&directory)?;
-    std::fs::copy(quickstart::litepost()?, directory.join("litepost"))?;
-    pytest.env("LITEPOST_BIN", directory.join("litepost"));
-    Ok(pytest)
+fn base_rust_tests() -> Result<Command> {
+    let mut tests = Build::Usual.nextest("base")?;
+    tests.args(base_targets()?).envs([BASE]);
+    Ok(tests)
+}
+
+/// The base tier, as steps of `summary`.
+pub fn base(summary: &mut Summary) {
+    summary.beside(
+        |summary| summary.tests("Rust tests", || tee(&mut base_rust_tests()?)),
+        "Python tests",
+        || {
+            let mut tests = pytest(&["--ignore=tests/system", &format!("--numprocesses={}", cores() + 1)])?;
+            tests.envs([BASE]);
+            Ok(tests)
+        },
+    );
+}
+
+/// The system tier, as steps of `summary`. `builds` run meanwhile, for later steps.
+pub fn system(summary: &mut Summary, mut builds: Vec<Command>) {
+    summary.step("compiling the system tests", || {
+        sh(&mut Build::Usual.cargo(&["test", "--no-run", "--tests"]))?;
+        litepost().map(drop)
+    });
+    summary.tests("doc tests", || tee(&mut Build::Usual.cargo(&["test", "--doc"])));
+    // First, because the others lock the target directory that nextest is about to read.
+    builds.insert(0, Build::Adapters.cargo(&["test", "--no-run"]));
+    building_meanwhile(builds, || {
+        let rust_tests = || {
+            let shared = Servers::start(&["shared-rabbitmq".to_owned()])?;
+            tee(Build::Usual.nextest("system")?.envs(shared.variables.clone()))
+        };
+        let rust = |summary: &mut Summary| summary.tests("Rust system tests", rust_tests);
+        summary.beside(rust, "Python system tests", || pytest(&["tests/system"]));
+        summary.tests("quick starts", quickstart::test);
+        let others = |summary: &mut Summary| {
+            node::test(summary);
+            summary.tests("the manual's examples", blocks::test);
+        };
+        summary.beside(others, "the dashboard in Chromium", browser_tests);
+        summary.step("alert rules, Dockerfile, unit", contrib::check);
+    });
+    summary.tests("the adapters", || tee(&mut Build::Adapters.nextest("default")?));
+    summary.tests("the adapters' doc tests", || tee(&mut Build::Adapters.cargo(&["test", "--doc"])));
 }
 
 /// The dashboard beside a real relay, in a real browser.
-fn browser_tests() -> Result<(bool, String)> {
-    crate::shell::run(&mut cargo(&["build", "-p", "litepost-cli", "--bin", "litepost"]))?;
+fn browser_tests() -> Result<Command> {
     let mut node = command("node", &["--test", "--test-reporter=tap"]);
-    node.current_dir(root().join("tests/browser")).env("LITEPOST_BIN", target().join("debug/litepost"));
-    tee(&mut node)
-}
-
-/// The command that runs Rust tests: nextest where it is to be had, else `cargo test`.
-pub fn rust_tests(nextest: Option<&[PathBuf]>, args: &[&str]) -> Command {
-    let Some(folders) = nextest else {
-        let mut command = cargo(&["test", "--no-fail-fast", "--lib", "--bins", "--tests"]);
-        command.args(FEATURES).args(args);
-        return command;
-    };
-    let mut command = cargo(&["nextest", "run", "--no-fail-fast", "--no-tests=fail"]);
-    command.args(FEATURES);
-    // Half of them wait for servers, for leases, for time to pass.
-    let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
-    command.args(["--test-threads", &threads.to_string()]).args(args).env("PATH", path_with(folders));
-    command
-}
-
-/// The command that runs the tests of the Python package.
-pub fn python_tests(args: &[&str]) -> Result<Command> {
-    let python = setup::python_client()?.join("python");
-    let mut pytest = command(python, &["-m", "pytest", "-q", "-rs"]);
-    pytest.args(args).current_dir(root().join("clients/python")).env("LITEPOST_BIN", quickstart::litepost()?);
-    Ok(pytest)
+    node.current_dir(root().join("tests/browser")).env("LITEPOST_BIN", litepost()?);
+    Ok(node)
 }

@@ -25,6 +25,7 @@ MYSQL = os.environ.get("LITEPOST_TEST_MYSQL_BIN")
 
 def _folder(kind: str, user: str) -> tuple[Path, list[str]]:
     """A new folder, and what a command line begins with: neither server runs as root."""
+    assert os.environ.get("LITEPOST_TEST_TIER") != "base", "a test that starts a server belongs in tests/system/"
     home = Path("/tmp") / f"litepost-{kind}-{os.getpid()}-{time.monotonic_ns()}"
     home.mkdir()
     if os.getuid() != 0:

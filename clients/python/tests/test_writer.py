@@ -16,7 +16,6 @@ import pymysql
 import pytest
 
 from litepost._writer import WriterServer
-from litepost._writer.effect import effect_of
 from litepost._writer.entry import Entry
 from litepost._writer.journal import Journal
 
@@ -145,24 +144,6 @@ def test_a_killed_call_repeats_no_row(tmp_path, writer, returns_rows, executed):
     kill_after(writer, executed, tmp_path, [5, 5, 6, 7])
     assert deliver(tmp_path, writer, [5, 5, 6, 7, 8]) == [OK] * 5
     assert (writer.column(), writer.column("outbox_seq")) == ([5, 5, 6, 7, 8], [1, 2, 3, 4, 5])
-
-
-@pytest.mark.parametrize("server", ["postgres", "postgres in a transaction", "mariadb"])
-def test_other_dialects_get_the_column_and_repeat_no_row(tmp_path, request, server):
-    if server == "mariadb":
-        db = pymysql.connect(host="127.0.0.1", port=request.getfixturevalue("mariadb"), user="root", autocommit=True)
-        setup = ["CREATE DATABASE IF NOT EXISTS writer", "USE writer"]
-    else:
-        db, setup = psycopg.connect(request.getfixturevalue("postgres"), autocommit=True), []
-    with db:
-        writer = Transactional(db) if "transaction" in server else Writer(db)
-        writer.mark = "%s"
-        for sql in [*setup, "CREATE TEMPORARY TABLE t (id SERIAL, v INTEGER NOT NULL)"]:
-            writer.execute(sql)
-        kill_after(writer, 2, tmp_path, [1, 2, 3])
-        assert kinds(deliver(tmp_path, writer, [1, 2, 3, 4, None])) == ["ok"] * 4 + ["rejected"]
-        assert deliver(tmp_path / "fresh", writer, [5], old=True) == [OK]
-        assert writer.column() == [1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize(("returns_rows", "old"), [(True, False), (True, True), (False, False)])
@@ -587,28 +568,6 @@ def test_a_database_that_refuses_every_write_has_an_outage(tmp_path, writer, sta
 
     writer.before = blocked
     assert kinds(deliver(tmp_path, writer, [statement, 2], inject=inject)) == ["unavailable"] * 2
-
-
-@pytest.mark.parametrize("server", ["postgres", "mariadb"])
-def test_other_dialects_take_the_test_statements(tmp_path, request, server):
-    if server == "mariadb":
-        db = pymysql.connect(host="127.0.0.1", port=request.getfixturevalue("mariadb"), user="root", autocommit=True)
-        setup = ["CREATE DATABASE IF NOT EXISTS probes", "USE probes", "DROP TABLE IF EXISTS t"]
-        hiding = "REPLACE INTO t (v) VALUES (?)"
-    else:
-        db, setup = psycopg.connect(request.getfixturevalue("empty_postgres"), autocommit=True), []
-        hiding = "INSERT INTO t (v) VALUES (?) ON CONFLICT DO NOTHING"
-    with db:
-        writer = Writer(db)
-        writer.mark, writer.returns_rows = "%s", False
-        for sql in [*setup, "CREATE TABLE t (id SERIAL, v INTEGER NOT NULL)"]:
-            writer.execute(sql)
-        offline(writer, tmp_path, [1, (hiding, [2])])
-        writer.execute("INSERT INTO t (v, outbox_seq) VALUES (7, 1), (8, 2)")
-        assert deliver(tmp_path, writer, [1, (hiding, [2])]) == [OK] * 2
-        assert writer.column() == [7, 8, 1, 2]
-        for sql in (INSERT, ASSIGN, DELETE):
-            assert writer.execute(effect_of(sql).probe)["rows_affected"] == 0
 
 
 @pytest.mark.parametrize("locked_call", range(1, 7))

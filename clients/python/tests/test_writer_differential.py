@@ -229,7 +229,7 @@ def through_daemons(history: History, folder: Path, library: Any, command: list[
     return folder
 
 
-@pytest.mark.parametrize("seed", seeds(20))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_the_daemon_ends_in_order_whenever_that_of_sqloutbox_does(tmp_path: Path, program: str, seed: int) -> None:
     history = histories.generate(seed)
     theirs = contents(through_daemons(history, tmp_path / "sqloutbox", sqloutbox, [sys.executable, "-m", "sqloutbox"]))

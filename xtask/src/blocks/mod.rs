@@ -1,6 +1,6 @@
 //! `cargo xtask blocks`: every code block of every page, run as a reader would.
 //!
-//! Called by people and by `test`. Invariant: a block that is not run says why, in a comment above it; a block of a
+//! Called by people and by the system tier. Invariant: a block that is not run says why, in a comment above it; a block of a
 //! language that is not known here is a failure. What the comments can say, above a block or alone:
 //!
 //! - `<!-- not run: REASON -->`, `<!-- run by PATH::TEST -->` (a test that reads the page), `<!-- include PATH -->`;
@@ -24,9 +24,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, bail};
 
-use crate::shell::{root, run as sh, target};
+use crate::shell::{root, target};
 use crate::tidy::Source;
-use crate::{Finding, quickstart, setup};
+use crate::{Finding, runners, setup};
 use compare::{exchanges, same};
 use page::{Block, Kind, Mark, Step};
 use room::Room;
@@ -49,6 +49,8 @@ struct Report {
     /// Where a block stands that was not run, and why.
     left_out: Vec<(String, String)>,
     failures: Vec<String>,
+    /// A line for each page, with its time.
+    times: String,
 }
 
 /// Runs the blocks of the pages that are named, or of all.
@@ -58,12 +60,12 @@ pub fn run(args: &Args) -> Result<()> {
     if report.failures.is_empty() { Ok(()) } else { Err(Finding("a block of a page is wrong".into()).into()) }
 }
 
-/// As a step of `cargo xtask test`; says what it did in the words of a test runner.
+/// As a step of the system tier; says what it did in the words of a test runner.
 pub fn test() -> Result<(bool, String)> {
     let report = all(&[], false)?;
     let closing = report.closing();
     println!("{closing}");
-    Ok((report.failures.is_empty(), closing))
+    Ok((report.failures.is_empty(), report.times + &closing))
 }
 
 impl Report {
@@ -73,6 +75,7 @@ impl Report {
         }
         self.left_out.extend(other.left_out);
         self.failures.extend(other.failures);
+        self.times.push_str(&other.times);
     }
 
     fn count(&mut self, what: &str) {
@@ -118,7 +121,7 @@ fn all(wanted: &[String], update: bool) -> Result<Report> {
         }
     }
     if pages.iter().flat_map(|(_, steps)| steps).any(|step| matches!(step.kind, Kind::Servers(_))) {
-        sh(&mut quickstart::programs())?;
+        runners::litepost()?;
     }
     let next = AtomicUsize::new(0);
     let work = || {
@@ -164,7 +167,8 @@ fn one(source: &Source, steps: &[Step], programs: &[PathBuf], update: bool) -> R
     {
         report.failures.push(format!("{}: {error}", source.name));
     }
-    println!("{} ... {:.1} s", source.name, watch.seconds());
+    report.times = format!("{} ... {:.1} s\n", source.name, watch.seconds());
+    print!("{}", report.times);
     report
 }
 
@@ -173,7 +177,7 @@ pub fn litepost() -> Result<PathBuf> {
     if let Some(named) = std::env::var_os("LITEPOST_BIN") {
         return Ok(named.into());
     }
-    quickstart::litepost()
+    runners::litepost()
 }
 
 /// The text with other pieces at some places.

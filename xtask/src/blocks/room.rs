@@ -5,16 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 
 use crate::quickstart::Folder;
+use crate::runners::Servers;
 use crate::shell::{command, root, target};
 
 /// How often a step is asked whether it has ended, `POLL` apart: two minutes.
@@ -41,7 +41,7 @@ pub struct Room {
     /// Those of [`PORTS`] that the page has named, and what stands for them.
     ports: BTreeMap<&'static str, String>,
     environment: BTreeMap<String, String>,
-    servers: Vec<Child>,
+    servers: Vec<Servers>,
     /// Process groups of all steps: a step may leave programs behind.
     groups: Vec<u32>,
     background: Vec<(String, Child)>,
@@ -60,19 +60,10 @@ impl Room {
 
     /// Starts servers and puts their addresses into the environment.
     pub fn start_servers(&mut self, names: &[String]) -> Result<()> {
-        let mut servers = Command::new(target().join("debug/litepost-test-servers"));
-        let mut child = servers.args(names).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let stdout = child.stdout.take().context("a pipe")?;
-        self.servers.push(child);
-        for line in BufReader::new(stdout).lines() {
-            let line = line?;
-            if line.is_empty() {
-                return Ok(());
-            }
-            let (name, value) = line.split_once('=').with_context(|| format!("no variable: {line}"))?;
-            self.environment.insert(name.to_owned(), value.to_owned());
-        }
-        bail!("{} did not start", names.join(", "))
+        let servers = Servers::start(names)?;
+        self.environment.extend(servers.variables.clone());
+        self.servers.push(servers);
+        Ok(())
     }
 
     /// Writes a file of the page.
@@ -143,7 +134,7 @@ impl Room {
         std::fs::write(&script, self.elsewhere(&text)?)?;
         let file = |stream: &str| File::create(self.folder.path().join(format!("{}.{stream}", self.count)));
         let mut bash = Command::new("bash");
-        bash.args(["-euo", "pipefail"]).arg(&script).envs(&self.environment);
+        bash.args(["-euo", "pipefail"]).arg(&script).envs(&self.environment).env_remove("PYTHONDONTWRITEBYTECODE");
         bash.current_dir(self.folder.path().join("page")).process_group(0);
         let child = bash.stdin(Stdio::null()).stdout(file("stdout")?).stderr(file("stderr")?).spawn()?;
         self.groups.push(child.id());
@@ -182,10 +173,7 @@ impl Drop for Room {
         for group in &self.groups {
             let _ = command("kill", &["-KILL", "--", &format!("-{group}")]).stderr(Stdio::null()).status();
         }
-        for server in &mut self.servers {
-            drop(server.stdin.take());
-            let _ = server.wait();
-        }
+        self.servers.clear();
     }
 }
 

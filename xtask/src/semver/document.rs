@@ -8,8 +8,8 @@ use std::path::Path;
 
 use anyhow::Result;
 
+use crate::runners::{ADAPTERS, adapters_target};
 use crate::shell::{cargo, run, target};
-use crate::test::{ADAPTERS, adapters_target};
 
 /// The adapter that belongs to no workspace, and has no lock file.
 pub const SQLX_08: &str = "adapters/litepost-sqlx08/Cargo.toml";

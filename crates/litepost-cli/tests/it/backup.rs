@@ -3,7 +3,6 @@
 mod epochs;
 mod gaps;
 mod ledger;
-mod redis;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -68,26 +67,6 @@ fn who_has_the_file_open_unnoticed_goes_on_with_what_was_restored() {
     write();
     let told: serde_json::Value = serde_json::from_str(&place.good(&["run", "--until-idle", "--json"])).unwrap();
     assert_eq!(told["lanes"][0]["delivered"], 2, "{told}");
-}
-
-#[test]
-fn a_file_is_restored_whatever_its_schema_needs_and_however_damaged_the_one_in_its_place_is() {
-    let place = shop();
-    // The shell brings functions that litepost does not know.
-    let schema =
-        "CREATE TABLE people (mail TEXT CHECK (mail REGEXP '@')); INSERT INTO people VALUES ('ada@example.org')";
-    let shell = std::process::Command::new("sqlite3").arg(place.path("shop.db")).arg(schema).status();
-    assert!(shell.unwrap().success());
-    enqueue(&place, "1");
-    place.good(&["verify", "--database", "shop.db"]);
-    place.good(&["backup", "--database", "shop.db", "kept.db"]);
-    let mut damaged = std::fs::read(place.path("shop.db")).unwrap();
-    damaged[100..9_000].fill(7);
-    for bytes in [damaged, b"this is no database at all".repeat(100), Vec::new()] {
-        std::fs::write(place.path("shop.db"), bytes).unwrap();
-        place.good(&["restore", "kept.db", "--database", "shop.db", "--replace"]);
-        assert_eq!(number(&place, "shop.db", "SELECT count(*) FROM litepost_outbox"), 1);
-    }
 }
 
 /// Each transaction writes a row of the application and its event: a copy that is no snapshot would tear them apart.
@@ -207,4 +186,30 @@ fn a_restored_file_stays_whose_it_was_and_where_it_was() {
     assert_eq!(number(&place, "real.db", "SELECT count(*) FROM litepost_outbox"), 1);
     place.good(&["restore", "backup.db", "--database", "new.db"]);
     assert_eq!(mode("new.db"), 0o640, "a database is written to, whatever its backup is");
+}
+
+mod system {
+    mod redis;
+
+    use super::*;
+
+    #[test]
+    fn a_file_is_restored_whatever_its_schema_needs_and_however_damaged_the_one_in_its_place_is() {
+        let place = shop();
+        // The shell brings functions that litepost does not know.
+        let schema =
+            "CREATE TABLE people (mail TEXT CHECK (mail REGEXP '@')); INSERT INTO people VALUES ('ada@example.org')";
+        let shell = std::process::Command::new("sqlite3").arg(place.path("shop.db")).arg(schema).status();
+        assert!(shell.unwrap().success());
+        enqueue(&place, "1");
+        place.good(&["verify", "--database", "shop.db"]);
+        place.good(&["backup", "--database", "shop.db", "kept.db"]);
+        let mut damaged = std::fs::read(place.path("shop.db")).unwrap();
+        damaged[100..9_000].fill(7);
+        for bytes in [damaged, b"this is no database at all".repeat(100), Vec::new()] {
+            std::fs::write(place.path("shop.db"), bytes).unwrap();
+            place.good(&["restore", "kept.db", "--database", "shop.db", "--replace"]);
+            assert_eq!(number(&place, "shop.db", "SELECT count(*) FROM litepost_outbox"), 1);
+        }
+    }
 }

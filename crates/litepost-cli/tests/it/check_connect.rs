@@ -125,35 +125,6 @@ fn a_table_that_has_its_columns_is_not_to_be_changed() {
 }
 
 #[test]
-fn servers_are_asked_and_left_as_they_were() {
-    let (postgres, nats) = (Postgres::start(), Nats::start());
-    let place = Place::new();
-    let config = |create: bool| {
-        let text = format!(
-            "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'postgres'\ntables = ['Stock', 'gone']\n\
-             connection = {{ url = '{}' }}\n[app.shop.sink.bus]\ntype = 'nats'\n\
-             connection = {{ url = '{}', stream = 'shop', subject = 'shop.{{topic}}', create_stream = {create} }}\n",
-            postgres.url(),
-            nats.url()
-        );
-        place.write("litepost.toml", text);
-    };
-    config(true);
-    place.good(&["migrate", "--database", "shop.db"]);
-    postgres.psql("CREATE TABLE stock (id bigint)");
-    let answer = plan(&place, 1, &[]);
-    let copy = at(&answer, "shop.copy");
-    assert_eq!(copy[0], "creates: the ledger: litepost_ledger, litepost_ledger_event", "{answer:#}");
-    let gone = |line: &&String| line.starts_with("broken: the destination has no table gone");
-    assert_eq!(copy.iter().filter(|line| line.starts_with("broken")).count(), 1, "{copy:?}");
-    assert!(copy.iter().any(|line| gone(&line)), "{copy:?}");
-    assert_eq!(postgres.psql("SELECT count(*) FROM pg_class WHERE relname LIKE 'litepost%'").trim(), "0");
-    assert_eq!(at(&answer, "shop.bus"), ["creates: the stream shop"]);
-    config(false);
-    assert_eq!(at(&plan(&place, 1, &[]), "shop.bus"), ["broken: there is no stream shop"]);
-}
-
-#[test]
 fn strict_accepts_a_file_in_an_unwritable_directory_with_a_note() {
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -164,10 +135,44 @@ fn strict_accepts_a_file_in_an_unwritable_directory_with_a_note() {
     place.write("log/events.jsonl", "");
     set_mode("log/events.jsonl", 0o666).unwrap();
     set_mode("log", 0o555).unwrap();
-    let [migrated, checked] = [&["migrate"][..], &["check", "--connect", "--strict"]].map(|run| place.unprivileged(run));
+    let [migrated, checked] =
+        [&["migrate"][..], &["check", "--connect", "--strict"]].map(|run| place.unprivileged(run));
     set_mode("log", 0o755).unwrap();
     assert_eq!((migrated.code, checked.code), (0, 0), "{migrated:#?} {checked:#?}");
     let note = checked.stdout.lines().find(|line| line.contains("can have no journal"));
     assert!(note.is_some_and(|line| line.starts_with("  note: ")), "{checked:#?}");
     assert!(checked.says("hint: let the relay's user write to the directory"), "{checked:#?}");
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn servers_are_asked_and_left_as_they_were() {
+        let (postgres, nats) = (Postgres::start(), Nats::start());
+        let place = Place::new();
+        let config = |create: bool| {
+            let text = format!(
+                "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'postgres'\ntables = ['Stock', 'gone']\n\
+             connection = {{ url = '{}' }}\n[app.shop.sink.bus]\ntype = 'nats'\n\
+             connection = {{ url = '{}', stream = 'shop', subject = 'shop.{{topic}}', create_stream = {create} }}\n",
+                postgres.url(),
+                nats.url()
+            );
+            place.write("litepost.toml", text);
+        };
+        config(true);
+        place.good(&["migrate", "--database", "shop.db"]);
+        postgres.psql("CREATE TABLE stock (id bigint)");
+        let answer = plan(&place, 1, &[]);
+        let copy = at(&answer, "shop.copy");
+        assert_eq!(copy[0], "creates: the ledger: litepost_ledger, litepost_ledger_event", "{answer:#}");
+        let gone = |line: &&String| line.starts_with("broken: the destination has no table gone");
+        assert_eq!(copy.iter().filter(|line| line.starts_with("broken")).count(), 1, "{copy:?}");
+        assert!(copy.iter().any(|line| gone(&line)), "{copy:?}");
+        assert_eq!(postgres.psql("SELECT count(*) FROM pg_class WHERE relname LIKE 'litepost%'").trim(), "0");
+        assert_eq!(at(&answer, "shop.bus"), ["creates: the stream shop"]);
+        config(false);
+        assert_eq!(at(&plan(&place, 1, &[]), "shop.bus"), ["broken: there is no stream shop"]);
+    }
 }

@@ -147,19 +147,23 @@ fn a_database_that_cannot_be_written() {
     assert!(answer.code == 1 && answer.stdout.contains("shop.db cannot be written"), "{answer:#?}");
 }
 
-#[test]
-fn a_redis_that_has_lost_confirmed_events() {
-    let (place, server) = (Place::new(), litepost_testkit::servers::Redis::start());
-    let sink = format!("type = 'redis'\nconnection = {{ url = '{}', stream = 'orders' }}", server.url());
-    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
-    place.good(&["migrate"]);
-    let enqueue = ["enqueue", "--topic", "orders", "--payload", "{}"];
-    place.good(&enqueue);
-    assert_both_pass(&place);
-    server.cli(&["FLUSHALL"]);
-    place.good(&enqueue);
-    let check = place.litepost(&["check", "--connect"]);
-    assert!(check.code == 1 && check.stdout.contains("the server has lost data"), "{check:#?}");
-    place.bad(1, &["run", "--until-idle", "--timeout", "3"]);
-    assert_eq!(server.cli(&["EXISTS", "orders"]), "0");
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_redis_that_has_lost_confirmed_events() {
+        let (place, server) = (Place::new(), litepost_testkit::servers::Redis::start());
+        let sink = format!("type = 'redis'\nconnection = {{ url = '{}', stream = 'orders' }}", server.url());
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+        place.good(&["migrate"]);
+        let enqueue = ["enqueue", "--topic", "orders", "--payload", "{}"];
+        place.good(&enqueue);
+        assert_both_pass(&place);
+        server.cli(&["FLUSHALL"]);
+        place.good(&enqueue);
+        let check = place.litepost(&["check", "--connect"]);
+        assert!(check.code == 1 && check.stdout.contains("the server has lost data"), "{check:#?}");
+        place.bad(1, &["run", "--until-idle", "--timeout", "3"]);
+        assert_eq!(server.cli(&["EXISTS", "orders"]), "0");
+    }
 }

@@ -1,7 +1,5 @@
 //! Databases that appear, are replaced, come in numbers, are named by URL, or belong to another user.
 
-mod mounted;
-
 use std::collections::BTreeSet;
 
 use litepost_testkit::until;

@@ -74,35 +74,6 @@ fn a_reader_that_pins_the_wal_is_named() {
     assert_eq!(found(&place).1, Vec::<String>::new());
 }
 
-#[cfg(target_os = "linux")]
-#[test]
-fn a_second_sqlite_in_the_process_is_named() {
-    use std::io::{BufRead as _, BufReader};
-    use std::process::{Command, Stdio};
-
-    let place = shop();
-    // The same library under another name is another one to the process, as a module with a SQLite of its own is.
-    let script = "import ctypes, shutil, sqlite3, sys\n\
-        connection = sqlite3.connect('shop.db')\nconnection.execute('SELECT count(*) FROM litepost_outbox')\n\
-        print('one', flush=True)\nsys.stdin.readline()\n\
-        library = next(l.split()[-1] for l in open('/proc/self/maps') if 'libsqlite3' in l)\n\
-        shutil.copy(library, 'second.so')\nsecond = ctypes.CDLL('./second.so')\n\
-        print('two', flush=True)\nsys.stdin.readline()\n";
-    let mut python = Command::new("/usr/bin/python3");
-    python.args(["-c", script]).current_dir(place.folder()).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = python.spawn().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    assert_eq!(lines.next().unwrap().unwrap(), "one");
-    assert_eq!(found(&place).1, Vec::<String>::new(), "one library is as it must be");
-    std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"\n").unwrap();
-    assert_eq!(lines.next().unwrap().unwrap(), "two");
-    let (code, ill) = found(&place);
-    let begins = format!("SQLite: process {} (python3) holds ", child.id());
-    assert!(code == 1 && ill.len() == 1 && ill[0].starts_with(&begins) && ill[0].contains("second.so"), "{ill:?}");
-    drop(child.stdin.take());
-    child.wait().unwrap();
-}
-
 /// The findings of doctor: what was checked, what was found, what to do.
 fn findings(place: &Place, arguments: &[&str]) -> Vec<[String; 3]> {
     let answer = place.litepost(&[&["doctor", "--json", "--watch", "200"][..], arguments].concat());
@@ -249,26 +220,59 @@ fn a_schema_that_is_not_this_programs_is_named() {
     finds(&place, &["--database", "other.db"], none);
 }
 
-#[cfg(target_os = "linux")]
-#[test]
-fn a_small_disk_that_forgets_is_told() {
-    // A mount that only this child sees.
-    let place = Place::new();
-    let script = "mount -t tmpfs -o size=4m tmpfs . && cd . && cd \"$PWD\" && \"$0\" migrate --create --database shop.db >&2; \
+mod system {
+    use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_second_sqlite_in_the_process_is_named() {
+        use std::io::{BufRead as _, BufReader};
+        use std::process::{Command, Stdio};
+
+        let place = shop();
+        // The same library under another name is another one to the process, as a module with a SQLite of its own is.
+        let script = "import ctypes, shutil, sqlite3, sys\n\
+        connection = sqlite3.connect('shop.db')\nconnection.execute('SELECT count(*) FROM litepost_outbox')\n\
+        print('one', flush=True)\nsys.stdin.readline()\n\
+        library = next(l.split()[-1] for l in open('/proc/self/maps') if 'libsqlite3' in l)\n\
+        shutil.copy(library, 'second.so')\nsecond = ctypes.CDLL('./second.so')\n\
+        print('two', flush=True)\nsys.stdin.readline()\n";
+        let mut python = Command::new("/usr/bin/python3");
+        python.args(["-c", script]).current_dir(place.folder()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = python.spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        assert_eq!(lines.next().unwrap().unwrap(), "one");
+        assert_eq!(found(&place).1, Vec::<String>::new(), "one library is as it must be");
+        std::io::Write::write_all(child.stdin.as_mut().unwrap(), b"\n").unwrap();
+        assert_eq!(lines.next().unwrap().unwrap(), "two");
+        let (code, ill) = found(&place);
+        let begins = format!("SQLite: process {} (python3) holds ", child.id());
+        assert!(code == 1 && ill.len() == 1 && ill[0].starts_with(&begins) && ill[0].contains("second.so"), "{ill:?}");
+        drop(child.stdin.take());
+        child.wait().unwrap();
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_small_disk_that_forgets_is_told() {
+        // A mount that only this child sees.
+        let place = Place::new();
+        let script = "mount -t tmpfs -o size=4m tmpfs . && cd . && cd \"$PWD\" && \"$0\" migrate --create --database shop.db >&2; \
         \"$0\" doctor --database shop.db --json --watch 100 || true";
-    let mut child = std::process::Command::new("unshare");
-    child.args(["--map-root-user", "--mount", "sh", "-ec", script, env!("CARGO_BIN_EXE_litepost")]);
-    let answer = crate::support::Answer::of(child.current_dir(place.folder()).output().unwrap());
-    let told: serde_json::Value = serde_json::from_str(&answer.stdout).unwrap_or_else(|_| panic!("{answer:#?}"));
-    let of = |name: &str| {
-        let check = told["checks"].as_array().unwrap().iter().find(|check| check["check"] == name);
-        let check = check.unwrap_or_else(|| panic!("{name}: {told:#}"));
-        ["level", "found", "hint"].map(|key| check[key].as_str().unwrap_or_default().to_owned())
-    };
-    let [level, found, hint] = of("file system");
-    assert!(level == "warning" && found.starts_with("tmpfs at "), "{found}");
-    assert_eq!(hint, "use a disk or a volume; events here are lost on reboot or with the container");
-    let [level, found, hint] = of("free disk");
-    assert!(level == "warning" && matches!(found.as_str(), "2 MiB" | "3 MiB"), "{found}");
-    assert_eq!(hint, "free some space: on a full disk nothing can be enqueued");
+        let mut child = std::process::Command::new("unshare");
+        child.args(["--map-root-user", "--mount", "sh", "-ec", script, env!("CARGO_BIN_EXE_litepost")]);
+        let answer = crate::support::Answer::of(child.current_dir(place.folder()).output().unwrap());
+        let told: serde_json::Value = serde_json::from_str(&answer.stdout).unwrap_or_else(|_| panic!("{answer:#?}"));
+        let of = |name: &str| {
+            let check = told["checks"].as_array().unwrap().iter().find(|check| check["check"] == name);
+            let check = check.unwrap_or_else(|| panic!("{name}: {told:#}"));
+            ["level", "found", "hint"].map(|key| check[key].as_str().unwrap_or_default().to_owned())
+        };
+        let [level, found, hint] = of("file system");
+        assert!(level == "warning" && found.starts_with("tmpfs at "), "{found}");
+        assert_eq!(hint, "use a disk or a volume; events here are lost on reboot or with the container");
+        let [level, found, hint] = of("free disk");
+        assert!(level == "warning" && matches!(found.as_str(), "2 MiB" | "3 MiB"), "{found}");
+        assert_eq!(hint, "free some space: on a full disk nothing can be enqueued");
+    }
 }

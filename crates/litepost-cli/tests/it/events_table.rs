@@ -229,21 +229,6 @@ fn libsql() {
 }
 
 #[test]
-fn postgres() {
-    stores_events(|_| Target::postgres());
-}
-
-#[test]
-fn postgres_through_a_pooler() {
-    stores_events(|_| Target::pooled_postgres());
-}
-
-#[test]
-fn mariadb() {
-    stores_events(|_| Target::mariadb());
-}
-
-#[test]
 fn a_statement_is_executed_by_one_destination_and_stored_by_the_other() {
     let site = Site::new(Target::sqlite);
     let connection = site.target.config();
@@ -261,28 +246,49 @@ fn a_statement_is_executed_by_one_destination_and_stored_by_the_other() {
     assert_eq!(site.query("SELECT payload_json FROM events"), [payload]);
 }
 
-#[test]
-fn a_name_may_include_the_schema() {
-    let starts: [fn(&Path) -> Target; 2] = [|_| Target::postgres(), |_| Target::mariadb()];
-    for site in starts.into_iter().map(Site::new) {
-        site.configure("archive.events", "");
-        site.enqueue([text("1")]);
-        assert!(site.refused(&["run", "--until-idle"]).contains("archive.events cannot be created"));
-        site.target.execute("CREATE SCHEMA archive");
-        site.run();
-        assert_eq!(site.query("SELECT payload_json FROM archive.events"), ["1"]);
-    }
-}
+mod system {
+    use super::*;
 
-#[test]
-fn check_reports_missing_postgres_privileges() {
-    let site = Site::new(|_| Target::postgres());
-    site.target.execute("CREATE ROLE guest LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
-    for (table, expected) in [("events", "events cannot be created"), ("journal", "the user lacks INSERT on journal")] {
-        site.configure(table, "");
-        let config = std::fs::read_to_string(site.place.path("litepost.toml")).unwrap();
-        site.place.write("litepost.toml", config.replace("//postgres", "//guest"));
-        let output = site.refused(&["check", "--connect"]);
-        assert!(output.contains(expected), "{output}");
+    #[test]
+    fn postgres() {
+        stores_events(|_| Target::postgres());
+    }
+
+    #[test]
+    fn postgres_through_a_pooler() {
+        stores_events(|_| Target::pooled_postgres());
+    }
+
+    #[test]
+    fn mariadb() {
+        stores_events(|_| Target::mariadb());
+    }
+
+    #[test]
+    fn a_name_may_include_the_schema() {
+        let starts: [fn(&Path) -> Target; 2] = [|_| Target::postgres(), |_| Target::mariadb()];
+        for site in starts.into_iter().map(Site::new) {
+            site.configure("archive.events", "");
+            site.enqueue([text("1")]);
+            assert!(site.refused(&["run", "--until-idle"]).contains("archive.events cannot be created"));
+            site.target.execute("CREATE SCHEMA archive");
+            site.run();
+            assert_eq!(site.query("SELECT payload_json FROM archive.events"), ["1"]);
+        }
+    }
+
+    #[test]
+    fn check_reports_missing_postgres_privileges() {
+        let site = Site::new(|_| Target::postgres());
+        site.target.execute("CREATE ROLE guest LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
+        for (table, expected) in
+            [("events", "events cannot be created"), ("journal", "the user lacks INSERT on journal")]
+        {
+            site.configure(table, "");
+            let config = std::fs::read_to_string(site.place.path("litepost.toml")).unwrap();
+            site.place.write("litepost.toml", config.replace("//postgres", "//guest"));
+            let output = site.refused(&["check", "--connect"]);
+            assert!(output.contains(expected), "{output}");
+        }
     }
 }

@@ -48,47 +48,58 @@ fn every_surface_reports_a_copied_database() {
     });
 }
 
-#[cfg(target_os = "linux")]
-#[test]
-fn every_surface_reports_a_full_disk() {
-    // The test runs again where it may mount a small file system.
-    if std::env::var_os("LITEPOST_TEST_MAY_MOUNT").is_none() {
-        let mut again = Command::new("unshare");
-        again.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().unwrap());
-        again.args(["--exact", "health::every_surface_reports_a_full_disk"]).env("LITEPOST_TEST_MAY_MOUNT", "1");
-        let output = again.output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:#?}");
-        return;
-    }
-    let place = Place::new();
-    let disk = place.path("data");
-    std::fs::create_dir(&disk).unwrap();
-    assert!(
-        Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(&disk).status().unwrap().success()
-    );
-    with_site(&place, |site| {
-        site.prepare("lease = '1s'");
-        let (relay, database) = (site.relay(), disk.join("shop.db"));
-        site.insert(1);
-        until("the event is delivered", || column(&database, "SELECT acked FROM litepost_cursor") == [1]);
-        // A reader keeps the relay from reusing the WAL.
-        let reader = rusqlite::Connection::open(&database).unwrap();
-        reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
-        std::fs::write(disk.join("filler"), vec![0; 4 << 20]).unwrap_err();
-        let full = Expected {
-            condition: "unavailable",
-            problems: &["disk_full"],
-            cause: "the disk of its database is full",
-            is_ready: false,
-            alerts: &["LitepostDestinationUnavailable"],
-            logged: Some(("WARN", "full")),
-        };
-        site.assert_reports(&relay, &full);
+mod system {
+    use super::*;
 
-        std::fs::remove_file(disk.join("filler")).unwrap();
-        drop(reader);
-        site.insert(2);
-        until("delivery resumes", || column(&database, "SELECT acked FROM litepost_cursor") == [2]);
-    });
-    assert!(Command::new("umount").arg("--lazy").arg(&disk).status().unwrap().success());
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn every_surface_reports_a_full_disk() {
+        // The test runs again where it may mount a small file system.
+        if std::env::var_os("LITEPOST_TEST_MAY_MOUNT").is_none() {
+            let mut again = Command::new("unshare");
+            again.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().unwrap());
+            again
+                .args(["--exact", "health::system::every_surface_reports_a_full_disk"])
+                .env("LITEPOST_TEST_MAY_MOUNT", "1");
+            let output = again.output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:#?}");
+            return;
+        }
+        let place = Place::new();
+        let disk = place.path("data");
+        std::fs::create_dir(&disk).unwrap();
+        assert!(
+            Command::new("mount")
+                .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
+                .arg(&disk)
+                .status()
+                .unwrap()
+                .success()
+        );
+        with_site(&place, |site| {
+            site.prepare("lease = '1s'");
+            let (relay, database) = (site.relay(), disk.join("shop.db"));
+            site.insert(1);
+            until("the event is delivered", || column(&database, "SELECT acked FROM litepost_cursor") == [1]);
+            // A reader keeps the relay from reusing the WAL.
+            let reader = rusqlite::Connection::open(&database).unwrap();
+            reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
+            std::fs::write(disk.join("filler"), vec![0; 4 << 20]).unwrap_err();
+            let full = Expected {
+                condition: "unavailable",
+                problems: &["disk_full"],
+                cause: "the disk of its database is full",
+                is_ready: false,
+                alerts: &["LitepostDestinationUnavailable"],
+                logged: Some(("WARN", "full")),
+            };
+            site.assert_reports(&relay, &full);
+
+            std::fs::remove_file(disk.join("filler")).unwrap();
+            drop(reader);
+            site.insert(2);
+            until("delivery resumes", || column(&database, "SELECT acked FROM litepost_cursor") == [2]);
+        });
+        assert!(Command::new("umount").arg("--lazy").arg(&disk).status().unwrap().success());
+    }
 }

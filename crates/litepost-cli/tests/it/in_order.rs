@@ -1,4 +1,4 @@
-//! Replays and edits in order. `postgres_outbox/in_order.rs` has the seeded test.
+//! Replays and edits in order. `system_postgres_outbox/in_order.rs` has the seeded test.
 
 use serde_json::{Value, json};
 

@@ -63,24 +63,6 @@ fn sqlite_from_claim_to_cleaning() {
 }
 
 #[test]
-fn postgres_from_claim_to_cleaning() {
-    let (place, server) = (Place::new(), Postgres::start());
-    let ddl = place.good(&["inbox", "schema", "--dialect", "postgres"]);
-    let done =
-        Command::new("psql").args([server.url().as_str(), "-v", "ON_ERROR_STOP=1", "-c", &ddl]).output().unwrap();
-    assert!(done.status.success(), "{done:?}");
-    whole_life(&place, &server.url());
-}
-
-#[test]
-fn mysql_from_claim_to_cleaning() {
-    let (place, server) = (Place::new(), MariaDb::start());
-    let ddl = place.good(&["inbox", "schema", "--dialect", "mysql"]);
-    assert!(server.root(&format!("USE litepost; {ddl}")));
-    whole_life(&place, &server.url());
-}
-
-#[test]
 fn what_is_wrong_is_told_and_no_password_with_it() {
     let place = Place::new();
     let url = sqlite(&place);
@@ -132,4 +114,26 @@ fn a_claim_that_is_told_to_stop_is_held_until_its_command_has_ended() {
     assert!(claiming.wait().unwrap().success());
     assert_eq!(std::fs::read_to_string(place.path("said")).unwrap(), "told\ndone\n");
     assert_eq!(claim(&place, &url, "1", &[]), (1, "duplicate\n".to_owned()));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn postgres_from_claim_to_cleaning() {
+        let (place, server) = (Place::new(), Postgres::start());
+        let ddl = place.good(&["inbox", "schema", "--dialect", "postgres"]);
+        let done =
+            Command::new("psql").args([server.url().as_str(), "-v", "ON_ERROR_STOP=1", "-c", &ddl]).output().unwrap();
+        assert!(done.status.success(), "{done:?}");
+        whole_life(&place, &server.url());
+    }
+
+    #[test]
+    fn mysql_from_claim_to_cleaning() {
+        let (place, server) = (Place::new(), MariaDb::start());
+        let ddl = place.good(&["inbox", "schema", "--dialect", "mysql"]);
+        assert!(server.root(&format!("USE litepost; {ddl}")));
+        whole_life(&place, &server.url());
+    }
 }

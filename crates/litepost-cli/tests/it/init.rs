@@ -2,38 +2,6 @@
 
 use crate::support::{Answer, Place};
 
-#[test]
-fn every_answer_passes_check() {
-    for arguments in [
-        vec![],
-        vec!["--database", "my shop's.db", "--sink", "http", "--to", "https://example.com/a?b=\"c\""],
-        vec!["--db-dir", "data", "--app", "shop", "--sink", "stdout", "--topic", "orders", "--topic", "pay*"],
-        vec!["--systemd", "--compose"],
-    ] {
-        let place = Place::new();
-        let mut all = vec!["init"];
-        all.extend(&arguments);
-        let out = place.good(&all);
-        assert!(out.contains("wrote ./litepost.toml"), "{out}");
-        place.good(&["check"]);
-        place.good(&["migrate"]);
-        assert_eq!(place.litepost(&["check", "--strict"]).code, 0, "{arguments:?}");
-        if arguments.contains(&"--systemd") {
-            let unit = std::fs::read_to_string(place.path("litepost.service")).unwrap();
-            assert!(
-                unit.contains("ProtectSystem=strict")
-                    && unit.contains(&format!("WorkingDirectory={}", place.folder().display()))
-            );
-            // systemd's own opinion; the manual page need not be installed.
-            let mut systemd = std::process::Command::new("systemd-analyze");
-            systemd.args(["--man=no", "verify"]).arg(place.path("litepost.service"));
-            let verified = systemd.output().unwrap();
-            assert!(verified.status.success() && verified.stderr.is_empty(), "{verified:?}");
-            is_a_compose_file(&std::fs::read_to_string(place.path("compose.yaml")).unwrap());
-        }
-    }
-}
-
 /// The schema of the compose specification, as docker-compose 1.29.2 ships it (Apache-2.0).
 const COMPOSE: &str = include_str!("compose_spec.json");
 
@@ -115,23 +83,6 @@ fn nothing_is_overwritten_without_force() {
     assert!(std::fs::read_to_string(place.path("litepost.toml")).unwrap().contains("[app.app]"));
 }
 
-/// What a unit may write to is said in it: the database may stand elsewhere, and any path may have a space.
-#[test]
-fn a_unit_for_files_elsewhere_names_their_folders() {
-    let place = Place::new();
-    let (shop, events) = (place.path("srv/my shop.db"), place.path("out/events.jsonl"));
-    let (shop, events) = (shop.to_str().unwrap(), events.to_str().unwrap());
-    place.good(&["init", "etc dir", "--database", shop, "--sink", "file", "--to", events, "--systemd"]);
-    let unit = std::fs::read_to_string(place.path("etc dir/litepost.service")).unwrap();
-    let folder = place.folder().display();
-    assert!(unit.contains(&format!("ReadWritePaths=\"{folder}/etc dir\" {folder}/srv {folder}/out\n")), "{unit}");
-    assert!(unit.contains(&format!("litepost run --config \"{folder}/etc dir/litepost.toml\"\n")), "{unit}");
-    assert!(unit.contains(&format!("WorkingDirectory={folder}/etc dir\n")), "{unit}");
-    let mut systemd = std::process::Command::new("systemd-analyze");
-    let verified = systemd.args(["--man=no", "verify"]).arg(place.path("etc dir/litepost.service")).output().unwrap();
-    assert!(verified.status.success() && verified.stderr.is_empty(), "{verified:?}");
-}
-
 #[cfg(unix)]
 #[test]
 fn only_its_owner_can_read_a_configuration_with_a_url() {
@@ -143,5 +94,59 @@ fn only_its_owner_can_read_a_configuration_with_a_url() {
         // The next run overwrites a file with the usual mode.
         std::fs::remove_file(place.path("litepost.toml")).unwrap();
         place.good(&["init"]);
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn every_answer_passes_check() {
+        for arguments in [
+            vec![],
+            vec!["--database", "my shop's.db", "--sink", "http", "--to", "https://example.com/a?b=\"c\""],
+            vec!["--db-dir", "data", "--app", "shop", "--sink", "stdout", "--topic", "orders", "--topic", "pay*"],
+            vec!["--systemd", "--compose"],
+        ] {
+            let place = Place::new();
+            let mut all = vec!["init"];
+            all.extend(&arguments);
+            let out = place.good(&all);
+            assert!(out.contains("wrote ./litepost.toml"), "{out}");
+            place.good(&["check"]);
+            place.good(&["migrate"]);
+            assert_eq!(place.litepost(&["check", "--strict"]).code, 0, "{arguments:?}");
+            if arguments.contains(&"--systemd") {
+                let unit = std::fs::read_to_string(place.path("litepost.service")).unwrap();
+                assert!(
+                    unit.contains("ProtectSystem=strict")
+                        && unit.contains(&format!("WorkingDirectory={}", place.folder().display()))
+                );
+                // systemd's own opinion; the manual page need not be installed.
+                let mut systemd = std::process::Command::new("systemd-analyze");
+                systemd.args(["--man=no", "verify"]).arg(place.path("litepost.service"));
+                let verified = systemd.output().unwrap();
+                assert!(verified.status.success() && verified.stderr.is_empty(), "{verified:?}");
+                is_a_compose_file(&std::fs::read_to_string(place.path("compose.yaml")).unwrap());
+            }
+        }
+    }
+
+    /// What a unit may write to is said in it: the database may stand elsewhere, and any path may have a space.
+    #[test]
+    fn a_unit_for_files_elsewhere_names_their_folders() {
+        let place = Place::new();
+        let (shop, events) = (place.path("srv/my shop.db"), place.path("out/events.jsonl"));
+        let (shop, events) = (shop.to_str().unwrap(), events.to_str().unwrap());
+        place.good(&["init", "etc dir", "--database", shop, "--sink", "file", "--to", events, "--systemd"]);
+        let unit = std::fs::read_to_string(place.path("etc dir/litepost.service")).unwrap();
+        let folder = place.folder().display();
+        assert!(unit.contains(&format!("ReadWritePaths=\"{folder}/etc dir\" {folder}/srv {folder}/out\n")), "{unit}");
+        assert!(unit.contains(&format!("litepost run --config \"{folder}/etc dir/litepost.toml\"\n")), "{unit}");
+        assert!(unit.contains(&format!("WorkingDirectory={folder}/etc dir\n")), "{unit}");
+        let mut systemd = std::process::Command::new("systemd-analyze");
+        let verified =
+            systemd.args(["--man=no", "verify"]).arg(place.path("etc dir/litepost.service")).output().unwrap();
+        assert!(verified.status.success() && verified.stderr.is_empty(), "{verified:?}");
     }
 }

@@ -107,25 +107,6 @@ fn assert_values_are_not_logged(place: &Place, destination: &str, payloads: [Val
 }
 
 #[test]
-fn values_that_postgres_mariadb_or_sqlite_quote_are_not_logged() {
-    let (postgres, maria, place) = (Postgres::start(), MariaDb::start(), Place::new());
-    postgres.psql("CREATE TABLE t (n integer)");
-    maria.sql("CREATE TABLE t (n integer)");
-    rusqlite::Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
-    let sqlite = format!("path = '{}'", place.path("copy.db").display());
-    for (kind, connection, value, message) in [
-        ("postgres", format!("url = '{}'", postgres.url()), "CAST(CAST(? AS text) AS integer)", "invalid input syntax"),
-        ("mysql", format!("url = '{}'", maria.url()), "?", "Incorrect integer value"),
-        ("sqlite", sqlite, "json_extract('{}', ?)", "JSON path"),
-    ] {
-        let destination = format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.{connection}");
-        let sql = format!("INSERT INTO t VALUES ({value})");
-        let payloads = VALUES.map(|value| json!({ "sql": sql, "args": [format!("<{value}>")] }));
-        assert_values_are_not_logged(&Place::new(), &destination, payloads, message);
-    }
-}
-
-#[test]
 fn values_that_a_webhook_or_a_handler_quotes_are_not_logged() {
     let payloads = VALUES.map(|value| json!({ "v": value.parse().unwrap_or_else(|_| Value::from(value)) }));
     let server = HttpServer::start();
@@ -149,4 +130,32 @@ fn the_summary_of_a_run_has_no_payload() {
     let connection = format!("{{ url = '{}', allow_private_addresses = true }}", server.url("/hook"));
     let said = shop(&format!("type = 'http'\nconnection = {connection}"), 1).bad(1, &["run", "--until-idle"]);
     assert!(said.contains("0 dead; unavailable") && said.contains("no user") && !said.contains("example"), "{said}");
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn values_that_postgres_mariadb_or_sqlite_quote_are_not_logged() {
+        let (postgres, maria, place) = (Postgres::start(), MariaDb::start(), Place::new());
+        postgres.psql("CREATE TABLE t (n integer)");
+        maria.sql("CREATE TABLE t (n integer)");
+        rusqlite::Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+        let sqlite = format!("path = '{}'", place.path("copy.db").display());
+        for (kind, connection, value, message) in [
+            (
+                "postgres",
+                format!("url = '{}'", postgres.url()),
+                "CAST(CAST(? AS text) AS integer)",
+                "invalid input syntax",
+            ),
+            ("mysql", format!("url = '{}'", maria.url()), "?", "Incorrect integer value"),
+            ("sqlite", sqlite, "json_extract('{}', ?)", "JSON path"),
+        ] {
+            let destination = format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.{connection}");
+            let sql = format!("INSERT INTO t VALUES ({value})");
+            let payloads = VALUES.map(|value| json!({ "sql": sql, "args": [format!("<{value}>")] }));
+            assert_values_are_not_logged(&Place::new(), &destination, payloads, message);
+        }
+    }
 }

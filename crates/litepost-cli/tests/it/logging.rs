@@ -66,21 +66,6 @@ fn a_filter_that_is_none_is_told_and_the_relay_runs() {
     assert!(all.iter().any(|line| line["message"] == "delivering"));
 }
 
-/// util-linux's `script` gives the command a terminal of its own.
-#[test]
-fn people_on_a_terminal_get_lines_for_people() {
-    let place = shop();
-    let inner = format!("{} run --until-idle", env!("CARGO_BIN_EXE_litepost"));
-    let mut script = Command::new("script");
-    script.args(["--quiet", "--return", "--command", &inner, "/dev/null"]).current_dir(place.folder());
-    let output =
-        script.env_clear().env("PATH", "/usr/bin:/bin").env("TERM", "xterm").stdin(Stdio::null()).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(output.status.code(), Some(0), "{text}");
-    let line = text.lines().find(|line| line.contains("delivering")).unwrap_or_else(|| panic!("{text}"));
-    assert!(!line.starts_with('{') && line.contains("\u{1b}[") && line.contains("shop.s"), "{line:?}");
-}
-
 #[test]
 fn the_most_detailed_log_has_no_statement_text_and_no_file_events() {
     let place = crate::recovery::shop("");
@@ -89,4 +74,23 @@ fn the_most_detailed_log_has_no_statement_text_and_no_file_events() {
     let output = place.command(&["run", "--until-idle"]).env("LOG_LEVEL", "trace").output().unwrap();
     let log = String::from_utf8(output.stderr).unwrap();
     assert!(log.contains("dead letter") && !log.contains("ada@") && !log.contains(r#""target":"notify"#), "{log}");
+}
+
+mod system {
+    use super::*;
+
+    /// util-linux's `script` gives the command a terminal of its own.
+    #[test]
+    fn people_on_a_terminal_get_lines_for_people() {
+        let place = shop();
+        let inner = format!("{} run --until-idle", env!("CARGO_BIN_EXE_litepost"));
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--return", "--command", &inner, "/dev/null"]).current_dir(place.folder());
+        let output =
+            script.env_clear().env("PATH", "/usr/bin:/bin").env("TERM", "xterm").stdin(Stdio::null()).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(output.status.code(), Some(0), "{text}");
+        let line = text.lines().find(|line| line.contains("delivering")).unwrap_or_else(|| panic!("{text}"));
+        assert!(!line.starts_with('{') && line.contains("\u{1b}[") && line.contains("shop.s"), "{line:?}");
+    }
 }

@@ -84,7 +84,18 @@ fn damage(place: &Place, seed: u64, odds: u64) -> Vec<String> {
 
 #[test]
 fn random_damage_is_repaired_without_skipping_or_silently_repeating_events() {
-    for seed in 0..36 {
+    repair_random_damage(0..8);
+}
+
+mod extended {
+    #[test]
+    fn more_random_damage_is_repaired() {
+        super::repair_random_damage(8..36);
+    }
+}
+
+fn repair_random_damage(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let place = used(seed % 4 == 3, CONFIG);
         let damaged = damage(&place, seed, [2, 4, 8][usize::try_from(seed % 3).unwrap()]);
         let lost = |table: &str| damaged.iter().any(|name| name == table);

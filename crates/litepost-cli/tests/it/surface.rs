@@ -3,70 +3,6 @@
 use crate::support::Place;
 
 #[test]
-fn help_has_examples_and_exit_codes_for_every_command() {
-    let place = Place::new();
-    let help = place.good(&["--help"]);
-    assert!(help.contains("Exit codes:") && !help.contains("demo-app"), "{help}");
-    for command in [
-        "migrate",
-        "enqueue",
-        "run",
-        "replicate",
-        "status",
-        "tail",
-        "dead",
-        "dead-letter",
-        "inbox",
-        "pause",
-        "resume",
-        "retry",
-        "drain",
-        "skip",
-        "rewind",
-        "audit",
-        "verify",
-        "where",
-        "prune",
-        "adopt",
-        "backup",
-        "restore",
-        "doctor",
-        "bench",
-        "fast-forward",
-        "check",
-        "decrypt",
-        "init",
-        "demo",
-        "torture",
-        "schema",
-        "sinks",
-        "top",
-        "completions",
-        "man",
-    ] {
-        assert!(help.contains(&format!("  {command}")), "{command} is not in {help}");
-        let own = place.good(&[command, "--help"]);
-        assert!(own.contains("Examples:"), "{own}");
-        assert_eq!(own, place.good(&[command, "--help"]));
-    }
-}
-
-#[test]
-fn the_version_names_the_commit_and_sqlite() {
-    let text = Place::new().good(&["--version"]);
-    let rest = text.strip_prefix(concat!("litepost ", env!("CARGO_PKG_VERSION"), " (")).unwrap();
-    let commit = rest.strip_suffix(&format!("SQLite {})\n", rusqlite::version())).unwrap();
-    let mut git = std::process::Command::new("git");
-    git.args(["rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR"));
-    let head = git.output().ok().filter(|answer| answer.status.success());
-    match head.filter(|_| option_env!("LITEPOST_COMMIT").is_none()) {
-        Some(head) => assert_eq!(commit, format!("{}, ", &String::from_utf8(head.stdout).unwrap()[..12])),
-        // Outside a repository there may be none.
-        None => assert!(commit.is_empty() || commit.ends_with(", "), "{text}"),
-    }
-}
-
-#[test]
 fn a_command_line_that_cannot_be_understood_is_the_users_error() {
     let place = Place::new();
     let answer = place.litepost(&["frobnicate"]);
@@ -106,20 +42,6 @@ fn litepost_toml_goes_before_outbox_toml() {
     assert!(place.good(&["check"]).starts_with("outbox.toml: good"));
     place.write("litepost.toml", config("new"));
     assert!(place.good(&["check"]).starts_with("litepost.toml: good"));
-}
-
-#[test]
-fn completions_and_manual_pages() {
-    let place = Place::new();
-    for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
-        assert!(place.good(&["completions", shell]).contains("litepost"), "{shell}");
-    }
-    assert!(place.good(&["man"]).contains(".TH litepost"));
-    assert!(place.good(&["man", "enqueue"]).contains("\\-\\-jsonl"));
-    assert_eq!(
-        place.bad(1, &["man", "nothing"]),
-        "error: there is no command \"nothing\"\n  hint: run `litepost --help` to list the commands\n"
-    );
 }
 
 #[test]
@@ -174,4 +96,86 @@ fn a_warning_is_a_finding_when_asked_for() {
     place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.s]\ntype = 'stdout'\n");
     assert_eq!(place.litepost(&["check"]).code, 0);
     assert_eq!(place.litepost(&["check", "--strict"]).code, 1);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn help_has_examples_and_exit_codes_for_every_command() {
+        let place = Place::new();
+        let help = place.good(&["--help"]);
+        assert!(help.contains("Exit codes:") && !help.contains("demo-app"), "{help}");
+        for command in [
+            "migrate",
+            "enqueue",
+            "run",
+            "replicate",
+            "status",
+            "tail",
+            "dead",
+            "dead-letter",
+            "inbox",
+            "pause",
+            "resume",
+            "retry",
+            "drain",
+            "skip",
+            "rewind",
+            "audit",
+            "verify",
+            "where",
+            "prune",
+            "adopt",
+            "backup",
+            "restore",
+            "doctor",
+            "bench",
+            "fast-forward",
+            "check",
+            "decrypt",
+            "init",
+            "demo",
+            "torture",
+            "schema",
+            "sinks",
+            "top",
+            "completions",
+            "man",
+        ] {
+            assert!(help.contains(&format!("  {command}")), "{command} is not in {help}");
+            let own = place.good(&[command, "--help"]);
+            assert!(own.contains("Examples:"), "{own}");
+            assert_eq!(own, place.good(&[command, "--help"]));
+        }
+    }
+
+    #[test]
+    fn the_version_names_the_commit_and_sqlite() {
+        let text = Place::new().good(&["--version"]);
+        let rest = text.strip_prefix(concat!("litepost ", env!("CARGO_PKG_VERSION"), " (")).unwrap();
+        let commit = rest.strip_suffix(&format!("SQLite {})\n", rusqlite::version())).unwrap();
+        let mut git = std::process::Command::new("git");
+        git.args(["rev-parse", "HEAD"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+        let head = git.output().ok().filter(|answer| answer.status.success());
+        match head.filter(|_| option_env!("LITEPOST_COMMIT").is_none()) {
+            Some(head) => assert_eq!(commit, format!("{}, ", &String::from_utf8(head.stdout).unwrap()[..12])),
+            // Outside a repository there may be none.
+            None => assert!(commit.is_empty() || commit.ends_with(", "), "{text}"),
+        }
+    }
+
+    #[test]
+    fn completions_and_manual_pages() {
+        let place = Place::new();
+        for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
+            assert!(place.good(&["completions", shell]).contains("litepost"), "{shell}");
+        }
+        assert!(place.good(&["man"]).contains(".TH litepost"));
+        assert!(place.good(&["man", "enqueue"]).contains("\\-\\-jsonl"));
+        assert_eq!(
+            place.bad(1, &["man", "nothing"]),
+            "error: there is no command \"nothing\"\n  hint: run `litepost --help` to list the commands\n"
+        );
+    }
 }

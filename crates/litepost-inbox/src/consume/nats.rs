@@ -64,8 +64,17 @@ impl Nats {
     pub fn new(context: Context, consumer: PullConsumer) -> Self {
         let (received, renewed) = (VecDeque::new(), Arc::new(Mutex::new(Instant::now())));
         let (failed, retries) = (None, 0);
-        let source =
-            Self { context, consumer, prefetch: 16, dead_letters: None, request: None, received, renewed, failed, retries };
+        let source = Self {
+            context,
+            consumer,
+            prefetch: 16,
+            dead_letters: None,
+            request: None,
+            received,
+            renewed,
+            failed,
+            retries,
+        };
         if source.limits_deliveries() {
             tracing::warn!(
                 consumer = source.consumer.cached_info().name,

@@ -4,9 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop there")]
 
 mod consume;
-mod mysql;
-mod postgres;
 mod sqlite;
+mod system;
 mod tables;
 mod triggers;
 

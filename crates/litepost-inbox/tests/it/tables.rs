@@ -43,100 +43,6 @@ fn claimed(made: Made<'_>, found: Result<Claim, InboxError>) {
     }
 }
 
-#[tokio::test]
-async fn postgres() {
-    let server = tokio::task::spawn_blocking(litepost_testkit::servers::Postgres::start).await.unwrap();
-    let (mut client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let types = "CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-                 CREATE DOMAIN key AS varchar(255) CHECK (value <> '')";
-    client.batch_execute(types).await.unwrap();
-    let all: [Made<'_>; 12] = [
-        ("", None),
-        ("ALTER TABLE inbox ALTER message_id TYPE key, ALTER scope TYPE text", None),
-        ("ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; CREATE UNIQUE INDEX ON inbox (message_id, scope)", None),
-        ("ALTER TABLE inbox RENAME TO behind; CREATE VIEW inbox AS SELECT * FROM behind", None),
-        ("ALTER TABLE inbox SET UNLOGGED", Some("it is UNLOGGED, and can lose its markers")),
-        ("ALTER TABLE inbox DROP CONSTRAINT inbox_pkey", Some("no unique key on exactly (scope, message_id)")),
-        (
-            "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; ALTER TABLE inbox ADD UNIQUE (message_id)",
-            Some("no unique key"),
-        ),
-        (
-            "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; ALTER TABLE inbox ADD PRIMARY KEY (scope, message_id, processed_at)",
-            Some("no unique key"),
-        ),
-        (
-            "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; CREATE UNIQUE INDEX ON inbox (scope, message_id) WHERE scope <> ''",
-            Some("no unique key"),
-        ),
-        (
-            "ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case",
-            Some(
-                "its column message_id is character varying(255) COLLATE any_case, which can treat different keys as \
-                 equal",
-            ),
-        ),
-        ("ALTER TABLE inbox ALTER message_id TYPE char(255)", Some("its column message_id is character(255)")),
-        ("ALTER TABLE inbox ALTER scope TYPE name", Some("its column scope is name")),
-    ];
-    for made in all {
-        let remake = format!("{};{}", inbox().schema(Dialect::Postgres), made.0);
-        client.batch_execute(&remake).await.unwrap();
-        refused(made, inbox().check(&mut client).await);
-        refused(made, inbox().prepare(&client).await.map(drop));
-        let (inbox, tx) = (inbox(), client.transaction().await.unwrap());
-        claimed(made, inbox.claim(&tx, &scope(), &id("a")).await);
-        tx.rollback().await.unwrap();
-        client.batch_execute("DROP TABLE IF EXISTS behind CASCADE").await.unwrap();
-        client.batch_execute("DROP TABLE IF EXISTS inbox").await.unwrap();
-    }
-    inbox().check(&mut client).await.expect("a table that is not there is left to whoever uses it");
-}
-
-#[tokio::test]
-async fn mariadb() {
-    let server = tokio::task::spawn_blocking(MariaDb::start).await.unwrap();
-    let mut conn = Conn::from_url(server.url()).await.unwrap();
-    // No expression in brackets: MySQL's MEMORY takes none as a default.
-    let columns = "processed_at DATETIME(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6), INDEX (processed_at)";
-    let binary = "scope VARBINARY(1020) NOT NULL, message_id VARBINARY(1020) NOT NULL";
-    let text =
-        |kind: &str| format!("scope {kind} NOT NULL, message_id {kind} NOT NULL, PRIMARY KEY (scope, message_id)");
-    let any_case = text("VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci");
-    let padded = text("VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin");
-    let short = text("VARBINARY(255)");
-    let prefix = format!("{binary}, PRIMARY KEY (scope(100), message_id(100))");
-    let dated = format!("{binary}, PRIMARY KEY (scope, message_id, processed_at)");
-    let other = format!("{binary}, UNIQUE KEY own (message_id, scope)");
-    let sound = format!("{binary}, PRIMARY KEY (scope, message_id)");
-    // A table whose name differs in its case alone is another one.
-    conn.query_drop(format!("CREATE TABLE INBOX ({any_case}, {columns})")).await.unwrap();
-    let all: [(Made<'_>, &str); 9] = [
-        ((sound.as_str(), None), "InnoDB"),
-        ((&other, None), "InnoDB"),
-        ((binary, Some("no unique key on exactly (scope, message_id)")), "InnoDB"),
-        ((&prefix, Some("no unique key")), "InnoDB"),
-        ((&dated, Some("no unique key")), "InnoDB"),
-        (
-            (&any_case, Some("varchar(255) COLLATE utf8mb4_general_ci, which can treat different keys as equal")),
-            "InnoDB",
-        ),
-        ((&padded, Some("COLLATE utf8mb4_bin")), "InnoDB"),
-        ((&short, Some("its column scope is varbinary(255)")), "InnoDB"),
-        ((&sound, Some("its engine MEMORY has no transactions")), "MEMORY"),
-    ];
-    for (made, engine) in all {
-        conn.query_drop(format!("CREATE TABLE inbox ({}, {columns}) ENGINE = {engine}", made.0)).await.unwrap();
-        refused(made, inbox().check(&mut conn).await);
-        let (inbox, mut tx) = (inbox(), conn.start_transaction(TxOpts::new()).await.unwrap());
-        claimed(made, inbox.claim(&mut tx, &scope(), &id("a")).await);
-        tx.rollback().await.unwrap();
-        conn.query_drop("DROP TABLE inbox").await.unwrap();
-    }
-    inbox().check(&mut conn).await.expect("a table that is not there is left to whoever uses it");
-}
-
 #[test]
 fn sqlite() {
     let columns = "processed_at INTEGER NOT NULL DEFAULT 0";
@@ -191,75 +97,6 @@ fn noticed(found: Result<Claim, InboxError>, words: &str) {
     }
 }
 
-#[tokio::test]
-async fn postgres_is_looked_at_again() {
-    let server = tokio::task::spawn_blocking(litepost_testkit::servers::Postgres::start).await.unwrap();
-    let (mut client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let inbox = inbox();
-    client.batch_execute(&inbox.schema(Dialect::Postgres)).await.unwrap();
-    let tx = client.transaction().await.unwrap();
-    assert_eq!(inbox.claim(&tx, &scope(), &id("a")).await.unwrap(), Claim::First);
-    tx.commit().await.unwrap();
-    let altered = "CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
-                   ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case";
-    client.batch_execute(altered).await.unwrap();
-    // This is the window that the page tells of.
-    let tx = client.transaction().await.unwrap();
-    assert_eq!(inbox.claim(&tx, &scope(), &id("A")).await.unwrap(), Claim::Duplicate);
-    tx.rollback().await.unwrap();
-    tokio::time::sleep(WINDOW).await;
-    for key in ["A", "b"] {
-        let tx = client.transaction().await.unwrap();
-        noticed(inbox.claim(&tx, &scope(), &id(key)).await, "COLLATE any_case");
-        tx.rollback().await.unwrap();
-    }
-    // A claim that was prepared before is no exception; and once the table is in order, all is well again.
-    client.batch_execute("ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE \"default\"").await.unwrap();
-    let prepared = inbox.prepare(&client).await.unwrap();
-    let tx = client.transaction().await.unwrap();
-    assert_eq!(inbox.claim(prepared.on(&tx), &scope(), &id("A")).await.unwrap(), Claim::First);
-    tx.rollback().await.unwrap();
-    let inbox = inbox.check_every(Duration::ZERO);
-    // The catalog that a transaction sees is that of its snapshot.
-    let (mut other, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
-    tokio::spawn(connection);
-    let level = other.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
-    let before = level.start().await.unwrap();
-    before.query_one("SELECT count(*) FROM pg_class", &[]).await.unwrap();
-    client.batch_execute("ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case").await.unwrap();
-    let claim = inbox.claim(&before, &scope(), &id("c")).await.unwrap();
-    assert_eq!(claim, Claim::First);
-    before.rollback().await.unwrap();
-    let tx = client.transaction().await.unwrap();
-    noticed(inbox.claim(prepared.on(&tx), &scope(), &id("c")).await, "COLLATE any_case");
-}
-
-#[tokio::test]
-async fn mariadb_is_looked_at_again() {
-    let server = tokio::task::spawn_blocking(MariaDb::start).await.unwrap();
-    let mut conn = Conn::from_url(server.url()).await.unwrap();
-    let inbox = inbox();
-    for text in inbox.schema(Dialect::MySql).split(';').filter(|text| !text.trim().is_empty()) {
-        conn.query_drop(text).await.unwrap();
-    }
-    for expected in [Claim::First, Claim::Duplicate] {
-        let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
-        assert_eq!(inbox.claim(&mut tx, &scope(), &id("a")).await.unwrap(), expected);
-        tx.commit().await.unwrap();
-    }
-    conn.query_drop("ALTER TABLE inbox DROP PRIMARY KEY").await.unwrap();
-    let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
-    assert_eq!(inbox.claim(&mut tx, &scope(), &id("a")).await.unwrap(), Claim::First, "the window");
-    tx.rollback().await.unwrap();
-    tokio::time::sleep(WINDOW).await;
-    for key in ["a", "b"] {
-        let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
-        noticed(inbox.claim(&mut tx, &scope(), &id(key)).await, "no unique key");
-        tx.rollback().await.unwrap();
-    }
-}
-
 #[test]
 fn sqlite_is_looked_at_again() {
     let mut db = Connection::open_in_memory().unwrap();
@@ -281,5 +118,172 @@ fn sqlite_is_looked_at_again() {
         let tx = db.transaction().unwrap();
         noticed(inbox.claim(&tx, &scope(), &id(key)), "another collation than BINARY");
         tx.rollback().unwrap();
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test]
+    async fn postgres() {
+        let server = tokio::task::spawn_blocking(litepost_testkit::servers::Postgres::start).await.unwrap();
+        let (mut client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let types = "CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+                 CREATE DOMAIN key AS varchar(255) CHECK (value <> '')";
+        client.batch_execute(types).await.unwrap();
+        let all: [Made<'_>; 12] = [
+            ("", None),
+            ("ALTER TABLE inbox ALTER message_id TYPE key, ALTER scope TYPE text", None),
+            ("ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; CREATE UNIQUE INDEX ON inbox (message_id, scope)", None),
+            ("ALTER TABLE inbox RENAME TO behind; CREATE VIEW inbox AS SELECT * FROM behind", None),
+            ("ALTER TABLE inbox SET UNLOGGED", Some("it is UNLOGGED, and can lose its markers")),
+            ("ALTER TABLE inbox DROP CONSTRAINT inbox_pkey", Some("no unique key on exactly (scope, message_id)")),
+            (
+                "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; ALTER TABLE inbox ADD UNIQUE (message_id)",
+                Some("no unique key"),
+            ),
+            (
+                "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; ALTER TABLE inbox ADD PRIMARY KEY (scope, message_id, processed_at)",
+                Some("no unique key"),
+            ),
+            (
+                "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; CREATE UNIQUE INDEX ON inbox (scope, message_id) WHERE scope <> ''",
+                Some("no unique key"),
+            ),
+            (
+                "ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case",
+                Some(
+                    "its column message_id is character varying(255) COLLATE any_case, which can treat different keys as \
+                 equal",
+                ),
+            ),
+            ("ALTER TABLE inbox ALTER message_id TYPE char(255)", Some("its column message_id is character(255)")),
+            ("ALTER TABLE inbox ALTER scope TYPE name", Some("its column scope is name")),
+        ];
+        for made in all {
+            let remake = format!("{};{}", inbox().schema(Dialect::Postgres), made.0);
+            client.batch_execute(&remake).await.unwrap();
+            refused(made, inbox().check(&mut client).await);
+            refused(made, inbox().prepare(&client).await.map(drop));
+            let (inbox, tx) = (inbox(), client.transaction().await.unwrap());
+            claimed(made, inbox.claim(&tx, &scope(), &id("a")).await);
+            tx.rollback().await.unwrap();
+            client.batch_execute("DROP TABLE IF EXISTS behind CASCADE").await.unwrap();
+            client.batch_execute("DROP TABLE IF EXISTS inbox").await.unwrap();
+        }
+        inbox().check(&mut client).await.expect("a table that is not there is left to whoever uses it");
+    }
+
+    #[tokio::test]
+    async fn mariadb() {
+        let server = tokio::task::spawn_blocking(MariaDb::start).await.unwrap();
+        let mut conn = Conn::from_url(server.url()).await.unwrap();
+        // No expression in brackets: MySQL's MEMORY takes none as a default.
+        let columns = "processed_at DATETIME(6) NOT NULL DEFAULT CURRENT_TIMESTAMP(6), INDEX (processed_at)";
+        let binary = "scope VARBINARY(1020) NOT NULL, message_id VARBINARY(1020) NOT NULL";
+        let text =
+            |kind: &str| format!("scope {kind} NOT NULL, message_id {kind} NOT NULL, PRIMARY KEY (scope, message_id)");
+        let any_case = text("VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci");
+        let padded = text("VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin");
+        let short = text("VARBINARY(255)");
+        let prefix = format!("{binary}, PRIMARY KEY (scope(100), message_id(100))");
+        let dated = format!("{binary}, PRIMARY KEY (scope, message_id, processed_at)");
+        let other = format!("{binary}, UNIQUE KEY own (message_id, scope)");
+        let sound = format!("{binary}, PRIMARY KEY (scope, message_id)");
+        // A table whose name differs in its case alone is another one.
+        conn.query_drop(format!("CREATE TABLE INBOX ({any_case}, {columns})")).await.unwrap();
+        let all: [(Made<'_>, &str); 9] = [
+            ((sound.as_str(), None), "InnoDB"),
+            ((&other, None), "InnoDB"),
+            ((binary, Some("no unique key on exactly (scope, message_id)")), "InnoDB"),
+            ((&prefix, Some("no unique key")), "InnoDB"),
+            ((&dated, Some("no unique key")), "InnoDB"),
+            (
+                (&any_case, Some("varchar(255) COLLATE utf8mb4_general_ci, which can treat different keys as equal")),
+                "InnoDB",
+            ),
+            ((&padded, Some("COLLATE utf8mb4_bin")), "InnoDB"),
+            ((&short, Some("its column scope is varbinary(255)")), "InnoDB"),
+            ((&sound, Some("its engine MEMORY has no transactions")), "MEMORY"),
+        ];
+        for (made, engine) in all {
+            conn.query_drop(format!("CREATE TABLE inbox ({}, {columns}) ENGINE = {engine}", made.0)).await.unwrap();
+            refused(made, inbox().check(&mut conn).await);
+            let (inbox, mut tx) = (inbox(), conn.start_transaction(TxOpts::new()).await.unwrap());
+            claimed(made, inbox.claim(&mut tx, &scope(), &id("a")).await);
+            tx.rollback().await.unwrap();
+            conn.query_drop("DROP TABLE inbox").await.unwrap();
+        }
+        inbox().check(&mut conn).await.expect("a table that is not there is left to whoever uses it");
+    }
+
+    #[tokio::test]
+    async fn postgres_is_looked_at_again() {
+        let server = tokio::task::spawn_blocking(litepost_testkit::servers::Postgres::start).await.unwrap();
+        let (mut client, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let inbox = inbox();
+        client.batch_execute(&inbox.schema(Dialect::Postgres)).await.unwrap();
+        let tx = client.transaction().await.unwrap();
+        assert_eq!(inbox.claim(&tx, &scope(), &id("a")).await.unwrap(), Claim::First);
+        tx.commit().await.unwrap();
+        let altered = "CREATE COLLATION any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false);
+                   ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case";
+        client.batch_execute(altered).await.unwrap();
+        // This is the window that the page tells of.
+        let tx = client.transaction().await.unwrap();
+        assert_eq!(inbox.claim(&tx, &scope(), &id("A")).await.unwrap(), Claim::Duplicate);
+        tx.rollback().await.unwrap();
+        tokio::time::sleep(WINDOW).await;
+        for key in ["A", "b"] {
+            let tx = client.transaction().await.unwrap();
+            noticed(inbox.claim(&tx, &scope(), &id(key)).await, "COLLATE any_case");
+            tx.rollback().await.unwrap();
+        }
+        // A claim that was prepared before is no exception; and once the table is in order, all is well again.
+        client.batch_execute("ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE \"default\"").await.unwrap();
+        let prepared = inbox.prepare(&client).await.unwrap();
+        let tx = client.transaction().await.unwrap();
+        assert_eq!(inbox.claim(prepared.on(&tx), &scope(), &id("A")).await.unwrap(), Claim::First);
+        tx.rollback().await.unwrap();
+        let inbox = inbox.check_every(Duration::ZERO);
+        // The catalog that a transaction sees is that of its snapshot.
+        let (mut other, connection) = tokio_postgres::connect(&server.url(), NoTls).await.unwrap();
+        tokio::spawn(connection);
+        let level = other.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
+        let before = level.start().await.unwrap();
+        before.query_one("SELECT count(*) FROM pg_class", &[]).await.unwrap();
+        client.batch_execute("ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case").await.unwrap();
+        let claim = inbox.claim(&before, &scope(), &id("c")).await.unwrap();
+        assert_eq!(claim, Claim::First);
+        before.rollback().await.unwrap();
+        let tx = client.transaction().await.unwrap();
+        noticed(inbox.claim(prepared.on(&tx), &scope(), &id("c")).await, "COLLATE any_case");
+    }
+
+    #[tokio::test]
+    async fn mariadb_is_looked_at_again() {
+        let server = tokio::task::spawn_blocking(MariaDb::start).await.unwrap();
+        let mut conn = Conn::from_url(server.url()).await.unwrap();
+        let inbox = inbox();
+        for text in inbox.schema(Dialect::MySql).split(';').filter(|text| !text.trim().is_empty()) {
+            conn.query_drop(text).await.unwrap();
+        }
+        for expected in [Claim::First, Claim::Duplicate] {
+            let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
+            assert_eq!(inbox.claim(&mut tx, &scope(), &id("a")).await.unwrap(), expected);
+            tx.commit().await.unwrap();
+        }
+        conn.query_drop("ALTER TABLE inbox DROP PRIMARY KEY").await.unwrap();
+        let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
+        assert_eq!(inbox.claim(&mut tx, &scope(), &id("a")).await.unwrap(), Claim::First, "the window");
+        tx.rollback().await.unwrap();
+        tokio::time::sleep(WINDOW).await;
+        for key in ["a", "b"] {
+            let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
+            noticed(inbox.claim(&mut tx, &scope(), &id(key)).await, "no unique key");
+            tx.rollback().await.unwrap();
+        }
     }
 }

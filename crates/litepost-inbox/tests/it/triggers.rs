@@ -49,60 +49,6 @@ async fn make(client: &Client, made: &str) {
     client.batch_execute(&format!("{again} {schema} GRANT ALL ON inbox TO tenant; {made}")).await.unwrap();
 }
 
-#[tokio::test]
-async fn postgres_refuses_what_drops_or_hides_a_marker() {
-    let (_server, mut client) = postgres().await;
-    let own = format!("{TENANTS} (tenant = 'ours'); SET ROLE tenant");
-    let part = format!("{PARTED} CREATE TRIGGER t BEFORE INSERT ON part FOR EACH ROW EXECUTE FUNCTION skip()");
-    for (made, words) in [
-        ("CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip()", "its trigger t can drop"),
-        ("CREATE TRIGGER t BEFORE UPDATE OR INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip()", "its trigger t"),
-        (
-            "ALTER TABLE inbox RENAME TO behind; CREATE VIEW inbox AS SELECT * FROM behind;
-             CREATE TRIGGER t BEFORE INSERT ON behind FOR EACH ROW EXECUTE FUNCTION skip()",
-            "its trigger t",
-        ),
-        ("CREATE RULE r AS ON INSERT TO inbox DO INSTEAD NOTHING", "its rule r can drop"),
-        ("CREATE RULE r AS ON INSERT TO inbox WHERE NEW.scope <> '' DO INSTEAD NOTHING", "its rule r can drop"),
-        (&part, "its trigger t"),
-        (INEXACT, "its index exact has a collation of its own"),
-        ("ALTER TABLE inbox ALTER message_id TYPE varchar(40)", "its column message_id is character varying(40)"),
-        (&own, "its policy own hides markers"),
-    ] {
-        make(&client, made).await;
-        for options in [InboxOptions::default(), PROTECTED] {
-            let inbox = Inbox::with_options("inbox", options).unwrap();
-            refused(made, words, inbox.check(&mut client).await);
-            refused(made, words, inbox.prepare(&client).await.map(drop));
-            let tx = client.transaction().await.unwrap();
-            refused(made, words, inbox.claim(&tx, &scope(), &id("theirs")).await);
-        }
-    }
-}
-
-#[tokio::test]
-async fn postgres_takes_what_leaves_every_marker_alone() {
-    let (_server, mut client) = postgres().await;
-    for made in [
-        "CREATE TRIGGER t AFTER INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip()",
-        "CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH STATEMENT EXECUTE FUNCTION skip()",
-        "CREATE TRIGGER t BEFORE UPDATE OR DELETE ON inbox FOR EACH ROW EXECUTE FUNCTION skip()",
-        "CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip(); ALTER TABLE inbox DISABLE TRIGGER t",
-        PARTED,
-        &format!("{TENANTS} (tenant = 'ours')"),
-        &format!("{TENANTS} (scope LIKE 'orders%'); SET ROLE tenant"),
-        &format!("{TENANTS} (true) WITH CHECK (tenant = 'ours'); SET ROLE tenant"),
-    ] {
-        make(&client, made).await;
-        let inbox = Inbox::new("inbox").unwrap();
-        inbox.check(&mut client).await.unwrap_or_else(|error| panic!("{made}: {error}"));
-        let tx = client.transaction().await.unwrap();
-        for expected in [Claim::First, Claim::Duplicate] {
-            assert_eq!(inbox.claim(&tx, &scope(), &id("a")).await.unwrap(), expected, "{made}");
-        }
-    }
-}
-
 /// A MariaDB with an inbox, a table of what triggers log, and a user with no privilege but those of a consumer.
 async fn mariadb() -> (MariaDb, Conn, Opts) {
     let server = tokio::task::spawn_blocking(MariaDb::start).await.unwrap();
@@ -126,55 +72,6 @@ async fn claim(conn: &mut Conn, inbox: &Inbox, key: &str) -> Result<Claim, Inbox
     let claim = inbox.claim(&mut tx, &scope(), &id(key)).await;
     tx.commit().await.unwrap();
     claim
-}
-
-/// Its words are those of the marker's own: `Duplicate entry '1' for key 'PRIMARY'`.
-#[tokio::test]
-async fn mariadb_a_duplicate_key_that_a_trigger_meets_is_not_the_markers() {
-    let (_server, mut owner, consumer) = mariadb().await;
-    let mut consumer = Conn::new(consumer).await.unwrap();
-    let inbox = Inbox::new("inbox").unwrap();
-    assert_eq!(claim(&mut consumer, &inbox, "before").await.unwrap(), Claim::First);
-    for when in ["BEFORE", "AFTER"] {
-        owner.query_drop("DROP TRIGGER IF EXISTS t").await.unwrap();
-        let trigger = format!("CREATE TRIGGER t {when} INSERT ON inbox FOR EACH ROW INSERT INTO logged VALUES (1)");
-        owner.query_drop(trigger).await.unwrap();
-        for conn in [&mut owner, &mut consumer] {
-            let error = claim(conn, &inbox, "a").await.unwrap_err();
-            assert!(matches!(error, InboxError::Database { code: Some(1062), .. }), "{when}: {error}");
-            assert!(!error.is_retryable(), "{error}");
-            assert_eq!(claim(conn, &inbox, "before").await.unwrap(), Claim::Duplicate, "{when}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn mariadb_refuses_a_trigger_that_changes_a_marker() {
-    let (server, mut owner, consumer) = mariadb().await;
-    let harmless = "CREATE TRIGGER u BEFORE UPDATE ON inbox FOR EACH ROW SET NEW.message_id = '1'";
-    owner.query_drop(harmless).await.unwrap();
-    Inbox::new("inbox").unwrap().check(&mut owner).await.unwrap();
-    let trigger = "CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH ROW SET NEW.message_id = '1'";
-    owner.query_drop(trigger).await.unwrap();
-    let words = "its trigger t can drop or change";
-    refused(trigger, words, Inbox::new("inbox").unwrap().check(&mut owner).await);
-    let mut tx = owner.start_transaction(TxOpts::new()).await.unwrap();
-    refused(trigger, words, Inbox::new("inbox").unwrap().claim(&mut tx, &scope(), &id("a")).await);
-    tx.rollback().await.unwrap();
-    let mut consumer = Conn::new(consumer).await.unwrap();
-    if server.is_mysql() {
-        // There it is hidden from them without a privilege of its own: the first marker is changed, and no other message is
-        // taken for a duplicate of it.
-        let inbox = Inbox::new("inbox").unwrap();
-        assert_eq!(claim(&mut consumer, &inbox, "a").await.unwrap(), Claim::First);
-        let error = claim(&mut consumer, &inbox, "b").await.unwrap_err();
-        assert!(matches!(error, InboxError::Database { code: Some(1062), .. }), "{error}");
-        for text in ["DELETE FROM inbox", "GRANT TRIGGER ON inbox TO consumer@'127.0.0.1'"] {
-            owner.query_drop(text).await.unwrap();
-        }
-    }
-    // MariaDB shows it to the table's users, too.
-    refused(trigger, words, claim(&mut consumer, &Inbox::new("inbox").unwrap(), "a").await);
 }
 
 #[test]
@@ -207,5 +104,112 @@ fn sqlite() {
                 refused(made, "its trigger t can drop", claimed);
             }
         }
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test]
+    async fn postgres_refuses_what_drops_or_hides_a_marker() {
+        let (_server, mut client) = postgres().await;
+        let own = format!("{TENANTS} (tenant = 'ours'); SET ROLE tenant");
+        let part = format!("{PARTED} CREATE TRIGGER t BEFORE INSERT ON part FOR EACH ROW EXECUTE FUNCTION skip()");
+        for (made, words) in [
+            ("CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip()", "its trigger t can drop"),
+            ("CREATE TRIGGER t BEFORE UPDATE OR INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip()", "its trigger t"),
+            (
+                "ALTER TABLE inbox RENAME TO behind; CREATE VIEW inbox AS SELECT * FROM behind;
+             CREATE TRIGGER t BEFORE INSERT ON behind FOR EACH ROW EXECUTE FUNCTION skip()",
+                "its trigger t",
+            ),
+            ("CREATE RULE r AS ON INSERT TO inbox DO INSTEAD NOTHING", "its rule r can drop"),
+            ("CREATE RULE r AS ON INSERT TO inbox WHERE NEW.scope <> '' DO INSTEAD NOTHING", "its rule r can drop"),
+            (&part, "its trigger t"),
+            (INEXACT, "its index exact has a collation of its own"),
+            ("ALTER TABLE inbox ALTER message_id TYPE varchar(40)", "its column message_id is character varying(40)"),
+            (&own, "its policy own hides markers"),
+        ] {
+            make(&client, made).await;
+            for options in [InboxOptions::default(), PROTECTED] {
+                let inbox = Inbox::with_options("inbox", options).unwrap();
+                refused(made, words, inbox.check(&mut client).await);
+                refused(made, words, inbox.prepare(&client).await.map(drop));
+                let tx = client.transaction().await.unwrap();
+                refused(made, words, inbox.claim(&tx, &scope(), &id("theirs")).await);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn postgres_takes_what_leaves_every_marker_alone() {
+        let (_server, mut client) = postgres().await;
+        for made in [
+            "CREATE TRIGGER t AFTER INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip()",
+            "CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH STATEMENT EXECUTE FUNCTION skip()",
+            "CREATE TRIGGER t BEFORE UPDATE OR DELETE ON inbox FOR EACH ROW EXECUTE FUNCTION skip()",
+            "CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH ROW EXECUTE FUNCTION skip(); ALTER TABLE inbox DISABLE TRIGGER t",
+            PARTED,
+            &format!("{TENANTS} (tenant = 'ours')"),
+            &format!("{TENANTS} (scope LIKE 'orders%'); SET ROLE tenant"),
+            &format!("{TENANTS} (true) WITH CHECK (tenant = 'ours'); SET ROLE tenant"),
+        ] {
+            make(&client, made).await;
+            let inbox = Inbox::new("inbox").unwrap();
+            inbox.check(&mut client).await.unwrap_or_else(|error| panic!("{made}: {error}"));
+            let tx = client.transaction().await.unwrap();
+            for expected in [Claim::First, Claim::Duplicate] {
+                assert_eq!(inbox.claim(&tx, &scope(), &id("a")).await.unwrap(), expected, "{made}");
+            }
+        }
+    }
+
+    /// Its words are those of the marker's own: `Duplicate entry '1' for key 'PRIMARY'`.
+    #[tokio::test]
+    async fn mariadb_a_duplicate_key_that_a_trigger_meets_is_not_the_markers() {
+        let (_server, mut owner, consumer) = mariadb().await;
+        let mut consumer = Conn::new(consumer).await.unwrap();
+        let inbox = Inbox::new("inbox").unwrap();
+        assert_eq!(claim(&mut consumer, &inbox, "before").await.unwrap(), Claim::First);
+        for when in ["BEFORE", "AFTER"] {
+            owner.query_drop("DROP TRIGGER IF EXISTS t").await.unwrap();
+            let trigger = format!("CREATE TRIGGER t {when} INSERT ON inbox FOR EACH ROW INSERT INTO logged VALUES (1)");
+            owner.query_drop(trigger).await.unwrap();
+            for conn in [&mut owner, &mut consumer] {
+                let error = claim(conn, &inbox, "a").await.unwrap_err();
+                assert!(matches!(error, InboxError::Database { code: Some(1062), .. }), "{when}: {error}");
+                assert!(!error.is_retryable(), "{error}");
+                assert_eq!(claim(conn, &inbox, "before").await.unwrap(), Claim::Duplicate, "{when}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn mariadb_refuses_a_trigger_that_changes_a_marker() {
+        let (server, mut owner, consumer) = mariadb().await;
+        let harmless = "CREATE TRIGGER u BEFORE UPDATE ON inbox FOR EACH ROW SET NEW.message_id = '1'";
+        owner.query_drop(harmless).await.unwrap();
+        Inbox::new("inbox").unwrap().check(&mut owner).await.unwrap();
+        let trigger = "CREATE TRIGGER t BEFORE INSERT ON inbox FOR EACH ROW SET NEW.message_id = '1'";
+        owner.query_drop(trigger).await.unwrap();
+        let words = "its trigger t can drop or change";
+        refused(trigger, words, Inbox::new("inbox").unwrap().check(&mut owner).await);
+        let mut tx = owner.start_transaction(TxOpts::new()).await.unwrap();
+        refused(trigger, words, Inbox::new("inbox").unwrap().claim(&mut tx, &scope(), &id("a")).await);
+        tx.rollback().await.unwrap();
+        let mut consumer = Conn::new(consumer).await.unwrap();
+        if server.is_mysql() {
+            // There it is hidden from them without a privilege of its own: the first marker is changed, and no other message is
+            // taken for a duplicate of it.
+            let inbox = Inbox::new("inbox").unwrap();
+            assert_eq!(claim(&mut consumer, &inbox, "a").await.unwrap(), Claim::First);
+            let error = claim(&mut consumer, &inbox, "b").await.unwrap_err();
+            assert!(matches!(error, InboxError::Database { code: Some(1062), .. }), "{error}");
+            for text in ["DELETE FROM inbox", "GRANT TRIGGER ON inbox TO consumer@'127.0.0.1'"] {
+                owner.query_drop(text).await.unwrap();
+            }
+        }
+        // MariaDB shows it to the table's users, too.
+        refused(trigger, words, claim(&mut consumer, &Inbox::new("inbox").unwrap(), "a").await);
     }
 }

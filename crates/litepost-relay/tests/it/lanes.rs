@@ -189,14 +189,6 @@ async fn sqlite_applies_once_however_often_its_lanes_change() {
     split_again_and_again(desk, &target).await;
 }
 
-#[cfg(feature = "postgres")]
-#[tokio::test(flavor = "multi_thread")]
-async fn postgres_applies_once_however_often_its_lanes_change() {
-    let server = litepost_testkit::servers::Postgres::start();
-    server.psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
-    split_again_and_again(Desk::new(), &server).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn another_order_splits_anew_and_is_refused_while_a_line_waits() {
     let mut desk = Desk::new();
@@ -361,10 +353,24 @@ async fn in_sqlite_only_the_newest_split_commits() {
     only_the_newest_split_commits(desk, &target).await;
 }
 
-#[cfg(feature = "postgres")]
-#[tokio::test(flavor = "multi_thread")]
-async fn in_postgres_only_the_newest_split_commits() {
-    let server = litepost_testkit::servers::Postgres::start();
-    server.psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
-    only_the_newest_split_commits(Desk::new(), &server).await;
+mod system {
+    use super::*;
+
+    #[cfg(feature = "postgres")]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn postgres_applies_once_however_often_its_lanes_change() {
+        let server = litepost_testkit::servers::Postgres::start();
+        server
+            .psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
+        split_again_and_again(Desk::new(), &server).await;
+    }
+
+    #[cfg(feature = "postgres")]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn in_postgres_only_the_newest_split_commits() {
+        let server = litepost_testkit::servers::Postgres::start();
+        server
+            .psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
+        only_the_newest_split_commits(Desk::new(), &server).await;
+    }
 }

@@ -165,72 +165,6 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
     assert_eq!(target.rows("SELECT count(*) FROM sqlite_master"), "2", "nothing was made");
 }
 
-/// A newer relay ends the lane; a copy at work, or a commit whose answer was lost, is found out by looking again.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_ledger_that_has_moved_says_under_whose_hand() {
-    use DeliveryOrder::{InOrder, OutOfOrder};
-    let postgres = || {
-        let target = Target::postgres();
-        target.sql(STOCK);
-        let factory = factory(&target, "");
-        (target, factory)
-    };
-    for (target, factory) in targets().chain(std::iter::once_with(postgres)) {
-        for (order, change, kind) in [
-            (InOrder, "token = token + 1", UnavailableKind::Fenced),
-            (OutOfOrder, "token = token + 1", UnavailableKind::Fenced),
-            (InOrder, "seq = seq + 1", UnavailableKind::Busy),
-            (OutOfOrder, "seq = seq + 1", UnavailableKind::Busy),
-        ] {
-            target.sql("DELETE FROM stock");
-            let mut lane = context(0, Lane::ONLY, 1, &[]);
-            // Each time another outbox.
-            lane.origin = format!("{order:?} {change}").into();
-            let mut sink = connect(&factory, &lane).await.unwrap();
-            assert_eq!(deliver(&mut sink, InOrder, 1, true).await, Outcome::Delivered);
-            target.sql(&format!("UPDATE litepost_ledger SET {change}"));
-            let outcome = deliver(&mut sink, order, 3, true).await;
-            let told = matches!(&outcome, Outcome::Unavailable(u) if u.kind == kind);
-            assert!(told, "{}: {order:?}, {change}: {outcome:?}", target.kind());
-            assert_eq!(target.rows("SELECT n FROM stock"), "1", "{}: {order:?}, {change}", target.kind());
-        }
-    }
-}
-
-/// Its settlement in the outbox file takes a moment, and a line may have waited for long: neither may be applied again.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_applied_out_of_order_is_forgotten_when_it_is_settled_and_old() {
-    for start in [Target::sqlite, Target::libsql, Target::postgres, Target::mariadb] {
-        let target = start();
-        target.sql(STOCK);
-        let factory = factory(&target, "");
-        let mut sink = connect(&factory, &context(0, Lane::ONLY, 9, &[])).await.unwrap();
-        for seq in [5, 6, 7, 8] {
-            assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, seq, true).await, Outcome::Delivered);
-        }
-        let former = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
-        let remembered = async |generation: i64, settled: i64| {
-            let former = if generation == 0 { &[][..] } else { &former };
-            let lane = context(generation, Lane::ONLY, 9, former);
-            let lane = SinkContext { acked: settled, settled_by_all: settled, ..lane };
-            let applied = connect(&factory, &lane).await.unwrap().applied().unwrap();
-            applied.one_by_one.iter().map(|seq| seq.0).collect::<Vec<_>>()
-        };
-        let age = |days: i64| {
-            target.sql(&format!("UPDATE litepost_ledger_event SET applied_at = applied_at - {days} * 86400000"));
-        };
-        assert_eq!(remembered(0, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
-        age(2);
-        assert_eq!(remembered(0, 4).await, [5, 6, 7, 8], "{}: not settled", target.kind());
-        age(-2);
-        // The same for the lanes of the next split.
-        assert_eq!(remembered(1, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
-        age(2);
-        assert_eq!(remembered(1, 7).await, [7, 8], "{}: only what is settled", target.kind());
-        assert_eq!(target.rows("SELECT seq FROM litepost_ledger_event WHERE applied_at = 0"), "7", "{}", target.kind());
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_token_of_an_earlier_split_never_falls() {
     for (target, factory) in targets() {
@@ -239,5 +173,80 @@ async fn the_token_of_an_earlier_split_never_falls() {
         connect(&factory, &context(1, Lane::ONLY, 3, &former)).await.unwrap();
         let tokens = target.rows("SELECT token FROM litepost_ledger ORDER BY generation");
         assert_eq!(tokens, "9 3", "{}", target.kind());
+    }
+}
+
+mod system {
+    use super::*;
+
+    /// A newer relay ends the lane; a copy at work, or a commit whose answer was lost, is found out by looking again.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_ledger_that_has_moved_says_under_whose_hand() {
+        use DeliveryOrder::{InOrder, OutOfOrder};
+        let postgres = || {
+            let target = Target::postgres();
+            target.sql(STOCK);
+            let factory = factory(&target, "");
+            (target, factory)
+        };
+        for (target, factory) in targets().chain(std::iter::once_with(postgres)) {
+            for (order, change, kind) in [
+                (InOrder, "token = token + 1", UnavailableKind::Fenced),
+                (OutOfOrder, "token = token + 1", UnavailableKind::Fenced),
+                (InOrder, "seq = seq + 1", UnavailableKind::Busy),
+                (OutOfOrder, "seq = seq + 1", UnavailableKind::Busy),
+            ] {
+                target.sql("DELETE FROM stock");
+                let mut lane = context(0, Lane::ONLY, 1, &[]);
+                // Each time another outbox.
+                lane.origin = format!("{order:?} {change}").into();
+                let mut sink = connect(&factory, &lane).await.unwrap();
+                assert_eq!(deliver(&mut sink, InOrder, 1, true).await, Outcome::Delivered);
+                target.sql(&format!("UPDATE litepost_ledger SET {change}"));
+                let outcome = deliver(&mut sink, order, 3, true).await;
+                let told = matches!(&outcome, Outcome::Unavailable(u) if u.kind == kind);
+                assert!(told, "{}: {order:?}, {change}: {outcome:?}", target.kind());
+                assert_eq!(target.rows("SELECT n FROM stock"), "1", "{}: {order:?}, {change}", target.kind());
+            }
+        }
+    }
+
+    /// Its settlement in the outbox file takes a moment, and a line may have waited for long: neither may be applied again.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_was_applied_out_of_order_is_forgotten_when_it_is_settled_and_old() {
+        for start in [Target::sqlite, Target::libsql, Target::postgres, Target::mariadb] {
+            let target = start();
+            target.sql(STOCK);
+            let factory = factory(&target, "");
+            let mut sink = connect(&factory, &context(0, Lane::ONLY, 9, &[])).await.unwrap();
+            for seq in [5, 6, 7, 8] {
+                assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, seq, true).await, Outcome::Delivered);
+            }
+            let former = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
+            let remembered = async |generation: i64, settled: i64| {
+                let former = if generation == 0 { &[][..] } else { &former };
+                let lane = context(generation, Lane::ONLY, 9, former);
+                let lane = SinkContext { acked: settled, settled_by_all: settled, ..lane };
+                let applied = connect(&factory, &lane).await.unwrap().applied().unwrap();
+                applied.one_by_one.iter().map(|seq| seq.0).collect::<Vec<_>>()
+            };
+            let age = |days: i64| {
+                target.sql(&format!("UPDATE litepost_ledger_event SET applied_at = applied_at - {days} * 86400000"));
+            };
+            assert_eq!(remembered(0, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
+            age(2);
+            assert_eq!(remembered(0, 4).await, [5, 6, 7, 8], "{}: not settled", target.kind());
+            age(-2);
+            // The same for the lanes of the next split.
+            assert_eq!(remembered(1, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
+            age(2);
+            assert_eq!(remembered(1, 7).await, [7, 8], "{}: only what is settled", target.kind());
+            assert_eq!(
+                target.rows("SELECT seq FROM litepost_ledger_event WHERE applied_at = 0"),
+                "7",
+                "{}",
+                target.kind()
+            );
+        }
     }
 }

@@ -55,39 +55,6 @@ fn header(taken: &Taken, name: &str) -> Option<String> {
 }
 
 #[test]
-fn what_is_encrypted_is_opened_by_python_and_the_rest_leaves_as_it_is() {
-    let server = HttpServer::start();
-    let mut desk = desk(&server, &format!("format = \"raw\", {}", encryption("payments.*")));
-    let secret = b"card 4242\0\xff";
-    desk.write(NewEvent::new("payments.eu", &secret[..]).header("tenant", "t1"), Some("k"), secret);
-    desk.write(NewEvent::new("orders", "open"), Some("k"), b"open");
-    desk.drain_everything();
-    let taken = server.taken();
-    // Two topics are two keys: which of them arrives first is nobody's promise.
-    let (closed, open): (Vec<_>, Vec<_>) =
-        taken.iter().partition(|one| header(one, "payload-encryption").as_deref() == Some("k1"));
-    assert_eq!((closed.len(), open.len()), (1, 1), "{taken:?}");
-    assert_eq!((&open[0].body[..], header(open[0], "payload-encryption")), (&b"open"[..], None));
-    assert_eq!(header(closed[0], "tenant"), Some("t1".into()));
-    assert!(!closed[0].body.windows(4).any(|four| four == b"4242"));
-    python_opens(&desk, &closed[0].body, "e-000000", secret);
-    // "eyJ" is how every JWE begins.
-    let log = desk.text("SELECT group_concat(hex(payload)) FROM litepost_outbox");
-    assert!(log.contains(&hex(secret).to_uppercase()) && !log.contains("65794A"), "the log is as it was: {log}");
-}
-
-#[test]
-fn within_json_the_payload_is_a_string() {
-    let server = HttpServer::start();
-    let mut desk = desk(&server, &encryption("*"));
-    desk.write(NewEvent::new("payments.eu", "{\"n\":1}"), Some("k"), b"");
-    desk.drain_everything();
-    let body: serde_json::Value = serde_json::from_slice(&server.taken()[0].body).unwrap();
-    assert_eq!(body["headers"]["payload-encryption"], "k1");
-    python_opens(&desk, body["payload"].as_str().unwrap().as_bytes(), "e-000000", b"{\"n\":1}");
-}
-
-#[test]
 fn what_is_large_goes_to_the_store_first_and_waits_when_it_cannot() {
     let server = HttpServer::start();
     let mut desk = desk(&server, "format = \"raw\", claim_check = { folder = \"store\", above_bytes = 1000 }");
@@ -110,55 +77,6 @@ fn what_is_large_goes_to_the_store_first_and_waits_when_it_cannot() {
     assert_eq!(stored, large);
     let digest = hex(&Sha256::digest(&stored));
     assert_eq!((&reference["bytes"], &reference["sha256"]), (&(3 << 20).into(), &digest.into()));
-}
-
-#[test]
-fn what_is_encrypted_is_encrypted_in_the_store_too() {
-    let server = HttpServer::start();
-    let claim = "claim_check = { folder = \".\", above_bytes = 0, base_url = \"https://files.example/p/\" }";
-    let mut desk = desk(&server, &format!("{}, {claim}", encryption("*")));
-    desk.write(NewEvent::new("payments.eu", "card 4242"), Some("k"), b"");
-    desk.drain_everything();
-    let body: serde_json::Value = serde_json::from_slice(&server.taken()[0].body).unwrap();
-    let location = body["payload"]["claim_check"]["location"].as_str().unwrap();
-    let place = location.strip_prefix("https://files.example/p/").unwrap();
-    python_opens(&desk, &fs::read(desk.path(place)).unwrap(), "e-000000", b"card 4242");
-    assert_eq!(body["headers"]["payload-encryption"], "k1");
-}
-
-/// In a bucket, with the media type of an encrypted payload; nothing leaves while the bucket is not there.
-#[cfg(feature = "s3")]
-#[test]
-fn a_bucket_is_a_store_too() {
-    use crate::brokers::aws::Account;
-
-    let (server, account) = (HttpServer::start(), Account::new());
-    let s3 = format!("s3 = {{ bucket = \"payloads\", prefix = \"shop/out\", {} }}", account.keys());
-    let claim = format!("claim_check = {{ above_bytes = 100, {s3} }}");
-    let mut desk = desk(&server, &format!("format = \"raw\", {}, {claim}", encryption("payments.*")));
-    let large = vec![b'x'; 3 << 20];
-    desk.write(NewEvent::new("orders", &large[..]), Some("k"), &large);
-    desk.write(NewEvent::new("payments.eu", "card 4242"), Some("k"), b"");
-    let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("claim check: s3://payloads/shop/out") && error.contains("NoSuchBucket"), "{error}");
-    assert_eq!((server.asked(), desk.dead()), (0, 0), "nothing leaves before its payload is safe");
-    account.script("bucket", "payloads");
-    desk.drain_everything();
-    let taken = server.taken();
-    let stored = |taken: &Taken| {
-        let body: serde_json::Value = serde_json::from_slice(&taken.body).unwrap();
-        let location = header(taken, "claim-check").unwrap();
-        assert_eq!(body["claim_check"]["location"], location.as_str());
-        let object = account.script("object", &location).pop().unwrap();
-        assert_eq!(body["claim_check"]["content_type"], object.headers[0].1.as_str());
-        assert_eq!(body["claim_check"]["sha256"], hex(&Sha256::digest(&object.body)).as_str());
-        object
-    };
-    let (plain, sealed) = (stored(&taken[0]), stored(&taken[1]));
-    assert_eq!((plain.body, plain.headers[0].1.as_str()), (large, "application/octet-stream"));
-    assert_eq!(sealed.headers[0].1, "application/jose");
-    python_opens(&desk, &sealed.body, "e-000001", b"card 4242");
 }
 
 /// What a body is called that holds an encrypted payload: neither text nor JSON.
@@ -207,19 +125,105 @@ fn wrong_tables_are_told_at_start_without_a_secret() {
     }
 }
 
-#[cfg(feature = "s3")]
-#[test]
-fn the_check_finds_a_store_that_cannot_be_used() {
-    let found = |store: &str| {
-        crate::brokers::probe::broken(&Desk::new("blackhole", "", &format!("{{ claim_check = {{ {store} }} }}")))
-    };
-    assert_eq!(found("folder = \".\""), "");
-    assert!(found("folder = \"absent\"").contains("absent"));
-    let account = crate::brokers::aws::Account::new();
-    let bucket = |keys: &str| format!("s3 = {{ bucket = \"payloads\", {keys} }}");
-    assert!(found(&bucket(&account.keys())).contains("NoSuchBucket"));
-    account.script("bucket", "payloads");
-    assert_eq!(found(&bucket(&account.keys())), "");
-    let wrong = account.keys().replace("secret_access_key = \"", "secret_access_key = \"x");
-    assert!(found(&bucket(&wrong)).contains("SignatureDoesNotMatch"));
+mod system {
+    use super::*;
+
+    #[test]
+    fn what_is_encrypted_is_opened_by_python_and_the_rest_leaves_as_it_is() {
+        let server = HttpServer::start();
+        let mut desk = desk(&server, &format!("format = \"raw\", {}", encryption("payments.*")));
+        let secret = b"card 4242\0\xff";
+        desk.write(NewEvent::new("payments.eu", &secret[..]).header("tenant", "t1"), Some("k"), secret);
+        desk.write(NewEvent::new("orders", "open"), Some("k"), b"open");
+        desk.drain_everything();
+        let taken = server.taken();
+        // Two topics are two keys: which of them arrives first is nobody's promise.
+        let (closed, open): (Vec<_>, Vec<_>) =
+            taken.iter().partition(|one| header(one, "payload-encryption").as_deref() == Some("k1"));
+        assert_eq!((closed.len(), open.len()), (1, 1), "{taken:?}");
+        assert_eq!((&open[0].body[..], header(open[0], "payload-encryption")), (&b"open"[..], None));
+        assert_eq!(header(closed[0], "tenant"), Some("t1".into()));
+        assert!(!closed[0].body.windows(4).any(|four| four == b"4242"));
+        python_opens(&desk, &closed[0].body, "e-000000", secret);
+        // "eyJ" is how every JWE begins.
+        let log = desk.text("SELECT group_concat(hex(payload)) FROM litepost_outbox");
+        assert!(log.contains(&hex(secret).to_uppercase()) && !log.contains("65794A"), "the log is as it was: {log}");
+    }
+
+    #[test]
+    fn within_json_the_payload_is_a_string() {
+        let server = HttpServer::start();
+        let mut desk = desk(&server, &encryption("*"));
+        desk.write(NewEvent::new("payments.eu", "{\"n\":1}"), Some("k"), b"");
+        desk.drain_everything();
+        let body: serde_json::Value = serde_json::from_slice(&server.taken()[0].body).unwrap();
+        assert_eq!(body["headers"]["payload-encryption"], "k1");
+        python_opens(&desk, body["payload"].as_str().unwrap().as_bytes(), "e-000000", b"{\"n\":1}");
+    }
+
+    #[test]
+    fn what_is_encrypted_is_encrypted_in_the_store_too() {
+        let server = HttpServer::start();
+        let claim = "claim_check = { folder = \".\", above_bytes = 0, base_url = \"https://files.example/p/\" }";
+        let mut desk = desk(&server, &format!("{}, {claim}", encryption("*")));
+        desk.write(NewEvent::new("payments.eu", "card 4242"), Some("k"), b"");
+        desk.drain_everything();
+        let body: serde_json::Value = serde_json::from_slice(&server.taken()[0].body).unwrap();
+        let location = body["payload"]["claim_check"]["location"].as_str().unwrap();
+        let place = location.strip_prefix("https://files.example/p/").unwrap();
+        python_opens(&desk, &fs::read(desk.path(place)).unwrap(), "e-000000", b"card 4242");
+        assert_eq!(body["headers"]["payload-encryption"], "k1");
+    }
+
+    /// In a bucket, with the media type of an encrypted payload; nothing leaves while the bucket is not there.
+    #[cfg(feature = "s3")]
+    #[test]
+    fn a_bucket_is_a_store_too() {
+        use crate::system::brokers::aws::Account;
+
+        let (server, account) = (HttpServer::start(), Account::new());
+        let s3 = format!("s3 = {{ bucket = \"payloads\", prefix = \"shop/out\", {} }}", account.keys());
+        let claim = format!("claim_check = {{ above_bytes = 100, {s3} }}");
+        let mut desk = desk(&server, &format!("format = \"raw\", {}, {claim}", encryption("payments.*")));
+        let large = vec![b'x'; 3 << 20];
+        desk.write(NewEvent::new("orders", &large[..]), Some("k"), &large);
+        desk.write(NewEvent::new("payments.eu", "card 4242"), Some("k"), b"");
+        let report = desk.drain();
+        let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+        assert!(error.contains("claim check: s3://payloads/shop/out") && error.contains("NoSuchBucket"), "{error}");
+        assert_eq!((server.asked(), desk.dead()), (0, 0), "nothing leaves before its payload is safe");
+        account.script("bucket", "payloads");
+        desk.drain_everything();
+        let taken = server.taken();
+        let stored = |taken: &Taken| {
+            let body: serde_json::Value = serde_json::from_slice(&taken.body).unwrap();
+            let location = header(taken, "claim-check").unwrap();
+            assert_eq!(body["claim_check"]["location"], location.as_str());
+            let object = account.script("object", &location).pop().unwrap();
+            assert_eq!(body["claim_check"]["content_type"], object.headers[0].1.as_str());
+            assert_eq!(body["claim_check"]["sha256"], hex(&Sha256::digest(&object.body)).as_str());
+            object
+        };
+        let (plain, sealed) = (stored(&taken[0]), stored(&taken[1]));
+        assert_eq!((plain.body, plain.headers[0].1.as_str()), (large, "application/octet-stream"));
+        assert_eq!(sealed.headers[0].1, "application/jose");
+        python_opens(&desk, &sealed.body, "e-000001", b"card 4242");
+    }
+
+    #[cfg(feature = "s3")]
+    #[test]
+    fn the_check_finds_a_store_that_cannot_be_used() {
+        let found = |store: &str| {
+            crate::brokers::probe::broken(&Desk::new("blackhole", "", &format!("{{ claim_check = {{ {store} }} }}")))
+        };
+        assert_eq!(found("folder = \".\""), "");
+        assert!(found("folder = \"absent\"").contains("absent"));
+        let account = crate::system::brokers::aws::Account::new();
+        let bucket = |keys: &str| format!("s3 = {{ bucket = \"payloads\", {keys} }}");
+        assert!(found(&bucket(&account.keys())).contains("NoSuchBucket"));
+        account.script("bucket", "payloads");
+        assert_eq!(found(&bucket(&account.keys())), "");
+        let wrong = account.keys().replace("secret_access_key = \"", "secret_access_key = \"x");
+        assert!(found(&bucket(&wrong)).contains("SignatureDoesNotMatch"));
+    }
 }

@@ -194,10 +194,15 @@ async fn sqlite_applies_once_however_often_its_priorities_change() {
     change_again_and_again(desk, &target).await;
 }
 
-#[cfg(feature = "postgres")]
-#[tokio::test(flavor = "multi_thread")]
-async fn postgres_applies_once_however_often_its_priorities_change() {
-    let server = litepost_testkit::servers::Postgres::start();
-    server.psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
-    change_again_and_again(Desk::new(), &server).await;
+mod system {
+    use super::*;
+
+    #[cfg(feature = "postgres")]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn postgres_applies_once_however_often_its_priorities_change() {
+        let server = litepost_testkit::servers::Postgres::start();
+        server
+            .psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
+        change_again_and_again(Desk::new(), &server).await;
+    }
 }

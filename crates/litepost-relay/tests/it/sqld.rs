@@ -238,16 +238,20 @@ async fn inspection_finds_a_server_that_refuses_writes() {
     assert!(matches!(&desk.broken().await[..], [only] if only.contains("BLOCKED")));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn tursodb_checks_values_against_its_columns() {
-    let server = litepost_testkit::servers::Turso::start();
-    let (mut desk, own) = start(HranaOptions::default());
-    let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
-    std::fs::write(desk.path("litepost.toml"), config.replace(&own.url(), &server.url())).unwrap();
-    desk.values("CREATE TABLE stock (t TEXT, n NUMERIC, r REAL)", vec![]);
-    let long = Value::Decimal("12345678901234567890.5".into());
-    desk.values("INSERT INTO stock (t, r) VALUES (?, ?)", vec![long.clone(), Value::Real(0.1 + 0.2)]);
-    desk.values("INSERT INTO stock (n) VALUES (?)", vec![long]);
-    desk.drain_everything().await;
-    assert_eq!(dead(&desk), "3 max_attempts 22023");
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn tursodb_checks_values_against_its_columns() {
+        let server = litepost_testkit::servers::Turso::start();
+        let (mut desk, own) = start(HranaOptions::default());
+        let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
+        std::fs::write(desk.path("litepost.toml"), config.replace(&own.url(), &server.url())).unwrap();
+        desk.values("CREATE TABLE stock (t TEXT, n NUMERIC, r REAL)", vec![]);
+        let long = Value::Decimal("12345678901234567890.5".into());
+        desk.values("INSERT INTO stock (t, r) VALUES (?, ?)", vec![long.clone(), Value::Real(0.1 + 0.2)]);
+        desk.values("INSERT INTO stock (n) VALUES (?)", vec![long]);
+        desk.drain_everything().await;
+        assert_eq!(dead(&desk), "3 max_attempts 22023");
+    }
 }

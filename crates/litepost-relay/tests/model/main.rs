@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test")]
 
 mod edits;
+mod extended;
 mod failover;
 mod holds;
 mod layout;
@@ -15,8 +16,9 @@ mod oracle;
 mod outbox;
 mod places;
 mod plan;
-mod regressions;
 mod relays;
+#[cfg(feature = "postgres")]
+mod system;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -90,25 +92,17 @@ fn search(plan_of: fn(u64) -> Plan, seeds: u64, server: Option<&Postgres>) {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-#[test]
-fn sqlite_agrees_with_the_model() {
-    search(Plan::random, 60, None);
-}
-
-#[test]
-fn a_restored_destination_agrees_with_the_model() {
-    search(Plan::with_restores, 6, None);
-}
-
-#[test]
 #[cfg(feature = "postgres")]
-fn postgres_agrees_with_the_model() {
-    search(Plan::random, 8, Some(&Postgres::start_with(&["fsync=off", "max_connections=300"])));
+fn postgres() -> Postgres {
+    Postgres::start_with(&["fsync=off", "max_connections=300"])
 }
 
 #[test]
-#[cfg(feature = "postgres")]
-#[ignore = "each plan takes about a minute of CPU time"]
-fn a_restored_destination_of_an_outbox_in_postgres_follows_the_model() {
-    search(Plan::with_restores, 2, Some(&Postgres::start_with(&["fsync=off", "max_connections=300"])));
+fn search_random_plans() {
+    search(Plan::random, 12, None);
+}
+
+#[test]
+fn search_restore_plans() {
+    search(Plan::with_restores, 2, None);
 }

@@ -68,26 +68,6 @@ async fn every_route_of_the_document_answers() {
 }
 
 #[tokio::test]
-async fn the_document_is_openapi_by_its_own_validator() {
-    let folder = tempfile::tempdir().unwrap();
-    let base = served(admin(outbox(folder.path()), None, 60_000)).await;
-    let (path, document) = (folder.path().join("openapi.json"), get(&format!("{base}/api/openapi.json")).await.1);
-    let judged = |text: &str| {
-        std::fs::write(&path, text).unwrap();
-        let mut python = std::process::Command::new(litepost_testkit::servers::python());
-        python.args(["-m", "openapi_spec_validator"]).arg(&path).output().unwrap()
-    };
-    let good = judged(&document);
-    assert!(good.status.success(), "{good:?}");
-    // It sees mistakes; otherwise it would prove nothing.
-    assert!(!judged(&document.replace("\"responses\"", "\"answers\"")).status.success());
-    let names: Vec<&str> =
-        document.split("\"operationId\":\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
-    let distinct: std::collections::BTreeSet<&&str> = names.iter().collect();
-    assert!(names.len() > 15 && distinct.len() == names.len(), "{names:?}");
-}
-
-#[tokio::test]
 async fn every_page_is_there_and_no_payload_is_markup() {
     let folder = tempfile::tempdir().unwrap();
     let base = served(admin(outbox(folder.path()), None, 60_000)).await;
@@ -184,5 +164,29 @@ async fn without_a_token_other_machines_cannot_reach_it_and_with_one_nobody_else
         assert_eq!(foreign.send().await.unwrap().status(), StatusCode::FORBIDDEN, "{path}");
         let rebound = client.get(format!("{base}{path}")).header("host", "evil.example");
         assert_eq!(rebound.send().await.unwrap().status(), StatusCode::UNAUTHORIZED, "{path}");
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_document_is_openapi_by_its_own_validator() {
+        let folder = tempfile::tempdir().unwrap();
+        let base = served(admin(outbox(folder.path()), None, 60_000)).await;
+        let (path, document) = (folder.path().join("openapi.json"), get(&format!("{base}/api/openapi.json")).await.1);
+        let judged = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            let mut python = std::process::Command::new(litepost_testkit::servers::python());
+            python.args(["-m", "openapi_spec_validator"]).arg(&path).output().unwrap()
+        };
+        let good = judged(&document);
+        assert!(good.status.success(), "{good:?}");
+        // It sees mistakes; otherwise it would prove nothing.
+        assert!(!judged(&document.replace("\"responses\"", "\"answers\"")).status.success());
+        let names: Vec<&str> =
+            document.split("\"operationId\":\"").skip(1).filter_map(|rest| rest.split('"').next()).collect();
+        let distinct: std::collections::BTreeSet<&&str> = names.iter().collect();
+        assert!(names.len() > 15 && distinct.len() == names.len(), "{names:?}");
     }
 }

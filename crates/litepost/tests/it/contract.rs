@@ -36,14 +36,18 @@ fn python_sqlite3() {
     holds("python3", "contract.py");
 }
 
-#[test]
-fn sqlite3_shell() {
-    holds("sh", "contract.sh");
-}
+mod system {
+    use super::*;
 
-#[test]
-fn node_better_sqlite3() {
-    let installed = scripts().join("../../node_modules/better-sqlite3");
-    assert!(installed.exists(), "run `cargo xtask setup` first (`cargo xtask test` does)");
-    holds("node", "node/contract.js");
+    #[test]
+    fn sqlite3_shell() {
+        holds("sh", "contract.sh");
+    }
+
+    #[test]
+    fn node_better_sqlite3() {
+        let installed = scripts().join("../../node_modules/better-sqlite3");
+        assert!(installed.exists(), "run `cargo xtask setup` first (`.ci/run` does)");
+        holds("node", "node/contract.js");
+    }
 }

@@ -83,33 +83,6 @@ fn the_reader_cannot_write() {
     assert_eq!(std::fs::read(&file.path).unwrap(), before);
 }
 
-/// Watches the system calls of a process that makes the log durable once.
-#[test]
-#[cfg(target_os = "linux")]
-fn durable_means_that_the_kernel_is_asked_to_sync_the_right_file() {
-    // Where the journal is kept, its end is the commit.
-    let kept = [("TRUNCATE", "shop.db-journal"), ("PERSIST", "shop.db-journal")];
-    for (mode, suffix) in [("WAL", "shop.db-wal"), ("DELETE", "shop.db")].into_iter().chain(kept) {
-        let file = file_with(&format!("PRAGMA journal_mode = {mode}"));
-        // Another connection stays open: the last one to close would remove the -wal.
-        let keeper = open(&file.path);
-        fill(&file.path, 1);
-        keeper.execute_batch(&format!("PRAGMA journal_mode = {mode}; INSERT INTO orders (total) VALUES (1)")).unwrap();
-        let output = Command::new("strace")
-            .args(["-f", "-y", "-e", "trace=fsync,fdatasync"])
-            .arg(std::env::current_exe().unwrap())
-            .args(["log::make_durable_once", "--exact", "--ignored"])
-            .env("LITEPOST_TEST_FILE", &file.path)
-            .output()
-            .expect("strace is needed for this test (apt install strace)");
-        assert!(output.status.success(), "{output:?}");
-        let trace = String::from_utf8_lossy(&output.stderr);
-        let synced = trace.lines().any(|line| line.contains("sync(") && line.contains(&format!("{suffix}>")));
-        assert!(synced, "{mode}: no sync of {suffix} in\n{trace}");
-        drop(keeper);
-    }
-}
-
 #[test]
 #[ignore = "the process that the test above watches; does nothing by itself"]
 fn make_durable_once() {
@@ -224,6 +197,39 @@ proptest! {
             prop_assert_eq!(set.iter().filter(|set| **set).count(), row.iter().count());
             prop_assert_eq!(event.defect.is_some(), *row == Some(2));
             prop_assert_eq!(&*log.fetch(&[event.seq]).unwrap()[0], event);
+        }
+    }
+}
+
+mod system {
+    use super::*;
+
+    /// Watches the system calls of a process that makes the log durable once.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn durable_means_that_the_kernel_is_asked_to_sync_the_right_file() {
+        // Where the journal is kept, its end is the commit.
+        let kept = [("TRUNCATE", "shop.db-journal"), ("PERSIST", "shop.db-journal")];
+        for (mode, suffix) in [("WAL", "shop.db-wal"), ("DELETE", "shop.db")].into_iter().chain(kept) {
+            let file = file_with(&format!("PRAGMA journal_mode = {mode}"));
+            // Another connection stays open: the last one to close would remove the -wal.
+            let keeper = open(&file.path);
+            fill(&file.path, 1);
+            keeper
+                .execute_batch(&format!("PRAGMA journal_mode = {mode}; INSERT INTO orders (total) VALUES (1)"))
+                .unwrap();
+            let output = Command::new("strace")
+                .args(["-f", "-y", "-e", "trace=fsync,fdatasync"])
+                .arg(std::env::current_exe().unwrap())
+                .args(["log::make_durable_once", "--exact", "--ignored"])
+                .env("LITEPOST_TEST_FILE", &file.path)
+                .output()
+                .expect("strace is needed for this test (apt install strace)");
+            assert!(output.status.success(), "{output:?}");
+            let trace = String::from_utf8_lossy(&output.stderr);
+            let synced = trace.lines().any(|line| line.contains("sync(") && line.contains(&format!("{suffix}>")));
+            assert!(synced, "{mode}: no sync of {suffix} in\n{trace}");
+            drop(keeper);
         }
     }
 }

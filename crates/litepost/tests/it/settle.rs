@@ -30,27 +30,6 @@ fn store() -> (File, LaneStore, Connection) {
     (file, store, app)
 }
 
-/// What is marked durable is synced, and nothing else; and it is told when that failed. On a disk whose every sync fails.
-#[test]
-#[cfg(target_os = "linux")]
-fn what_must_be_durable_is_synced_and_called_unsynced_when_the_disk_refuses() {
-    for durable in [true, false] {
-        // Other connections stay open: neither a new WAL nor the end of the last one is synced by SQLite itself.
-        let (file, _store, _app) = store();
-        let output = std::process::Command::new("strace")
-            .args(["-f", "-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO"])
-            .arg(std::env::current_exe().unwrap())
-            .args(["settle::settle_once", "--exact", "--ignored"])
-            .env("LITEPOST_TEST_FILE", &file.path)
-            .env("LITEPOST_TEST_DURABLE", durable.to_string())
-            .output()
-            .expect("strace is needed for this test (apt install strace)");
-        // A name that matches no test also exits with 0.
-        let passed = String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
-        assert!(output.status.success() && passed, "durable: {durable}: {output:?}");
-    }
-}
-
 #[test]
 #[ignore = "the process whose syncs the test above refuses; does nothing by itself"]
 fn settle_once() {
@@ -61,4 +40,29 @@ fn settle_once() {
     let one = Settlement { acked: Seq(5), durable, ..Settlement::default() };
     let settled = store.settle(&[(&lease, &one)], Millis(1)).unwrap();
     assert_eq!(settled, [if durable { Settled::Unsynced } else { Settled::Committed }]);
+}
+
+mod system {
+    use super::*;
+
+    /// What is marked durable is synced, and nothing else; and it is told when that failed. On a disk whose every sync fails.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn what_must_be_durable_is_synced_and_called_unsynced_when_the_disk_refuses() {
+        for durable in [true, false] {
+            // Other connections stay open: neither a new WAL nor the end of the last one is synced by SQLite itself.
+            let (file, _store, _app) = store();
+            let output = std::process::Command::new("strace")
+                .args(["-f", "-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO"])
+                .arg(std::env::current_exe().unwrap())
+                .args(["settle::settle_once", "--exact", "--ignored"])
+                .env("LITEPOST_TEST_FILE", &file.path)
+                .env("LITEPOST_TEST_DURABLE", durable.to_string())
+                .output()
+                .expect("strace is needed for this test (apt install strace)");
+            // A name that matches no test also exits with 0.
+            let passed = String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
+            assert!(output.status.success() && passed, "durable: {durable}: {output:?}");
+        }
+    }
 }

@@ -173,31 +173,6 @@ fn fill_the_disk(folder: &Path, message: &str) {
 }
 
 #[test]
-fn on_a_full_disk_every_waiter_of_a_group_is_told_the_truth() {
-    let folder = tempfile::tempdir().unwrap();
-    let limited = ["sh", "-ec", "trap '' XFSZ; ulimit -S -f 800; exec \"$0\" \"$@\""];
-    well(child(&limited, "exceed the limit", folder.path()));
-    let folder = tempfile::tempdir().unwrap();
-    let small = mounted("mount -t tmpfs -o size=1200k litepost \"$D\"; exec \"$0\" \"$@\"");
-    well(child(&small, "fill the disk", folder.path()));
-}
-
-#[test]
-fn what_is_read_only_is_told() {
-    // The superuser, whom permissions do not hold, needs a file system that is read-only.
-    let (wal, other, rollback) = (file(), file(), file_with("PRAGMA journal_mode = DELETE"));
-    let file_only = "mount --bind \"$F\" \"$F\"; mount -o remount,ro,bind \"$F\"
-        LITEPOST_ALLOW_FILE_MOUNT=1 exec \"$0\" \"$@\"";
-    well(child(&mounted(file_only), "read-only file", &wal.path));
-    // The folder is read-only, the file in it is not.
-    let folder_only = "way=$(mktemp -d); mount --bind \"$D\" \"$way\"; mount --bind \"$D\" \"$D\"
-        mount -o remount,ro,bind \"$D\"; mount --bind \"$way/shop.db\" \"$F\"; umount \"$way\"; rmdir \"$way\"
-        LITEPOST_ALLOW_FILE_MOUNT=1 exec \"$0\" \"$@\"";
-    well(child(&mounted(folder_only), "read-only folder", &other.path));
-    well(child(&mounted(folder_only), "read-only folder, rollback journal", &rollback.path));
-}
-
-#[test]
 fn one_bad_event_among_many_waiters_is_refused_alone() {
     let file = file();
     let writer = GroupWriter::open(&file.path, Durability::Normal).unwrap();
@@ -337,5 +312,34 @@ fn a_clock_that_jumps_reorders_nothing_and_writes_no_duplicate() {
         let status = litepost::status::read(&file.path, litepost_core::Millis(at)).unwrap();
         let age = status.destinations[0].oldest_age_ms;
         assert!(age.is_some_and(|age| age >= 0), "{at}: {age:?}");
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn on_a_full_disk_every_waiter_of_a_group_is_told_the_truth() {
+        let folder = tempfile::tempdir().unwrap();
+        let limited = ["sh", "-ec", "trap '' XFSZ; ulimit -S -f 800; exec \"$0\" \"$@\""];
+        well(child(&limited, "exceed the limit", folder.path()));
+        let folder = tempfile::tempdir().unwrap();
+        let small = mounted("mount -t tmpfs -o size=1200k litepost \"$D\"; exec \"$0\" \"$@\"");
+        well(child(&small, "fill the disk", folder.path()));
+    }
+
+    #[test]
+    fn what_is_read_only_is_told() {
+        // The superuser, whom permissions do not hold, needs a file system that is read-only.
+        let (wal, other, rollback) = (file(), file(), file_with("PRAGMA journal_mode = DELETE"));
+        let file_only = "mount --bind \"$F\" \"$F\"; mount -o remount,ro,bind \"$F\"
+        LITEPOST_ALLOW_FILE_MOUNT=1 exec \"$0\" \"$@\"";
+        well(child(&mounted(file_only), "read-only file", &wal.path));
+        // The folder is read-only, the file in it is not.
+        let folder_only = "way=$(mktemp -d); mount --bind \"$D\" \"$way\"; mount --bind \"$D\" \"$D\"
+        mount -o remount,ro,bind \"$D\"; mount --bind \"$way/shop.db\" \"$F\"; umount \"$way\"; rmdir \"$way\"
+        LITEPOST_ALLOW_FILE_MOUNT=1 exec \"$0\" \"$@\"";
+        well(child(&mounted(folder_only), "read-only folder", &other.path));
+        well(child(&mounted(folder_only), "read-only folder, rollback journal", &rollback.path));
     }
 }

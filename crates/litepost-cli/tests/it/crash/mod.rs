@@ -183,23 +183,27 @@ fn sqlite_equals_the_model_whatever_is_killed() {
 }
 
 #[test]
-fn postgres_equals_the_model_whatever_is_killed() {
-    crash_run("postgres", Place::new(), Target::postgres());
-}
-
-#[test]
-fn pooled_postgres_equals_the_model_whatever_is_killed() {
-    crash_run("pgbouncer", Place::new(), Target::pooled_postgres());
-}
-
-#[test]
-fn mariadb_equals_the_model_whatever_is_killed() {
-    crash_run("mariadb", Place::new(), Target::mariadb());
-}
-
-#[test]
 fn libsql_equals_the_model_whatever_is_killed() {
     let place = Place::new();
     let target = Target::libsql(place.folder());
     crash_run("libsql", place, target);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn postgres_equals_the_model_whatever_is_killed() {
+        crash_run("postgres", Place::new(), Target::postgres());
+    }
+
+    #[test]
+    fn pooled_postgres_equals_the_model_whatever_is_killed() {
+        crash_run("pgbouncer", Place::new(), Target::pooled_postgres());
+    }
+
+    #[test]
+    fn mariadb_equals_the_model_whatever_is_killed() {
+        crash_run("mariadb", Place::new(), Target::mariadb());
+    }
 }

@@ -167,21 +167,6 @@ fn ctrl_c_reaches_the_application_once_and_the_relay_keeps_delivering() {
 }
 
 #[test]
-fn as_process_1_it_reaps_orphans_and_returns_128_plus_the_signal() {
-    let place = migrated(
-        "test $PPID = 1 || exit 3\n\
-         orphan=$(sh -c 'sleep 0.05 >&2 & echo $!')\n\
-         for _ in $(seq 3000); do test -e /proc/$orphan || break; sleep 0.02; done\n\
-         test -e /proc/$orphan && exit 4\n\
-         emit 1; kill -TERM 1; exec sleep 60",
-    );
-    let mut container = Command::new("unshare");
-    container.args(["--map-root-user", "--pid", "--fork", "--mount-proc", LITEPOST]).args(RUN);
-    let answer = Answer::of(container.current_dir(place.folder()).output().unwrap());
-    assert_eq!((answer.code, delivered(&place)), (143, vec![1]), "{answer:#?}");
-}
-
-#[test]
 fn a_relay_that_fails_stops_the_application_and_the_status_is_2() {
     let place = migrated(&format!("trap 'emit 1; exit 0' TERM; {SERVE}"));
     let mut running = Running::start(&place, place.command(&RUN));
@@ -243,4 +228,23 @@ fn a_repeated_signal_ends_a_shutdown_that_hangs() {
     });
     assert_eq!(running.wait().code(), Some(6));
     assert!(log_of(&place).contains("the drain is incomplete"));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn as_process_1_it_reaps_orphans_and_returns_128_plus_the_signal() {
+        let place = migrated(
+            "test $PPID = 1 || exit 3\n\
+         orphan=$(sh -c 'sleep 0.05 >&2 & echo $!')\n\
+         for _ in $(seq 3000); do test -e /proc/$orphan || break; sleep 0.02; done\n\
+         test -e /proc/$orphan && exit 4\n\
+         emit 1; kill -TERM 1; exec sleep 60",
+        );
+        let mut container = Command::new("unshare");
+        container.args(["--map-root-user", "--pid", "--fork", "--mount-proc", LITEPOST]).args(RUN);
+        let answer = Answer::of(container.current_dir(place.folder()).output().unwrap());
+        assert_eq!((answer.code, delivered(&place)), (143, vec![1]), "{answer:#?}");
+    }
 }

@@ -10,6 +10,7 @@ use tokio_postgres::Transaction;
 
 use super::Broker;
 use super::suite::effect;
+use super::system::{kafka, kafka_groups, nats, rabbitmq, redis};
 
 const ROLE: &str = "LITEPOST_INBOX_CHILD";
 
@@ -81,13 +82,13 @@ async fn consumer() {
     let parts: Vec<&str> = role.split('\n').collect();
     let [name, url, table, postgres, log] = parts[..] else { panic!("a role of five parts") };
     match name {
-        super::nats::Jetstream::NAME => consume::<super::nats::Jetstream>(url, table, postgres, log).await,
-        super::kafka_groups::Subscribed::NAME => {
-            consume::<super::kafka_groups::Subscribed>(url, table, postgres, log).await;
+        nats::Jetstream::NAME => consume::<nats::Jetstream>(url, table, postgres, log).await,
+        kafka_groups::Subscribed::NAME => {
+            consume::<kafka_groups::Subscribed>(url, table, postgres, log).await;
         }
-        super::kafka::Topic::NAME => consume::<super::kafka::Topic>(url, table, postgres, log).await,
-        super::rabbitmq::Queue::NAME => consume::<super::rabbitmq::Queue>(url, table, postgres, log).await,
-        super::redis::Streams::NAME => consume::<super::redis::Streams>(url, table, postgres, log).await,
+        kafka::Topic::NAME => consume::<kafka::Topic>(url, table, postgres, log).await,
+        rabbitmq::Queue::NAME => consume::<rabbitmq::Queue>(url, table, postgres, log).await,
+        redis::Streams::NAME => consume::<redis::Streams>(url, table, postgres, log).await,
         other => panic!("no broker {other}"),
     }
 }

@@ -1,16 +1,9 @@
 //! The loop around a claim, on real brokers and databases, with processes that are killed.
 
 mod child;
-mod databases;
-mod kafka;
-mod kafka_groups;
-mod nats;
-mod nats_settings;
-mod rabbitmq;
-mod redis;
 mod secrets;
 mod suite;
-mod trace;
+mod system;
 
 use std::hash::{BuildHasher as _, Hasher as _};
 use std::pin::Pin;

@@ -122,57 +122,6 @@ fn judge(desk: &Desk, what: &str, taken: &[Taken], secrets: &[&str]) {
 }
 
 #[test]
-fn the_official_library_accepts_every_signature_and_nothing_that_was_changed() {
-    let server = HttpServer::start();
-    let secrets = format!("signing_secrets = [\"{OLD}\", \"{NEW}\"]");
-    let mut desk = desk(&server, "", &secrets);
-    desk.write_many(3, 2);
-    desk.drain_everything();
-    for (connection, payload) in [("format = \"raw\"", &b"\"\xe2\x82\xac\""[..]), ("batch = \"array\"", b"1")] {
-        let url = server.url("/ready");
-        desk.configure("webhook", "", &format!("{{ url = \"{url}\", {ALLOWED}, {secrets}, {connection} }}"));
-        for key in ["a", "b"] {
-            desk.write(NewEvent::new("orders", payload).header("Webhook-Id", "forged"), Some(key), payload);
-        }
-        desk.drain_everything();
-    }
-    let taken = server.taken();
-    assert_eq!(taken.len(), 3 + 2 + 1, "and the batch is one");
-    judge(&desk, "signatures", &taken, &[OLD, NEW]);
-    let ids: Vec<String> = taken.iter().map(|taken| text(taken, "webhook-id").unwrap()).collect();
-    assert!(ids[5].starts_with("batch_") && ids.iter().all(|id| id != "forged"), "{ids:?}");
-    assert_eq!(ids.iter().filter(|id| id.starts_with("e-")).count(), 5, "{ids:?}");
-}
-
-#[test]
-fn the_cloudevents_sdk_reads_all_three_forms() {
-    let server = HttpServer::start();
-    let mut all = desk(&server, "", "format = \"cloudevents_binary\"");
-    let event = |id: &str| {
-        let event = NewEvent::new("orders", "{\"total\": 4999}").kind("Créé").header("traceparent", "00-ab");
-        event.id(id).key("k 1")
-    };
-    let put = |desk: &Desk, event: &NewEvent| {
-        let tx = desk.outbox().unchecked_transaction().unwrap();
-        litepost::enqueue(&tx, event).unwrap();
-        tx.commit().unwrap();
-    };
-    put(&all, &event("a"));
-    all.drain_everything();
-    for (connection, second) in
-        [("format = \"cloudevents\"", false), ("format = \"cloudevents\", batch = \"array\"", true)]
-    {
-        all = desk(&server, "", connection);
-        put(&all, &event("a"));
-        if second {
-            put(&all, &NewEvent::new("orders", &b"\0\xff"[..]).id("b"));
-        }
-        all.drain_everything();
-    }
-    judge(&all, "cloudevents", &server.taken(), &[]);
-}
-
-#[test]
 fn bodies_of_any_content_type_and_headers_from_the_event() {
     let server = HttpServer::start();
     let mut desk = desk(
@@ -320,5 +269,60 @@ fn settings_that_cannot_work_are_told_at_start() {
         let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);
         let error = error.expect_err(connection).to_string();
         assert!(error.contains(why), "{connection}: {error}");
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn the_official_library_accepts_every_signature_and_nothing_that_was_changed() {
+        let server = HttpServer::start();
+        let secrets = format!("signing_secrets = [\"{OLD}\", \"{NEW}\"]");
+        let mut desk = desk(&server, "", &secrets);
+        desk.write_many(3, 2);
+        desk.drain_everything();
+        for (connection, payload) in [("format = \"raw\"", &b"\"\xe2\x82\xac\""[..]), ("batch = \"array\"", b"1")] {
+            let url = server.url("/ready");
+            desk.configure("webhook", "", &format!("{{ url = \"{url}\", {ALLOWED}, {secrets}, {connection} }}"));
+            for key in ["a", "b"] {
+                desk.write(NewEvent::new("orders", payload).header("Webhook-Id", "forged"), Some(key), payload);
+            }
+            desk.drain_everything();
+        }
+        let taken = server.taken();
+        assert_eq!(taken.len(), 3 + 2 + 1, "and the batch is one");
+        judge(&desk, "signatures", &taken, &[OLD, NEW]);
+        let ids: Vec<String> = taken.iter().map(|taken| text(taken, "webhook-id").unwrap()).collect();
+        assert!(ids[5].starts_with("batch_") && ids.iter().all(|id| id != "forged"), "{ids:?}");
+        assert_eq!(ids.iter().filter(|id| id.starts_with("e-")).count(), 5, "{ids:?}");
+    }
+
+    #[test]
+    fn the_cloudevents_sdk_reads_all_three_forms() {
+        let server = HttpServer::start();
+        let mut all = desk(&server, "", "format = \"cloudevents_binary\"");
+        let event = |id: &str| {
+            let event = NewEvent::new("orders", "{\"total\": 4999}").kind("Créé").header("traceparent", "00-ab");
+            event.id(id).key("k 1")
+        };
+        let put = |desk: &Desk, event: &NewEvent| {
+            let tx = desk.outbox().unchecked_transaction().unwrap();
+            litepost::enqueue(&tx, event).unwrap();
+            tx.commit().unwrap();
+        };
+        put(&all, &event("a"));
+        all.drain_everything();
+        for (connection, second) in
+            [("format = \"cloudevents\"", false), ("format = \"cloudevents\", batch = \"array\"", true)]
+        {
+            all = desk(&server, "", connection);
+            put(&all, &event("a"));
+            if second {
+                put(&all, &NewEvent::new("orders", &b"\0\xff"[..]).id("b"));
+            }
+            all.drain_everything();
+        }
+        judge(&all, "cloudevents", &server.taken(), &[]);
     }
 }

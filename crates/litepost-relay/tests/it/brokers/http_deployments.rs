@@ -13,24 +13,6 @@ fn desk(url: &str, keys: &str) -> Desk {
 }
 
 #[test]
-fn a_private_certificate_must_be_trusted_and_the_check_sends_no_request() {
-    let (server, certificate) = (HttpServer::start(), Certificate::new());
-    let url = format!("https://localhost:{}/ready", tls_front::front(&certificate, server.port()));
-    assert!(broken(&desk(&url, "")).contains("certificate"));
-    let wrong_file = format!(", tls_root_cert = {:?}", certificate.key());
-    assert!(broken(&desk(&url, &wrong_file)).contains("contains no certificate"));
-    let trusted = format!(", tls_root_cert = {:?}", certificate.cert());
-    let blocked = Desk::new("webhook", "", &format!("{{ url = \"{url}\"{trusted} }}"));
-    assert!(broken(&blocked).contains("allow_private_addresses"));
-    let mut desk = desk(&url, &trusted);
-    assert_eq!((broken(&desk).as_str(), server.asked()), ("", 0));
-    server.answer_next([Reply::status(204)]);
-    desk.write_many(1, 1);
-    desk.drain_everything();
-    assert_eq!(server.taken().len(), 1);
-}
-
-#[test]
 fn the_check_finds_refused_credentials() {
     let server = HttpServer::start();
     let url = server.url("/ready");
@@ -78,4 +60,26 @@ fn an_event_with_too_many_headers_is_a_dead_letter() {
         "header permanent,header permanent"
     );
     assert_eq!(server.asked(), 2);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_private_certificate_must_be_trusted_and_the_check_sends_no_request() {
+        let (server, certificate) = (HttpServer::start(), Certificate::new());
+        let url = format!("https://localhost:{}/ready", tls_front::front(&certificate, server.port()));
+        assert!(broken(&desk(&url, "")).contains("certificate"));
+        let wrong_file = format!(", tls_root_cert = {:?}", certificate.key());
+        assert!(broken(&desk(&url, &wrong_file)).contains("contains no certificate"));
+        let trusted = format!(", tls_root_cert = {:?}", certificate.cert());
+        let blocked = Desk::new("webhook", "", &format!("{{ url = \"{url}\"{trusted} }}"));
+        assert!(broken(&blocked).contains("allow_private_addresses"));
+        let mut desk = desk(&url, &trusted);
+        assert_eq!((broken(&desk).as_str(), server.asked()), ("", 0));
+        server.answer_next([Reply::status(204)]);
+        desk.write_many(1, 1);
+        desk.drain_everything();
+        assert_eq!(server.taken().len(), 1);
+    }
 }

@@ -19,21 +19,6 @@ async fn libsql_meets_none_of_the_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn postgres_meets_none_of_the_faults() {
-    all(Target::postgres()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn postgres_behind_a_pooler_meets_none_of_the_faults() {
-    all(Target::pooled_postgres()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn mariadb_meets_none_of_the_faults() {
-    all(Target::mariadb()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn sqlite_meets_none_of_the_faults() {
     all(Target::sqlite()).await;
 }
@@ -335,4 +320,23 @@ async fn fault_21_no_spelling_is_misread(target: &Target) {
     deliver(&desk, 0).await;
     let rows = target.rows(&format!("SELECT id, t, n FROM {table} ORDER BY id"));
     assert_eq!(rows, "1|VALUES (|10 2|B|20 3|it's ? :x $1|20", "{}", target.kind());
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn postgres_meets_none_of_the_faults() {
+        all(Target::postgres()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn postgres_behind_a_pooler_meets_none_of_the_faults() {
+        all(Target::pooled_postgres()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn mariadb_meets_none_of_the_faults() {
+        all(Target::mariadb()).await;
+    }
 }

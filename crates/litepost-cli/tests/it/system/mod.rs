@@ -1,0 +1,19 @@
+//! The tests of the system tier, which need servers, root or other programs.
+
+mod bench;
+mod bulk;
+mod escaping;
+#[cfg(feature = "failpoints")]
+mod failpoints;
+mod hosted;
+mod hostile_config;
+mod limits;
+mod load;
+#[cfg(feature = "failpoints")]
+mod logrotate;
+mod many_hands;
+mod mounted;
+mod pooler;
+mod portable;
+mod secrets_admin;
+mod torture;

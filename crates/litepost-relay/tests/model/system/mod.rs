@@ -1,0 +1,10 @@
+//! The plans that need PostgreSQL.
+
+mod regressions;
+
+use crate::plan::Plan;
+
+#[test]
+fn search_random_plans() {
+    crate::search(Plan::random, 2, Some(&crate::postgres()));
+}

@@ -1,0 +1,131 @@
+//! `cargo xtask release`: the checks that are too slow for `.ci/run`. Nothing is published.
+//!
+//! Invariant: every chosen part runs even if an earlier one failed, and one failed step fails the run.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+
+use crate::runners::{Build, MANIFESTS, pytest};
+use crate::shell::{command, run as sh, tee};
+use crate::summary::Summary;
+use crate::{
+    applications, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, semver, setup,
+    wheel,
+};
+
+/// Options of `cargo xtask release`.
+#[derive(clap::Args)]
+pub struct Args {
+    /// The parts to run [default: all]
+    parts: Vec<Part>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Part {
+    /// Licences, sources and advisories of the dependencies
+    Licences,
+    /// The libraries' API against the last release
+    Semver,
+    /// The API documentation and the book
+    Docs,
+    /// Gitea, Prefect, Synapse and Wagtail, moved to PostgreSQL
+    Applications,
+    /// Applications on rusqlite 0.32 and sqlx 0.8
+    Drivers,
+    /// The Python tests on each supported version that the machine has
+    Pythons,
+    /// The Debian, npm and Python packages, with a debug binary
+    Packages,
+    /// The tests in `extended` modules: AWS, long seeds and load
+    Extended,
+    /// Clippy and the other Rust tests again, with AWS and the vendored OpenSSL
+    AllFeatures,
+    /// Type checks for Windows, macOS and ARM Linux
+    Cross,
+    /// Every published crate, compiled from its package
+    Crates,
+    /// The instructions per event, against their budgets
+    Instructions,
+    /// The release artifacts, from an optimised static binary
+    Dist,
+}
+
+/// Runs the chosen parts.
+pub fn run(args: &Args) -> Result<()> {
+    setup::everything()?;
+    let mut summary = Summary::default();
+    for part in if args.parts.is_empty() { Part::value_variants() } else { &args.parts } {
+        steps(*part, &mut summary);
+    }
+    summary.close()
+}
+
+fn steps(part: Part, summary: &mut Summary) {
+    match part {
+        Part::Licences => summary.step("licences, bans, sources", dependencies),
+        Part::Semver => summary.step("semver", semver::run),
+        Part::Docs => {
+            summary.step("API documentation", api_documentation);
+            summary.step("the book", book::book);
+        }
+        Part::Applications => applications::test(summary, &[]),
+        Part::Drivers => drivers::test(summary),
+        Part::Pythons => pythons::found(summary),
+        Part::Packages => {
+            summary.tests("the Debian package", || Ok(deb::test()));
+            summary.step("the npm package", npm::test);
+            summary.step("bill of materials", sbom::test);
+            summary.step("the pure-Python wheel", wheel::test_pure);
+            summary.tests("the wheel", wheel::test);
+        }
+        Part::Extended => {
+            let differential = ["tests/test_writer_differential.py", "-k", "daemon"];
+            summary.tests("more histories beside sqloutbox", || {
+                tee(pytest(&differential)?.env("LITEPOST_SEEDS", "5..20"))
+            });
+            summary.tests("extended Rust tests", || tee(&mut Build::Full.nextest("extended")?));
+        }
+        Part::AllFeatures => {
+            summary.step("clippy, all features", || sh(&mut lint::clippy_on(Build::Full)));
+            for tier in ["base", "system"] {
+                summary.tests(&format!("{tier} tier, all features"), || tee(&mut Build::Full.nextest(tier)?));
+            }
+        }
+        Part::Cross => summary.step("other platforms", || cross::cross(&cross::Args::default())),
+        Part::Crates => summary.step("crates", package::run),
+        Part::Instructions => summary.step("instructions per event", || instructions::run(&instructions::Args::all())),
+        Part::Dist => summary.step("release artifacts", || dist::run(&dist::Args::default())),
+    }
+}
+
+fn api_documentation() -> Result<()> {
+    [Build::Full, Build::Adapters].into_iter().try_for_each(|build| {
+        sh(build.cargo(&["doc", "--no-deps", "--document-private-items"]).env("RUSTDOCFLAGS", "-D warnings"))
+    })
+}
+
+/// cargo-deny: licences, sources and known faults of every lock file.
+fn dependencies() -> Result<()> {
+    let deny = setup::deny()?;
+    let check = |options: &[&str], what: &[&str]| {
+        MANIFESTS.into_iter().try_for_each(|manifest| {
+            let scope = ["--manifest-path", manifest, "--all-features"];
+            sh(command(&deny, &scope).args(options).arg("check").args(what))
+        })
+    };
+    check(&[], &["bans", "licenses", "sources"])?;
+    let home =
+        std::env::var_os("CARGO_HOME").map(Into::into).or_else(|| std::env::home_dir().map(|home| home.join(".cargo")));
+    let databases: PathBuf = home.context("no home folder")?.join("advisory-dbs");
+    // Offline, an older copy of the advisories is better than none.
+    let fetched = command(&deny, &["fetch", "db"]).stderr(Stdio::null()).status()?.success();
+    let kept = || std::fs::read_dir(&databases).is_ok_and(|all| all.flatten().any(|entry| entry.path().is_dir()));
+    if fetched || kept() {
+        return check(&["--offline"], &["advisories"]);
+    }
+    println!("known faults of dependencies: not checked, the database of rustsec.org cannot be fetched");
+    Ok(())
+}
