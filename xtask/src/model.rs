@@ -1,18 +1,24 @@
 //! `cargo xtask model`: the seeded model test of the whole system, with more seeds than the test suite runs.
 
 use anyhow::Result;
+use clap::ValueEnum;
 
-use crate::shell::{cargo, run as sh};
+use crate::runners::Build;
+use crate::shell::tee;
+use crate::summary::Summary;
 
 /// Options of `cargo xtask model`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// How many seeds to run
+    /// How many random plans to run. A tenth as many restore plans follow, because they take longer
     #[arg(long, default_value_t = 2_000)]
     seeds: u64,
     /// The first seed; a failure prints its seed and its shortest plan
     #[arg(long, default_value_t = 0)]
     seed: u64,
+    /// Only this kind of plan, with all of the seeds
+    #[arg(long)]
+    plans: Option<Plans>,
     /// How many runs to spend on shrinking a failure
     #[arg(long, default_value_t = 150)]
     shrink: u64,
@@ -21,10 +27,29 @@ pub struct Args {
     postgres: bool,
 }
 
-/// Runs the model test.
+#[derive(Clone, Copy, ValueEnum)]
+enum Plans {
+    /// Any of the model's steps
+    Random,
+    /// One SQL destination that is often restored from its backup
+    Restore,
+}
+
+/// Runs one search after the other.
 pub fn run(args: &Args) -> Result<()> {
-    let test = if args.postgres { "postgres_agrees" } else { "sqlite_agrees" };
-    let mut model = cargo(&["test", "--workspace", "--all-features", "--test", "model", "--", "--nocapture", test]);
-    model.env("MODEL_SHRINK", args.shrink.to_string());
-    sh(model.env("MODEL_SEEDS", args.seeds.to_string()).env("MODEL_SEED", args.seed.to_string()))
+    let searches = match args.plans {
+        None => vec![("random", args.seeds), ("restore", args.seeds.div_ceil(10))],
+        Some(Plans::Random) => vec![("random", args.seeds)],
+        Some(Plans::Restore) => vec![("restore", args.seeds)],
+    };
+    let store = if args.postgres { "postgres" } else { "sqlite" };
+    let mut summary = Summary::default();
+    for (plans, seeds) in searches {
+        let mut model = Build::Usual.cargo(&["test", "--test", "model"]);
+        model.args(["--", "--nocapture", "--exact", &format!("extended::search_{plans}_plans_in_{store}")]);
+        let settings = [("MODEL_SEED", args.seed), ("MODEL_SEEDS", seeds), ("MODEL_SHRINK", args.shrink)];
+        model.envs(settings.map(|(name, value)| (name, value.to_string())));
+        summary.tests(&format!("{seeds} {plans} plans"), || tee(&mut model));
+    }
+    summary.close()
 }
