@@ -253,6 +253,9 @@ PYTHON
   stock bolt 6
 }
 
+# Later releases reuse the functions.
+[ "${BASH_SOURCE[0]}" = "$0" ] || return 0
+
 fixture sqlite-outbox outbox shop.db
 fixture postgres-outbox postgres_outbox
 fixture postgres-ledger postgres_ledger

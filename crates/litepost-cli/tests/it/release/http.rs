@@ -53,11 +53,10 @@ fn released_routes_remain() {
             let words: Vec<&str> = step.splitn(4, ' ').collect();
             let (status, method, path) = (words[0], words[1], words[2]);
             let mut response = String::new();
-            // A read gives up after a few seconds, which a busy machine can exceed.
             until(&step, || {
                 response = if method == "GET" { daemon.get(path) } else { post(&daemon, path, words[3]) };
                 // The history gets its first point after some seconds.
-                !response.is_empty() && !response.contains(r#""points":[]"#)
+                !response.contains(r#""points":[]"#)
             });
             let expected = |code| response.starts_with(&format!("HTTP/1.1 {code} "));
             assert!(status.split('|').any(expected), "{step}: {response}");

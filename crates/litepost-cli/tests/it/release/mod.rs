@@ -1,10 +1,11 @@
 //! Compatibility with earlier releases: their files open whole, and their interfaces remain.
 
 mod data;
-mod external;
 mod http;
 mod interfaces;
 mod second;
+mod system;
+mod third;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;

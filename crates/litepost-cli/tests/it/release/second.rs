@@ -1,12 +1,15 @@
-//! Files written by 0.1.1 open with the current code, and delivery finishes with nothing lost or repeated.
+//! Files written by 0.1.1 and 0.1.2 open with the current code, and delivery finishes with nothing lost or repeated.
 //!
 //! `tests/release/record-0.1.1.sh` shows what each installation holds.
 
+use litepost::schema::SchemaState;
 use serde_json::{Value, json};
 
 use super::data::{deliver, ids, lines, stock, text};
 use super::{execute, installation};
-use crate::support::{Place, column};
+use crate::support::{Answer, Place, column};
+
+const RELEASES: [&str; 2] = ["0.1.1", "0.1.2"];
 
 /// Finishes the delivery of the script's `outbox` installation, in either store.
 pub(super) fn finish_outbox(place: &Place) {
@@ -52,71 +55,104 @@ pub(super) fn finish_outbox(place: &Place) {
 }
 
 #[test]
-fn events_set_aside_in_format_2_are_delivered() {
-    for migrates in [false, true] {
-        let place = installation("0.1.1/sqlite-outbox");
-        assert_eq!(
-            text(&place, "shop.db", "SELECT group_concat(id, ' ') FROM (SELECT id FROM litepost_aside ORDER BY seq)"),
-            "held-2 held-3 email-1 email-2 coupon-2 invoice-1 refund-1 due future refund-2"
-        );
-        if migrates {
-            place.good(&["migrate"]);
+fn events_set_aside_are_delivered() {
+    for release in RELEASES {
+        for migrates in [false, true] {
+            let place = installation(&format!("{release}/sqlite-outbox"));
+            assert_eq!(
+                text(
+                    &place,
+                    "shop.db",
+                    "SELECT group_concat(id, ' ') FROM (SELECT id FROM litepost_aside ORDER BY seq)"
+                ),
+                "held-2 held-3 email-1 email-2 coupon-2 invoice-1 refund-1 due future refund-2"
+            );
+            if migrates {
+                place.good(&["migrate"]);
+            }
+            finish_outbox(&place);
         }
-        finish_outbox(&place);
     }
 }
 
 #[test]
 fn a_replica_resumes_its_first_copy() {
-    let place = installation("0.1.1/replica");
-    assert_eq!(column(&place.path("copy.db"), "SELECT count(*) FROM files"), [12]);
-    // The released triggers log this change. The destination's own change shows whether its rows are copied again.
-    execute(&place, "shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
-    execute(&place, "copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
-    place.good(&["run", "--until-idle"]);
-    let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
-    assert_eq!(text(&place, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
-    let users = "SELECT group_concat(name || visits, ' ') FROM (SELECT * FROM users ORDER BY name)";
-    assert_eq!(text(&place, "copy.db", users), "ada1 bob3");
-    assert_eq!(text(&place, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"), "name,visits");
-    execute(&place, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
-    place.good(&["replicate", "--config", "litepost.toml", "--verify"]);
-    let source = rusqlite::Connection::open(place.path("shop.db")).unwrap();
-    assert_eq!(litepost::schema::version(&source).unwrap(), litepost::schema::SchemaState::Older(2));
+    for release in RELEASES {
+        let place = installation(&format!("{release}/replica"));
+        assert_eq!(column(&place.path("copy.db"), "SELECT count(*) FROM files"), [12]);
+        // The released triggers log this change. The destination's own change shows whether its rows are copied again.
+        execute(&place, "shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
+        execute(&place, "copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
+        place.good(&["run", "--until-idle"]);
+        let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
+        assert_eq!(text(&place, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
+        let users = "SELECT group_concat(name || visits, ' ') FROM (SELECT * FROM users ORDER BY name)";
+        assert_eq!(text(&place, "copy.db", users), "ada1 bob3");
+        assert_eq!(text(&place, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"), "name,visits");
+        execute(&place, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
+        place.good(&["replicate", "--config", "litepost.toml", "--verify"]);
+        let source = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+        let (SchemaState::Older(format) | SchemaState::Current(format)) = litepost::schema::version(&source).unwrap()
+        else {
+            panic!("the schema is not a released one");
+        };
+        assert_eq!(format, if release == "0.1.1" { 2 } else { 3 }, "a replica does not migrate its source");
+    }
 }
 
 /// These definitions are in Rust source, which has no checksum. Like a ledger's, they apply only to new destinations.
 #[test]
 fn a_new_replica_gets_the_released_state_tables() {
-    let (released, place) = (installation("0.1.1/replica"), Place::new());
-    execute(&place, "shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
-    place.good(&["replicate", "shop.db", "copy.db", "--until-idle"]);
-    let sql = "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema WHERE name GLOB 'litepost*' ORDER BY name)";
-    assert_eq!(text(&place, "copy.db", sql), text(&released, "copy.db", sql));
+    for release in RELEASES {
+        let (released, place) = (installation(&format!("{release}/replica")), Place::new());
+        execute(&place, "shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
+        place.good(&["replicate", "shop.db", "copy.db", "--until-idle"]);
+        let sql =
+            "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema WHERE name GLOB 'litepost*' ORDER BY name)";
+        assert_eq!(text(&place, "copy.db", sql), text(&released, "copy.db", sql));
+    }
 }
 
 #[test]
 fn change_triggers_keep_capturing() {
-    let place = installation("0.1.1/changes");
-    execute(&place, "shop.db", "INSERT INTO orders VALUES (2, 1.5)");
-    place.good(&["run", "--until-idle"]);
-    execute(&place, "shop.db", "DELETE FROM orders WHERE id = 1; DELETE FROM users");
-    place.good(&["run", "--until-idle"]);
-    let changes = |topic| -> Value {
-        let change = |event: &Value| json!(["op", "before", "after"].map(|field| &event["payload"][field]));
-        lines(&place, topic).iter().map(change).collect()
-    };
-    let order = |id: i64, total: f64| json!({ "id": id, "total": total });
-    assert_eq!(
-        changes("shop.orders"),
-        json!([
-            ["c", null, order(1, 9.5)],
-            ["u", order(1, 9.5), order(1, 10.5)],
-            ["c", null, order(2, 1.5)],
-            ["d", order(1, 10.5), null],
-        ])
-    );
-    let ada = json!({ "name": "ada", "photo": "AP8=" });
-    assert_eq!(changes("people"), json!([["c", null, ada], ["d", ada, null]]));
-    place.good(&["verify"]);
+    for release in RELEASES {
+        let place = installation(&format!("{release}/changes"));
+        execute(&place, "shop.db", "INSERT INTO orders VALUES (2, 1.5)");
+        place.good(&["run", "--until-idle"]);
+        execute(&place, "shop.db", "DELETE FROM orders WHERE id = 1; DELETE FROM users");
+        place.good(&["run", "--until-idle"]);
+        let changes = |topic| -> Value {
+            let change = |event: &Value| json!(["op", "before", "after"].map(|field| &event["payload"][field]));
+            lines(&place, topic).iter().map(change).collect()
+        };
+        let order = |id: i64, total: f64| json!({ "id": id, "total": total });
+        assert_eq!(
+            changes("shop.orders"),
+            json!([
+                ["c", null, order(1, 9.5)],
+                ["u", order(1, 9.5), order(1, 10.5)],
+                ["c", null, order(2, 1.5)],
+                ["d", order(1, 10.5), null],
+            ])
+        );
+        let ada = json!({ "name": "ada", "photo": "AP8=" });
+        assert_eq!(changes("people"), json!([["c", null, ada], ["d", ada, null]]));
+        place.good(&["verify"]);
+    }
+}
+
+#[test]
+fn a_writer_journal_prevents_repeats() {
+    for release in RELEASES {
+        let place = installation(&format!("{release}/writer"));
+        let rows = || ["bolt", "counter", "last"].map(|item| stock(&place, item));
+        assert_eq!(rows(), ["1,2,3,4,5", "1", ""]);
+        let mut run = place.command(&["run", "--until-idle"]);
+        run.env("PYTHONPATH", litepost_testkit::release::path("clients/python/src"));
+        let answer = Answer::of(run.output().unwrap());
+        assert_eq!(answer.code, 0, "{answer:#?}");
+        assert_eq!(rows(), ["1,2,3,4,5,6", "1", "1"]);
+        let numbers = "SELECT count(*) || ' ' || count(DISTINCT nullif(outbox_seq, 0)) FROM stock";
+        assert_eq!(text(&place, "warehouse.db", numbers), "8 8", "each row has a number of its own");
+    }
 }

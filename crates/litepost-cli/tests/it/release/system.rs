@@ -1,15 +1,15 @@
-//! The installations of 0.1.1 that need a server or Python.
+//! The stored installations that need a server.
 
 use std::collections::BTreeSet;
 
 use litepost_testkit::release::assert_kept;
 use litepost_testkit::servers::{MariaDb, Postgres};
 
-use super::data::{stock, text};
 use super::interfaces::json_fields;
 use super::second::finish_outbox;
+use super::third::{Warehouse, check_history, finish_cancelled};
 use super::{execute, installation, scenarios};
-use crate::support::{Answer, Place};
+use crate::support::Place;
 
 /// An installation whose dump is restored into `server`, in place of what was there.
 fn in_postgres(server: &Postgres, name: &str, dump: &str) -> Place {
@@ -21,7 +21,11 @@ fn in_postgres(server: &Postgres, name: &str, dump: &str) -> Place {
 }
 
 fn postgres_outbox(server: &Postgres) -> Place {
-    let place = in_postgres(server, "0.1.1/postgres-outbox", "outbox.sql");
+    outbox_in_postgres(server, "0.1.1/postgres-outbox")
+}
+
+fn outbox_in_postgres(server: &Postgres, name: &str) -> Place {
+    let place = in_postgres(server, name, "outbox.sql");
     // An upgrade keeps the database and a test restores it, so give it the mark that the release would have written.
     server.psql("UPDATE litepost_meta SET value = litepost_mark() WHERE name = 'file_mark'");
     place
@@ -61,7 +65,7 @@ fn released_json_fields_remain_in_postgres() {
 
 /// bolt 2, nut 2 and late 1 were applied after the cursor was last saved. The key `blocked` waits for its item.
 fn finish_ledger(place: &Place, sql: impl Fn(&str) -> String) {
-    let rows = || sql("SELECT concat(item, n) FROM stock ORDER BY item, id").replace('\n', " ");
+    let rows = || sql(ROWS).replace('\n', " ");
     assert_eq!(rows(), "bolt1 bolt2 late1 nut1 nut2");
     sql("INSERT INTO items VALUES ('blocked')");
     place.good(&["run", "--until-idle"]);
@@ -86,20 +90,6 @@ fn a_mysql_ledger_prevents_repeats() {
 }
 
 #[test]
-fn a_writer_journal_prevents_repeats() {
-    let place = installation("0.1.1/writer");
-    let rows = || ["bolt", "counter", "last"].map(|item| stock(&place, item));
-    assert_eq!(rows(), ["1,2,3,4,5", "1", ""]);
-    let mut run = place.command(&["run", "--until-idle"]);
-    run.env("PYTHONPATH", litepost_testkit::release::path("clients/python/src"));
-    let answer = Answer::of(run.output().unwrap());
-    assert_eq!(answer.code, 0, "{answer:#?}");
-    assert_eq!(rows(), ["1,2,3,4,5,6", "1", "1"]);
-    let numbers = "SELECT count(*) || ' ' || count(DISTINCT nullif(outbox_seq, 0)) FROM stock";
-    assert_eq!(text(&place, "warehouse.db", numbers), "8 8", "each row has a number of its own");
-}
-
-#[test]
 fn a_newer_schema_with_the_same_contract_admits_only_enqueue() {
     let migration = "INSERT INTO litepost_schema VALUES (99, 0, 'later'); \
                      INSERT INTO litepost_meta VALUES ('min_producer_version_99', '1')";
@@ -113,4 +103,61 @@ fn a_newer_schema_with_the_same_contract_admits_only_enqueue() {
             assert!(place.bad(1, command).contains("schema version 99"), "{command:?}");
         }
     }
+}
+
+#[test]
+fn a_postgres_outbox_of_format_2_is_delivered() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    for migrates in [false, true] {
+        let place = outbox_in_postgres(&server, "0.1.2/postgres-outbox");
+        if migrates {
+            place.good(&["migrate"]);
+        }
+        finish_outbox(&place);
+    }
+    finish_cancelled(&outbox_in_postgres(&server, "0.1.2/postgres-cancelled"));
+}
+
+const ROWS: &str = "SELECT concat(item, n) FROM stock ORDER BY item, id";
+
+impl Warehouse for Postgres {
+    fn install(&self, backup: &str) -> Place {
+        in_postgres(self, "0.1.2/postgres-ledger", &format!("{backup}.sql"))
+    }
+
+    fn execute(&self, _: &Place, sql: &str) {
+        self.psql(sql);
+    }
+
+    fn rows(&self, _: &Place) -> String {
+        self.psql(ROWS).replace('\n', " ")
+    }
+}
+
+impl Warehouse for MariaDb {
+    fn install(&self, backup: &str) -> Place {
+        let place = installation("0.1.2/mysql-ledger");
+        self.sql("DROP DATABASE litepost; CREATE DATABASE litepost CHARACTER SET utf8mb4");
+        self.sql(&std::fs::read_to_string(place.path(&format!("{backup}.sql"))).unwrap());
+        place.write(".env", format!("DATABASE_URL={}\n", self.url()));
+        place
+    }
+
+    fn execute(&self, _: &Place, sql: &str) {
+        self.sql(sql);
+    }
+
+    fn rows(&self, _: &Place) -> String {
+        self.sql(ROWS).replace('\n', " ")
+    }
+}
+
+#[test]
+fn a_postgres_ledger_keeps_its_history() {
+    check_history(&Postgres::start_with(&["fsync=off"]));
+}
+
+#[test]
+fn a_mysql_ledger_keeps_its_history() {
+    check_history(&MariaDb::start());
 }
