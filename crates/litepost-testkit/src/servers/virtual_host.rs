@@ -4,14 +4,13 @@
 
 use std::path::Path;
 
-use serde_json::json;
-
 use super::RabbitMq;
 
 /// Creating one later would need the management plugin or another Erlang VM.
 const HOSTS: u32 = 40;
 /// The server's default is 128 MiB.
 const LIMIT: &str = "max_message_size = 2097152";
+const USER: &str = r#"{"name": "guest", "password": "guest", "tags": "administrator"}"#;
 
 /// A server with empty virtual hosts, which other processes find through [`SharedRabbitMq::VARIABLE`].
 #[derive(Debug)]
@@ -31,15 +30,17 @@ impl SharedRabbitMq {
     /// As [`RabbitMq::start`].
     pub fn start() -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        let hosts = || (0..HOSTS).map(|number| format!("test{number}"));
-        let allow = |host| json!({ "user": "guest", "vhost": host, "configure": ".*", "write": ".*", "read": ".*" });
-        let definitions = json!({
-            "users": [{ "name": "guest", "password": "guest", "tags": "administrator" }],
-            "vhosts": hosts().map(|host| json!({ "name": host })).collect::<Vec<_>>(),
-            "permissions": hosts().map(allow).collect::<Vec<_>>(),
-        });
+        // The adapters' tests include this module, and have no JSON library.
+        let each_host = |object: &str| -> String {
+            (0..HOSTS).map(|number| object.replace("HOST", &format!("test{number}"))).collect::<Vec<_>>().join(",")
+        };
+        let definitions = format!(
+            r#"{{"users": [{USER}], "vhosts": [{}], "permissions": [{}]}}"#,
+            each_host(r#"{"name": "HOST"}"#),
+            each_host(r#"{"user": "guest", "vhost": "HOST", "configure": ".*", "write": ".*", "read": ".*"}"#),
+        );
         let file = folder.path().join("definitions.json");
-        std::fs::write(&file, definitions.to_string()).expect("a writable folder");
+        std::fs::write(&file, definitions).expect("a writable folder");
         Self { server: RabbitMq::start_with(&format!("{LIMIT}\nload_definitions = {}", file.display())), folder }
     }
 
