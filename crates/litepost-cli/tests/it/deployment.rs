@@ -184,37 +184,42 @@ fn sqlite_urls_name_files_and_other_urls_are_refused() {
     }
 }
 
-#[cfg(target_os = "linux")]
-#[test]
-fn other_users_leave_no_file_that_the_application_cannot_write() {
-    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
-    use std::os::unix::process::CommandExt as _;
+mod system {
+    use super::*;
 
-    const APP: u32 = 61_001;
-    assert!(rustix::process::geteuid().is_root(), "this test changes users, so it must run as root");
-    let place = shop("data/shop.db", AUDIT);
-    let chmod = |name, mode| std::fs::set_permissions(place.path(name), std::fs::Permissions::from_mode(mode)).unwrap();
-    chown(place.folder(), Some(APP), Some(APP)).unwrap();
-    place.good(&["migrate"]);
-    place.good(&["status"]);
-    for name in ["data", "data/shop.db", "data/shop.db-wal", "data/shop.db-shm"] {
-        assert_eq!(place.path(name).metadata().unwrap().uid(), APP, "{name}");
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn other_users_leave_no_file_that_the_application_cannot_write() {
+        use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+        use std::os::unix::process::CommandExt as _;
+
+        const APP: u32 = 61_001;
+        assert!(rustix::process::geteuid().is_root(), "this test changes users, so it must run as root");
+        let place = shop("data/shop.db", AUDIT);
+        let chmod =
+            |name, mode| std::fs::set_permissions(place.path(name), std::fs::Permissions::from_mode(mode)).unwrap();
+        chown(place.folder(), Some(APP), Some(APP)).unwrap();
+        place.good(&["migrate"]);
+        place.good(&["status"]);
+        for name in ["data", "data/shop.db", "data/shop.db-wal", "data/shop.db-shm"] {
+            assert_eq!(place.path(name).metadata().unwrap().uid(), APP, "{name}");
+        }
+        execute(&place, "data/shop.db", "CREATE TABLE orders (id)");
+        chmod("", 0o775);
+        chmod("data", 0o775);
+        let binary = place.path("litepost");
+        let built = env!("CARGO_BIN_EXE_litepost");
+        std::fs::hard_link(built, &binary).or_else(|_| std::fs::copy(built, &binary).map(drop)).unwrap();
+        let status = || {
+            let mut command = std::process::Command::new(&binary);
+            crate::support::Answer::of(
+                command.arg("status").current_dir(place.folder()).uid(APP + 1).gid(APP).output().unwrap(),
+            )
+        };
+        let refused = status();
+        assert!(refused.code == 1 && refused.stderr.contains("belongs to user 61001"), "{refused:?}");
+        assert!(!place.path("data/shop.db-shm").exists());
+        chmod("data/shop.db", 0o664);
+        assert_eq!(status().code, 0);
     }
-    execute(&place, "data/shop.db", "CREATE TABLE orders (id)");
-    chmod("", 0o775);
-    chmod("data", 0o775);
-    let binary = place.path("litepost");
-    let built = env!("CARGO_BIN_EXE_litepost");
-    std::fs::hard_link(built, &binary).or_else(|_| std::fs::copy(built, &binary).map(drop)).unwrap();
-    let status = || {
-        let mut command = std::process::Command::new(&binary);
-        crate::support::Answer::of(
-            command.arg("status").current_dir(place.folder()).uid(APP + 1).gid(APP).output().unwrap(),
-        )
-    };
-    let refused = status();
-    assert!(refused.code == 1 && refused.stderr.contains("belongs to user 61001"), "{refused:?}");
-    assert!(!place.path("data/shop.db-shm").exists());
-    chmod("data/shop.db", 0o664);
-    assert_eq!(status().code, 0);
 }

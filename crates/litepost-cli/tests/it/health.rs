@@ -17,37 +17,6 @@ fn with_site(place: &Place, test: impl FnOnce(&Site<'_>)) {
     test(&Site { command: &|arguments| place.command(arguments), configure: &configure, directory: place.folder() });
 }
 
-#[test]
-fn every_surface_reports_each_incident() {
-    for incident in &INCIDENTS {
-        with_site(&Place::new(), |site| incident.check(site));
-    }
-}
-
-#[test]
-fn every_surface_reports_a_copied_database() {
-    let place = Place::new();
-    with_site(&place, |site| {
-        site.prepare("");
-        site.insert(1);
-        site.good(&["run", "--until-idle"]);
-        site.insert(2);
-        std::fs::rename(place.path("data"), place.path("original")).unwrap();
-        std::fs::create_dir(place.path("data")).unwrap();
-        let original = rusqlite::Connection::open(place.path("original/shop.db")).unwrap();
-        original.execute("VACUUM INTO ?1", [place.path("data/shop.db").to_str()]).unwrap();
-        let expected = Expected {
-            condition: "stopped",
-            problems: &["copied"],
-            cause: "is a copy of another outbox",
-            is_ready: false,
-            alerts: &["LitepostStalled"],
-            logged: Some(("ERROR", "copy")),
-        };
-        site.assert_reports(&site.relay(), &expected);
-    });
-}
-
 mod system {
     use super::*;
 
@@ -101,5 +70,36 @@ mod system {
             until("delivery resumes", || column(&database, "SELECT acked FROM litepost_cursor") == [2]);
         });
         assert!(Command::new("umount").arg("--lazy").arg(&disk).status().unwrap().success());
+    }
+
+    #[test]
+    fn every_surface_reports_each_incident() {
+        for incident in &INCIDENTS {
+            with_site(&Place::new(), |site| incident.check(site));
+        }
+    }
+
+    #[test]
+    fn every_surface_reports_a_copied_database() {
+        let place = Place::new();
+        with_site(&place, |site| {
+            site.prepare("");
+            site.insert(1);
+            site.good(&["run", "--until-idle"]);
+            site.insert(2);
+            std::fs::rename(place.path("data"), place.path("original")).unwrap();
+            std::fs::create_dir(place.path("data")).unwrap();
+            let original = rusqlite::Connection::open(place.path("original/shop.db")).unwrap();
+            original.execute("VACUUM INTO ?1", [place.path("data/shop.db").to_str()]).unwrap();
+            let expected = Expected {
+                condition: "stopped",
+                problems: &["copied"],
+                cause: "is a copy of another outbox",
+                is_ready: false,
+                alerts: &["LitepostStalled"],
+                logged: Some(("ERROR", "copy")),
+            };
+            site.assert_reports(&site.relay(), &expected);
+        });
     }
 }
