@@ -1,6 +1,6 @@
 //! The tests that start a MariaDB, with Oracle's MySQL in its place.
 //!
-//! Called by people (`cargo xtask mysql`): no distribution that the other tests run on has its packages. Invariants: no test
+//! Called by people (`cargo xtask mysql`); the system tier uses MySQL only where the two differ. Invariants: no test
 //! that starts that server is left out (one here looks for them); MySQL is installed in the target folder only.
 
 use std::path::PathBuf;
@@ -15,6 +15,8 @@ use crate::{crash, setup};
 
 /// What names the folder of MySQL's programs; the test kit starts them when it is set.
 const VARIABLE: &str = "LITEPOST_TEST_MYSQL_BIN";
+/// The release that the system tier uses. The test kit looks for its folder.
+pub const RELEASE: &str = "9.6.0";
 /// Every test that starts the server has one of these in its name.
 const WORDS: [&str; 8] =
     ["events_table::", "restored::", "mysql", "mariadb", "ledgers::", "secret", "dependent::", "renamed::"];
@@ -23,7 +25,7 @@ const WORDS: [&str; 8] =
 #[derive(clap::Args)]
 pub struct Args {
     /// The release to install from conda-forge when `LITEPOST_TEST_MYSQL_BIN` names no folder
-    #[arg(long, default_value = "9.6.0")]
+    #[arg(long, default_value = RELEASE)]
     release: String,
 }
 
@@ -43,7 +45,7 @@ pub fn run(args: &Args) -> Result<()> {
 }
 
 /// The folder with `mysqld`: the one that the variable names, or a package of conda-forge below the target folder.
-fn programs(release: &str) -> Result<PathBuf> {
+pub fn programs(release: &str) -> Result<PathBuf> {
     if let Some(folder) = std::env::var_os(VARIABLE) {
         return Ok(folder.into());
     }

@@ -172,6 +172,7 @@ fn packages() -> Result<()> {
     venv("consumers")?;
     venv("binaries")?;
     litestream()?;
+    crate::mysql::programs(crate::mysql::RELEASE)?;
     if root().join(PYTHON_CLIENT).is_file() {
         python_client()?;
         crate::pythons::django_6()?;

@@ -31,7 +31,20 @@ impl MariaDb {
     /// # Panics
     /// When MariaDB is not installed or does not start: a test must not pass without its server.
     pub fn start() -> Self {
-        on_free_port(|port| Self::try_start(port, None))
+        on_free_port(|port| Self::try_start(port, None, &Programs::find()))
+    }
+
+    /// Starts Oracle's MySQL: the one that `cargo xtask setup` installs, unless `LITEPOST_TEST_MYSQL_BIN` names another.
+    ///
+    /// # Panics
+    /// As [`MariaDb::start`].
+    pub fn start_mysql() -> Self {
+        let installed = || {
+            let own = std::env::current_exe().ok()?;
+            own.ancestors().map(|folder| folder.join("conda-mysql-server-9.6.0/bin")).find(|bin| bin.exists())
+        };
+        let bin = chosen_mysql().or_else(installed).expect("MySQL is not installed: run `cargo xtask setup`");
+        on_free_port(|port| Self::try_start(port, None, &Programs::of_mysql(&bin)))
     }
 
     /// Starts a server that speaks TLS with this certificate.
@@ -39,7 +52,7 @@ impl MariaDb {
     /// # Panics
     /// As [`MariaDb::start`].
     pub fn start_tls(certificate: &Certificate) -> Self {
-        on_free_port(|port| Self::try_start(port, Some(certificate)))
+        on_free_port(|port| Self::try_start(port, Some(certificate), &Programs::find()))
     }
 
     /// Whether it is a MySQL, for the few tests whose answer is another one there.
@@ -89,7 +102,7 @@ impl MariaDb {
         self.socket.with_file_name("tmp")
     }
 
-    fn try_start(port: u16, certificate: Option<&Certificate>) -> Option<Self> {
+    fn try_start(port: u16, certificate: Option<&Certificate>, programs: &Programs) -> Option<Self> {
         let folder = new_folder("litepost-mariadb-");
         let root = is_root();
         let temporary = folder.join("tmp");
@@ -99,10 +112,9 @@ impl MariaDb {
         }
         let [data, temporary] =
             [("datadir", folder.join("data")), ("tmpdir", temporary)].map(|(o, f)| format!("--{o}={}", f.display()));
-        let programs = Programs::find();
         template::copy(&programs.server, "mysql", &folder.join("data"), |data| {
             let arguments = programs.installing(&format!("--datadir={}", data.display()), &temporary);
-            run(&as_server(root, &programs.install, &arguments));
+            run(&programs.command(root, &programs.install, &arguments));
         });
         let socket = folder.join("mysqld.sock");
         let mut arguments = server_arguments(&data, &temporary, &socket, port).to_vec();
@@ -115,7 +127,7 @@ impl MariaDb {
                 "--require-secure-transport=on".into(),
             ]);
         }
-        let server = Supervised::start("TERM", &folder, &as_server(root, &programs.server, &arguments));
+        let server = Supervised::start("TERM", &folder, &programs.command(root, &programs.server, &arguments));
         let started = Self { port, socket, server, mysql: programs.mysql };
         if !started.is_up() {
             return None;
@@ -147,6 +159,10 @@ impl MariaDb {
     }
 }
 
+fn chosen_mysql() -> Option<PathBuf> {
+    std::env::var_os("LITEPOST_TEST_MYSQL_BIN").map(PathBuf::from)
+}
+
 /// What makes a server's files, what serves them, and what only that server wants to be told.
 struct Programs {
     mysql: bool,
@@ -158,7 +174,7 @@ struct Programs {
 impl Programs {
     /// MariaDB's; or MySQL's, from the folder that `LITEPOST_TEST_MYSQL_BIN` names.
     fn find() -> Self {
-        let Some(bin) = std::env::var_os("LITEPOST_TEST_MYSQL_BIN").map(PathBuf::from) else {
+        let Some(bin) = chosen_mysql() else {
             return Self {
                 mysql: false,
                 install: "mariadb-install-db".into(),
@@ -166,11 +182,22 @@ impl Programs {
                 own: Vec::new(),
             };
         };
+        Self::of_mysql(&bin)
+    }
+
+    fn of_mysql(bin: &Path) -> Self {
         let server = bin.join("mysqld").display().to_string();
         // It listens for another protocol as well, on a port of its own. And not every build finds its messages by itself.
         let messages = bin.with_file_name("share").join("mysql");
         let own = vec!["--mysqlx=OFF".into(), format!("--lc-messages-dir={}", messages.display())];
         Self { mysql: true, install: server.clone(), server, own }
+    }
+
+    /// MySQL's programs are in the build directory, which the user `mysql` may not be able to read.
+    fn command(&self, root: bool, program: &str, arguments: &[String]) -> Vec<String> {
+        let mut command = as_server(root && !self.mysql, program, arguments);
+        command.extend((root && self.mysql).then(|| "--user=root".to_owned()));
+        command
     }
 
     /// The arguments with which the files are made, root without a password.
