@@ -49,9 +49,9 @@ pub(super) struct Server {
 impl Server {
     /// Reads the connection's settings and changes none. A transaction may wait, or be silent, for `seconds`.
     pub(super) async fn ask(conn: &mut Conn, seconds: u64) -> Result<Self, Error> {
-        let facts = "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0";
-        let found: Option<(String, u64, String, u64)> = conn.query_first(facts).await?;
-        let (mode, max_allowed_packet, version, id) = found.unwrap_or_default();
+        let facts = "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0, @@collation_database";
+        let found: Option<(String, u64, String, u64, String)> = conn.query_first(facts).await?;
+        let (mode, max_allowed_packet, version, id, collation) = found.unwrap_or_default();
         let is_direct = id == u64::from(conn.id());
         // Strict, so that a value is stored as it is or refused.
         let strict = format!("'{mode},STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'").replace("',", "'");
@@ -69,14 +69,15 @@ impl Server {
         settings.extend(timeouts.iter().map(|name| (*name, seconds.to_string())));
         // `init_connect` may override what the handshake asks for.
         settings.extend(["character_set_client", "character_set_results"].map(|name| (name, "'utf8mb4'".into())));
-        settings.push(("collation_connection", "'utf8mb4_general_ci'".into()));
+        // Text that a statement computes has this collation, and cannot be compared with a column that has another.
+        let collation = if collation.starts_with("utf8mb4_") { collation.as_str() } else { "utf8mb4_general_ci" };
+        settings.push(("collation_connection", My::from(collation).as_sql(true)));
         let names: Vec<String> = settings.iter().map(|(name, _)| format!("@@{name}")).collect();
         let before: Option<Row> = conn.query_first(format!("SELECT {}", names.join(", "))).await?;
         let (mut set, mut reset) = (Vec::new(), Vec::new());
         for ((name, ours), theirs) in settings.iter().zip(before.map(Row::unwrap).unwrap_or_default()) {
             let theirs = literal(&theirs);
-            // Any collation of utf8mb4 will do.
-            if !(ours.starts_with("'utf8mb4") && theirs.starts_with("'utf8mb4")) {
+            if !(ours.starts_with("'utf8mb4") && *ours == theirs) {
                 set.push(format!("{name} = {ours}"));
                 reset.push(format!("{name} = {theirs}"));
             }
