@@ -23,10 +23,10 @@ const COPY: &str = "shop.copy";
 const AUDIT: &str = "shop.audit";
 
 /// Numbers from a seed, so that a failure can be repeated.
-struct Dice(u64);
+pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {
-    fn below(&mut self, n: i64) -> i64 {
+    pub(crate) fn below(&mut self, n: i64) -> i64 {
         // SplitMix64 (Steele, Lea, Flood).
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

@@ -46,6 +46,10 @@ impl Target {
         Self::MariaDb(MariaDb::start())
     }
 
+    pub(crate) fn mysql() -> Self {
+        Self::MariaDb(MariaDb::start_mysql())
+    }
+
     /// Each of them, one after the other.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         [Self::sqlite, Self::libsql, Self::postgres, Self::pooled_postgres, Self::mariadb]

@@ -17,6 +17,8 @@ mod in_turn;
 pub(crate) mod ledgers;
 #[cfg(all(feature = "kafka", feature = "amqp", feature = "mqtt"))]
 mod look;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod mixed_types;
 #[cfg(feature = "mysql")]
 mod mysql;
 #[cfg(all(feature = "mysql", feature = "postgres"))]

@@ -158,7 +158,7 @@ impl MySqlSession {
             let joined =
                 first.text.insert.as_ref().filter(|_| rows > 1).map(|s| s.with_rows(rows, |out, _| out.push('?')));
             let sql = joined.as_deref().unwrap_or(&first.text.sql);
-            self.prepare(sql, first).await.map_err(|fault| of_step(fault, at))?;
+            self.prepare(sql, first, &values).await.map_err(|fault| of_step(fault, at))?;
             self.exec(sql, values).await.map_err(|fault| of_step(fault, at))?;
             let conn = self.conn().map_err(whole)?;
             if conn.get_warnings() > 0 && ignore::is_in(&first.text.sql) {
@@ -177,10 +177,10 @@ impl MySqlSession {
     }
 
     /// Only a direct MariaDB keeps statements across transactions.
-    async fn prepare(&mut self, sql: &str, step: &Planned) -> Result<(), Fault> {
+    async fn prepare(&mut self, sql: &str, step: &Planned, values: &[My]) -> Result<(), Fault> {
         let Some(conn) = &mut self.conn else { return Err(closed()) };
         if self.compound.is_none() {
-            let statement = self.prepared.add(conn, sql, step).await?;
+            let statement = self.prepared.add(conn, sql, step, values).await?;
             self.tables.check_spelling(step, statement.params()).map_err(Fault::Rejected)?;
         }
         Ok(())
