@@ -188,6 +188,11 @@ fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<Str
     clauses
 }
 
+/// What follows the name in `CREATE TABLE … AS SELECT`, for a copy of the table. Even a temporary one may need a key.
+pub(super) fn copy_key(engine: &Engine, layout: &Layout) -> String {
+    if engine.requires_key { format!(" (PRIMARY KEY ({}))", engine.list(layout.key_names())) } else { String::new() }
+}
+
 /// Saves the values of the columns that the source does not have, and restores them to the rows that are copied again.
 fn keep_values(engine: &Engine, layout: &Layout, reset: &mut Reset) {
     let kept: Vec<&str> =
@@ -212,8 +217,8 @@ fn keep_values(engine: &Engine, layout: &Layout, reset: &mut Reset) {
     };
     let columns = engine.list(layout.key_names().iter().chain(&kept));
     let drop = format!("DROP {temporary}TABLE IF EXISTS {saved}");
-    reset
-        .setup
-        .splice(0..0, [drop.clone(), format!("CREATE {temporary}TABLE {saved} AS SELECT {columns} FROM {from}")]);
+    let key = copy_key(engine, layout);
+    let create = format!("CREATE {temporary}TABLE {saved}{key} AS SELECT {columns} FROM {from}");
+    reset.setup.splice(0..0, [drop.clone(), create]);
     reset.finish.extend([update, drop]);
 }

@@ -17,6 +17,7 @@ const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "
 
 /// The properties of a connected server.
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct Engine {
     pub(super) dialect: Dialect,
     /// What precedes a table's name: PostgreSQL's quoted schema and a dot.
@@ -30,6 +31,8 @@ pub(super) struct Engine {
     pub(super) collation: &'static str,
     /// The largest statement that the server accepts, in bytes.
     pub(super) statement_max: usize,
+    /// Whether the server refuses a table without a primary key.
+    pub(super) requires_key: bool,
 }
 
 impl Engine {
@@ -42,6 +45,7 @@ impl Engine {
             folds_tables: dialect == Dialect::Sqlite,
             collation: "",
             statement_max: 999_000_000,
+            requires_key: false,
         }
     }
 

@@ -14,6 +14,9 @@ pub(super) fn drop_key(context: &Context<'_>, work: &mut Work) {
     else {
         return;
     };
+    if engine.requires_key && layout.record.created {
+        return keep_key(context, work);
+    }
     let (what, mut clauses) = (format!("removing litepost's key from {}", layout.name), Vec::new());
     match layout.source.identity {
         Identity::Rowid(_) => clauses.push(format!("DROP COLUMN {ROWID_COLUMN}")),
@@ -36,4 +39,23 @@ pub(super) fn drop_key(context: &Context<'_>, work: &mut Work) {
         work.require(&what, format!("DROP INDEX IF EXISTS {}", rowid_index(layout)));
     }
     work.require(&what, format!("ALTER TABLE {} {}", layout.written, clauses.join(", ")));
+}
+
+/// For a server that requires a primary key. An invisible column is in neither `SELECT *` nor an INSERT without column names.
+fn keep_key(context: &Context<'_>, work: &mut Work) {
+    const WHY: &str = "the server requires a primary key (sql_require_primary_key)";
+    let (layout, table) = (context.layout, &context.layout.source);
+    match table.identity {
+        Identity::PrimaryKey => {}
+        Identity::Rowid(_) => {
+            let hide = format!("MODIFY COLUMN {ROWID_COLUMN} bigint NOT NULL AUTO_INCREMENT INVISIBLE");
+            work.require(&format!("hiding litepost's key in {}", layout.name), format!("ALTER TABLE {} {hide}", layout.written));
+            work.notes.push(format!("table {} keeps {ROWID_COLUMN} as an invisible column, because {WHY}", table.name));
+        }
+        Identity::UniqueIndex => {
+            for column in table.key.iter().map(|at| &table.columns[*at]).filter(|column| !column.not_null) {
+                work.skip(&format!("allowing NULL in {}.{}", table.name, column.name), WHY);
+            }
+        }
+    }
 }

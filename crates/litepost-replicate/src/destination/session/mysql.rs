@@ -19,6 +19,9 @@ use crate::table::{Row, Value};
 const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, foreign_key_checks = 0,
     sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,NO_ENGINE_SUBSTITUTION', sql_select_limit = 18446744073709551615,
     sql_safe_updates = 0, lock_wait_timeout = 20";
+/// MySQL's name for that setting, and MariaDB's.
+const REQUIRES_KEY: &str =
+    "SHOW VARIABLES WHERE variable_name IN ('sql_require_primary_key', 'innodb_force_primary_key')";
 /// Warnings about deprecated syntax and about the binary log.
 const HARMLESS: [i64; 3] = [1287, 1592, 1681];
 
@@ -41,7 +44,7 @@ impl MySql {
             Self { conn, runtime, engine, timeout: server.limits.batch, timeout_factor: 1, in_transaction: false };
         session.query(SETTINGS)?;
         let row = session
-            .query("SELECT @@version, @@max_allowed_packet, @@lower_case_table_names")?
+            .query("SELECT @@version, @@max_allowed_packet, @@lower_case_table_names, @@collation_database")?
             .pop()
             .unwrap_or_default();
         session.engine.collation = "utf8mb4_0900_bin";
@@ -51,6 +54,10 @@ impl MySql {
         }
         session.engine.statement_max = usize::try_from(integer(&row, 1)).unwrap_or(0).saturating_sub(1024);
         session.engine.folds_tables = flag(&row, 2);
+        session.engine.requires_key = session.query(REQUIRES_KEY)?.iter().any(|row| text(row, 1) == "ON");
+        if text(&row, 3).starts_with("utf8mb4_") {
+            session.query("SET collation_connection = @@collation_database")?;
+        }
         Ok(session)
     }
 }
