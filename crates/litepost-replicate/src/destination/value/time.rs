@@ -122,7 +122,11 @@ fn read_offset(text: &str) -> Option<i64> {
     // Go's `Time.String` adds the zone's abbreviation and a monotonic clock reading to the offset.
     let text = text.split_once(" m=").map_or(text, |(text, _)| text);
     let text = text.strip_suffix(" UTC").unwrap_or(text).trim_start_matches(' ');
-    let is_zone = |name: &str| name.len() > 2 && name.bytes().all(|byte| byte.is_ascii_uppercase());
+    // Many zones have a number for an abbreviation, and Guam has `ChST`.
+    let is_zone = |name: &str| match name.strip_prefix(['+', '-']) {
+        Some(digits) => matches!(digits.len(), 2 | 4) && digits.bytes().all(|byte| byte.is_ascii_digit()),
+        None => name.len() > 2 && name.ends_with(char::is_uppercase) && name.bytes().all(|byte| byte.is_ascii_alphabetic()),
+    };
     let text = text.split_once(' ').filter(|(_, name)| is_zone(name)).map_or(text, |(offset, _)| offset);
     if matches!(text, "" | "Z" | "z") {
         return Some(0);
