@@ -13,6 +13,7 @@ pub(crate) use ddl::writes_to;
 pub(crate) use keyless::{best_index, by_index, by_rowid};
 pub use read::read;
 pub(crate) use read::{rows, text};
+pub(crate) use select::column_part;
 pub use select::{select, select_existing};
 use tokens::{Kind, Token};
 

@@ -111,7 +111,7 @@ fn names_original(path: &str, table: &str, column: &Column) -> bool {
             .any(|(at, _)| is_affix(&table[..at]) && is_affix(&table[at + original.len()..]))
 }
 
-fn column_part<'a>(path: &'a str, table: &str) -> Option<&'a str> {
+pub(crate) fn column_part<'a>(path: &'a str, table: &str) -> Option<&'a str> {
     let (start, rest) = path.split_at_checked(table.len())?;
     rest.strip_prefix('.').filter(|_| start.eq_ignore_ascii_case(table))
 }

@@ -14,6 +14,7 @@ use super::session::{Fault, Session, Step, integer, text};
 use super::value::KeyForm;
 use super::{Owner, Position, existing, refused};
 use crate::Error;
+use crate::table::Row;
 
 const STATE: &str = "litepost_target_state";
 const TABLES: &str = "litepost_target_table";
@@ -182,6 +183,19 @@ impl Ledger {
         let ledger = ledger.split(';').map(str::trim).filter(|sql| !sql.is_empty()).map(str::to_owned);
         ledger.chain([state, tables]).map(Step::Sql).collect()
     }
+}
+
+/// The source's tables that its other replicas fill in this target.
+pub(super) fn tables_of_other_replicas(session: &mut dyn Session, owner: &Owner) -> Result<Vec<String>, Fault> {
+    #[derive(Default, Deserialize)]
+    struct State {
+        tables: BTreeMap<String, serde::de::IgnoredAny>,
+    }
+    let [origin, own] = [&owner.origin, &owner.destination].map(|name| session.engine().text(name));
+    let epoch = owner.epoch;
+    let sql = format!("SELECT state FROM {STATE} WHERE origin = {origin} AND epoch = {epoch} AND destination <> {own}");
+    let tables = |row: &Row| serde_json::from_str::<State>(&text(row, 0)).unwrap_or_default().tables.into_keys();
+    Ok(session.query(&sql)?.iter().flat_map(tables).collect())
 }
 
 fn is_installed(session: &mut dyn Session) -> Result<bool, Fault> {

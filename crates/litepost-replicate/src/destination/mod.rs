@@ -15,6 +15,7 @@ mod failure;
 mod held;
 mod layout;
 mod ledger;
+mod leftovers;
 mod notes;
 mod ownership;
 mod replica;
@@ -151,6 +152,9 @@ pub trait Target: Send {
 
     /// Compares `schema` with the target and uses it from now on. Changes nothing. Not allowed inside a transaction.
     fn plan(&mut self, schema: &Schema) -> Result<Plan, Error>;
+
+    /// Describes the values that were copied before their table or column was left out. Needs a plan, and may read whole tables.
+    fn leftovers(&mut self) -> Result<Vec<String>, Error>;
 
     /// From the next plan on, rounds the values that the server would round if the application wrote them.
     fn allow_rounding(&mut self);

@@ -14,7 +14,7 @@ use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
 use super::writer::{Failed, Writer};
 use super::{Cutover, Difference, NextRows, Owner, Plan, Position, Problem, Schema, Target};
-use super::{constraints, cutover, ddl, notes, refused, round_trip, scan, verify};
+use super::{constraints, cutover, ddl, leftovers, notes, refused, round_trip, scan, verify};
 use crate::Error;
 use crate::table::{Key, Row};
 
@@ -23,7 +23,7 @@ const COPY_ROWS_MIN: usize = 50;
 
 pub(super) struct Replica {
     engine: Engine,
-    origin: String,
+    owner: Owner,
     writer: Writer,
     ledger: Ledger,
     /// `None` until the replica has been claimed or joined.
@@ -53,7 +53,7 @@ impl Replica {
         Self {
             ledger: Ledger::new(&engine, &owner),
             engine,
-            origin: owner.origin,
+            owner,
             writer: Writer::new(session),
             mark: None,
             schema: Schema::default(),
@@ -69,7 +69,7 @@ impl Replica {
     }
 
     fn read_layouts(&mut self) -> Result<(), Error> {
-        let layouts = layout::read(self.writer.session()?, &self.origin, &self.schema, self.allowed)?;
+        let layouts = layout::read(self.writer.session()?, &self.owner.origin, &self.schema, self.allowed)?;
         if let Some(refusal) = layouts.refusals.first() {
             return Err(refused(&refusal.message, refusal.hint));
         }
@@ -336,6 +336,10 @@ impl Target for Replica {
         Ok(plan)
     }
 
+    fn leftovers(&mut self) -> Result<Vec<String>, Error> {
+        leftovers::find(self.writer.session()?, &self.owner, &self.schema, &self.layouts)
+    }
+
     fn allow_rounding(&mut self) {
         self.allowed.rounding = true;
     }
@@ -346,7 +350,7 @@ impl Target for Replica {
 
     fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
         let session = self.writer.session()?;
-        let layouts = layout::read(session, &self.origin, schema, self.allowed)?;
+        let layouts = layout::read(session, &self.owner.origin, schema, self.allowed)?;
         scan::run(session, &layouts, next)
     }
 

@@ -1,9 +1,10 @@
 //! What a target needs to know about the source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::Connection;
 
+use super::dialect::Engine;
 use super::session::stored;
 use super::type_map;
 use crate::catalog::quote;
@@ -16,6 +17,8 @@ pub struct Schema {
     pub(super) tables: Vec<Table>,
     pub(super) overwrite: bool,
     pub(super) drop_removed: bool,
+    /// See [`Options::exclude`].
+    pub(super) exclude: BTreeSet<String>,
     /// See [`crate::Replication::with_sequences`].
     pub(crate) chosen_sequences: Vec<(String, String)>,
     /// All tables, views and triggers of the application, replicated or not.
@@ -57,7 +60,8 @@ impl Schema {
             }
         }
         let Options { overwrite, drop_removed, .. } = *options;
-        Ok(Self { tables, overwrite, drop_removed, chosen_sequences: Vec::new(), objects, samples })
+        let exclude = options.exclude.clone();
+        Ok(Self { tables, overwrite, drop_removed, exclude, objects, samples, ..Self::default() })
     }
 
     /// The replicated tables.
@@ -103,6 +107,12 @@ impl Schema {
 
     pub(super) fn table(&self, name: &str) -> Option<&Table> {
         self.tables.iter().find(|table| table.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Whether the column that `engine` calls `column` is excluded from the source's `table`.
+    pub(super) fn excludes(&self, engine: &Engine, table: &str, column: &str) -> bool {
+        let mut names = self.exclude.iter().filter_map(|path| crate::catalog::column_part(path, table));
+        names.any(|name| engine.column_name(name).eq_ignore_ascii_case(column))
     }
 
     pub(super) fn samples(&self, table: &Table, at: usize) -> &[Value] {

@@ -9,6 +9,7 @@ mod identity;
 mod key;
 mod lease;
 mod log;
+mod notices;
 mod omissions;
 mod progress;
 mod quiet;
@@ -28,7 +29,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
@@ -73,8 +74,17 @@ pub struct Replication {
     rounds: bool,
     is_repairing: bool,
     sequences: Vec<(String, String)>,
-    /// How far the target's timeout is extended for the current transaction. It outlives a connection.
-    timeout_factor: Arc<AtomicU32>,
+    shared: Arc<Shared>,
+}
+
+/// What outlives a connection.
+#[derive(Debug, Default)]
+struct Shared {
+    /// How far the target's timeout is extended for the current transaction.
+    timeout_factor: AtomicU32,
+    notices: notices::Notices,
+    /// Whether the target has been searched for values that are no longer replicated.
+    has_sought_leftovers: AtomicBool,
 }
 
 /// The tables of a replica.
@@ -117,7 +127,7 @@ pub struct PlannedTable {
 impl Replication {
     /// Describes the replica that the relay knows as `destination`. Opens nothing.
     pub fn new(database: impl Into<PathBuf>, destination: &str, target: Address, options: Options) -> Self {
-        let timeout_factor = Arc::new(AtomicU32::new(1));
+        let shared = Arc::new(Shared { timeout_factor: AtomicU32::new(1), ..Shared::default() });
         Self {
             database: database.into(),
             destination: destination.to_owned(),
@@ -126,7 +136,7 @@ impl Replication {
             rounds: false,
             is_repairing: false,
             sequences: Vec::new(),
-            timeout_factor,
+            shared,
         }
     }
 
@@ -175,7 +185,8 @@ impl Replication {
         }
         let migrates_outbox = needs_migration(&outbox);
         let notes =
-            (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes).collect();
+            (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes);
+        let notes = notes.chain(target.leftovers()?).collect();
         Ok(Plan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
     }
 

@@ -150,7 +150,7 @@ impl Replicator {
     /// Returns false once the limit is reached. The same transaction would otherwise time out forever.
     fn allow_more_time(&self) -> bool {
         let longer = |factor: u32| (factor < TIMEOUT_FACTOR_MAX).then_some(factor * 4);
-        self.replication.timeout_factor.fetch_update(Ordering::Relaxed, Ordering::Relaxed, longer).is_ok()
+        self.replication.shared.timeout_factor.fetch_update(Ordering::Relaxed, Ordering::Relaxed, longer).is_ok()
     }
 
     /// Connects, and returns whether the target is known to need nothing.
@@ -186,6 +186,9 @@ impl Replicator {
                 }
             }
             self.skipped.clone_from(&shape.skipped);
+            if !self.replication.shared.has_sought_leftovers.swap(true, Ordering::Relaxed) {
+                session.target.leftovers()?.iter().for_each(|note| self.replication.note(note));
+            }
             // Without a ledger entry, tables that exist already may have readers.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
             session.has_work |= !plan.statements.is_empty() || !session.state.fits(&shape);
@@ -227,7 +230,7 @@ impl Replicator {
         if !tables.is_empty() {
             tracing::info!(destination = %self.replication.destination, tables = tables.join(", "), "copying tables");
         }
-        target.set_timeout_factor(self.replication.timeout_factor.load(Ordering::Relaxed))?;
+        target.set_timeout_factor(self.replication.shared.timeout_factor.load(Ordering::Relaxed))?;
         target.begin(&tables)?;
         let mut reads = 1;
         while !batch.is_last && (state.is_live || reads < self.reads_per_commit) {
@@ -252,7 +255,7 @@ impl Replicator {
         // A target that stops answering must still be noticed in time.
         if batch.is_last {
             target.set_timeout_factor(1)?;
-            self.replication.timeout_factor.store(1, Ordering::Relaxed);
+            self.replication.shared.timeout_factor.store(1, Ordering::Relaxed);
         }
         Ok(Some(batch))
     }

@@ -78,9 +78,10 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     let (name, source) = (&replica.name, replica.database.display());
     let is_installed = select::installed(&replica.database)?.iter().any(|installed| **installed == **name);
     let notes = if is_installed { Vec::new() } else { operations(replica)?.plan()?.notes };
+    operations(replica)?.print_notes(|name, note| report::say(&format!("{name}: note: {}", harmless(note))));
     // Before the source is changed.
     for note in &notes {
-        report::say(&format!("{name}: note: {}", harmless(note)));
+        operations(replica)?.note(note);
     }
     let selection = operations(replica)?.prepare()?;
     report::say(&format!("{name}: replicating {} of {source}", output::count(selection.tables.len(), "table")));
