@@ -10,6 +10,7 @@ mod error;
 mod options;
 mod replica;
 pub mod table;
+mod time_zones;
 
 /// The released name of [`destination`].
 #[doc(hidden)]
@@ -18,5 +19,6 @@ pub use error::Error;
 pub use options::Options;
 pub use replica::{
     Capture, Comparison, OLD_SQLITE, Plan, PlannedTable, Progress, Replication, Replicator, Selection, TOPIC,
-    TableComparison, Uninstalled, is_fenced, progress, remove, stored_options, stored_rounding, uninstall,
+    TableComparison, Uninstalled, is_fenced, progress, remove, stored_options, stored_rounding, stored_time_zones, uninstall,
 };
+pub use time_zones::TimeZones;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use litepost_relay::config::Replica;
-use litepost_replicate::{Error, Replication};
+use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
 
 use super::run_admin::Admin;
@@ -97,7 +97,10 @@ pub(crate) struct Replicate {
     /// Round values as the target would round the application's own writes, such as nanoseconds and decimal places
     #[arg(long, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     round: bool,
-    /// Discard the --tables, --exclude, --type and --round of earlier runs, and use only those given now
+    /// Read times without an offset in this zone, in all columns or in one; repeatable [default: UTC]
+    #[arg(long, value_name = "[TABLE.COLUMN=]ZONE", value_parser = time_zone, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
+    time_zone: Vec<(Option<String>, String)>,
+    /// Discard the --tables, --exclude, --type, --round and --time-zone of earlier runs, and use only those given now
     #[arg(long, requires = "database", conflicts_with_all = ["action", "repair", "config"], help_heading = SELECTION)]
     new_selection: bool,
     /// Replace the rows of target tables that litepost did not create; after a cutover, let --type and --repair do so
@@ -147,6 +150,14 @@ fn column_type(text: &str) -> Result<(String, String), String> {
         Some((column, kind)) if column.contains('.') && !kind.trim().is_empty() => Ok((column.into(), kind.into())),
         _ => Err("expected TABLE.COLUMN=TYPE, such as 'orders.total=numeric(12,2)'".into()),
     }
+}
+
+fn time_zone(text: &str) -> Result<(Option<String>, String), String> {
+    let (column, zone) = text.rsplit_once('=').map_or((None, text), |(column, zone)| (Some(column), zone));
+    if column.is_some_and(|column| !column.trim_matches('.').contains('.')) {
+        return Err("expected ZONE or TABLE.COLUMN=ZONE, such as orders.created_at=UTC".into());
+    }
+    TimeZones::check(zone).map(|()| (column.map(str::to_owned), zone.to_owned()))
 }
 
 fn sequence(text: &str) -> Result<(String, String), String> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use litepost_replicate::{Options, Replication};
 
 pub(super) use self::kinds::{KINDS, is_kind};
-pub(super) use self::values::{ColumnTypes, Columns, TableNames};
+pub(super) use self::values::{ColumnTypes, ColumnZones, Columns, TableNames, ZoneName};
 use super::build_context::BuildContext;
 use super::connection;
 use super::keys::{ConversionKeys, Delivery, Given, ReplicaKeys, RetryKeys, read_key};
@@ -109,7 +109,7 @@ pub(super) fn resolve(
             destination: Arc::clone(&name),
             base_dir: context.folder.to_path_buf(),
             connection: table_of(&target.connection),
-            options: kinds::pack(database, &options, target.conversion.round.as_ref().is_some_and(|given| given.value)),
+            options: kinds::pack(database, &options, &target.conversion),
             tables: std::collections::BTreeMap::new(),
         };
         let refused = |error| problems.push(connection::refused(&error, target, context.masks));

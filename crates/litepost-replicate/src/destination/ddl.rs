@@ -34,6 +34,10 @@ pub(super) fn mysql_options(engine: &Engine) -> String {
     format!(" ENGINE = InnoDB ROW_FORMAT = DYNAMIC CHARACTER SET utf8mb4 COLLATE {}", engine.collation)
 }
 
+pub(super) fn drop_table(engine: &Engine, name: &str) -> String {
+    format!("DROP TABLE IF EXISTS {}", engine.table(name))
+}
+
 /// Whether the values of kept columns can be matched with the new rows.
 pub(super) fn keeps_values(layout: &Layout, engine: &Engine) -> bool {
     !layout.key_differs(engine) && layout.fields.iter().all(|field| !field.is_key || field.change == Change::None)

@@ -13,8 +13,8 @@ use super::session::Session;
 use super::type_map::TypeMap;
 use super::value::{Codec, Kind};
 use super::{Schema, refused};
-use crate::Error;
 use crate::table::{Column, ROWID_COLUMN, Table};
+use crate::{Error, TimeZones};
 
 /// How a source column is stored.
 #[derive(Clone, Debug)]
@@ -155,9 +155,10 @@ impl Layouts {
     }
 }
 
-/// See [`super::Target::allow_rounding`] and [`super::Target::allow_discarding`].
-#[derive(Clone, Copy, Default)]
+/// What the user has chosen beside the schema. See the setters of [`super::Target`].
+#[derive(Default)]
 pub(super) struct Allowed {
+    pub(super) time_zones: TimeZones,
     pub(super) rounding: bool,
     pub(super) discarding: bool,
 }
@@ -166,7 +167,7 @@ pub(super) fn read(
     session: &mut dyn Session,
     origin: &str,
     schema: &Schema,
-    allowed: Allowed,
+    allowed: &Allowed,
 ) -> Result<Layouts, Error> {
     let engine = session.engine().clone();
     let records = Record::read_all(session)?;
@@ -205,7 +206,7 @@ pub(super) fn read(
             layouts.histories.insert(table.name.clone());
             continue;
         }
-        let mut layout = complete(start(&map, table, name, origin, found, record), &map)?;
+        let mut layout = complete(start(&map, table, name, origin, found, record), &map, &allowed.time_zones)?;
         freeze(&mut layout, schema.overwrite, allowed);
         layout.may_clear |= schema.overwrite && holder != Holder::Free;
         for (at, field) in layout.fields.iter_mut().enumerate() {
@@ -280,10 +281,10 @@ fn start(
     }
 }
 
-fn complete(mut layout: Layout, map: &TypeMap<'_>) -> Result<Layout, Error> {
+fn complete(mut layout: Layout, map: &TypeMap<'_>, zones: &TimeZones) -> Result<Layout, Error> {
     let engine = map.engine;
     for at in 0..layout.source.columns.len() {
-        let field = field(&mut layout, at, map)?;
+        let field = field(&mut layout, at, map, zones)?;
         layout.fields.push(field);
     }
     let names: Vec<&str> = layout.fields.iter().map(|field| field.name.as_str()).collect();
@@ -305,24 +306,22 @@ fn complete(mut layout: Layout, map: &TypeMap<'_>) -> Result<Layout, Error> {
     layout.is_stale = layout.key_differs(engine)
         || !layout.dropped.is_empty()
         || layout.fields.iter().any(|field| field.change != Change::None)
-        || layout
-            .recorded
-            .as_ref()
-            .is_none_or(|recorded| recorded.shape != layout.record.shape || recorded.forms != layout.record.forms);
+        || layout.recorded.as_ref().is_none_or(|recorded| !recorded.has_rows_of(&layout.record));
     Ok(layout)
 }
 
 /// Leaves a table that was cut over to the application, unless the user has asked to replace its rows.
-fn freeze(layout: &mut Layout, overwrite: bool, allowed: Allowed) {
+fn freeze(layout: &mut Layout, overwrite: bool, allowed: &Allowed) {
     let Some(recorded) = layout.recorded.as_ref().filter(|recorded| recorded.cut_over) else { return };
     let mut names = layout.fields.iter().map(|field| &field.name).filter(|name| *name != ROWID_COLUMN);
-    let is_retyped = names.any(|name| recorded.types.get(name) != layout.record.types.get(name));
+    let is_retyped = recorded.zones != layout.record.zones
+        || names.any(|name| recorded.types.get(name) != layout.record.types.get(name));
     layout.is_frozen = !overwrite || recorded.overwrote || !(is_retyped || allowed.discarding);
     // The cutover has removed the key that litepost gave the table.
     layout.is_stale &= !layout.is_frozen || is_retyped || layout.source.has_primary_key();
 }
 
-fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>) -> Result<Field, Error> {
+fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -> Result<Field, Error> {
     let (engine, table) = (map.engine, &layout.source);
     let mut name = engine.column_name(&table.columns[at].name);
     if let Some(existing) = layout.existing.as_ref().filter(|_| !layout.record.created)
@@ -345,6 +344,12 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>) -> Result<Field, Err
     };
     let sql_type = present.map_or(wanted, |present| present.sql_type.clone());
     let (mut codec, is_key) = (map.codec(table, at, &sql_type), table.key.contains(&at));
+    if codec.holds_instants()
+        && let Some(zone) = zones.of(&table.name, &table.columns[at].name)?
+    {
+        layout.record.zones.insert(name.clone(), zone.iana_name().unwrap_or_default().to_owned());
+        codec.set_zone(Some(zone));
+    }
     let collation = present.map_or("", |present| present.collation.as_str());
     codec.pads_keys =
         engine.dialect == MYSQL && !collation.is_empty() && !collation.contains("nopad") && !collation.contains("0900");

@@ -40,6 +40,9 @@ pub(super) struct Record {
     /// How the source spells the values of key columns, where the target spells them otherwise.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) forms: BTreeMap<String, KeyForm>,
+    /// The time zone in which each column's times were read, unless that was UTC.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) zones: BTreeMap<String, String>,
     /// The identity of a table that the application created. Release 0.1.1 did not record it. Its replicas still fire the
     /// triggers of such a table, and give its key a sequence at the cutover.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,6 +50,11 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Whether the rows that were copied under this record are those that `wanted` describes.
+    pub(super) fn has_rows_of(&self, wanted: &Self) -> bool {
+        (&self.shape, &self.forms, &self.zones) == (&wanted.shape, &wanted.forms, &wanted.zones)
+    }
+
     pub(super) fn save(&self, engine: &Engine, name: &str) -> Step {
         let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
         let (name, replace) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &["record"]));

@@ -18,6 +18,7 @@ mod ledger;
 mod leftovers;
 mod notes;
 mod ownership;
+mod plan;
 mod replica;
 mod round_trip;
 mod scan;
@@ -33,8 +34,8 @@ use std::collections::BTreeMap;
 
 pub use self::address::Address;
 pub use self::schema::Schema;
-use crate::Error;
 use crate::table::{Key, Row};
+use crate::{Error, TimeZones};
 
 /// Whose replica a target holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,6 +72,8 @@ pub struct Plan {
     pub cut_over: Vec<String>,
     /// The tables in which the target has its own migration history. Writes to them are ignored, and no row differs.
     pub histories: Vec<String>,
+    /// The tables and columns that the target stores as instants, so that a time without an offset needs a time zone.
+    pub instants: Vec<(String, String)>,
 }
 
 /// Something in the source that the target would not accept.
@@ -155,6 +158,9 @@ pub trait Target: Send {
 
     /// Describes the values that were copied before their table or column was left out. Needs a plan, and may read whole tables.
     fn leftovers(&mut self) -> Result<Vec<String>, Error>;
+
+    /// From the next plan on, reads times without an offset in these zones.
+    fn set_time_zones(&mut self, time_zones: TimeZones);
 
     /// From the next plan on, rounds the values that the server would round if the application wrote them.
     fn allow_rounding(&mut self);

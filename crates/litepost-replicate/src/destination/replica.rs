@@ -14,9 +14,9 @@ use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
 use super::writer::{Failed, Writer};
 use super::{Cutover, Difference, NextRows, Owner, Plan, Position, Problem, Schema, Target};
-use super::{constraints, cutover, ddl, leftovers, notes, refused, round_trip, scan, verify};
-use crate::Error;
+use super::{constraints, cutover, ddl, leftovers, notes, plan, refused, round_trip, scan, verify};
 use crate::table::{Key, Row};
+use crate::{Error, TimeZones};
 
 /// Fewer rows than this are not worth the round trips of `COPY`.
 const COPY_ROWS_MIN: usize = 50;
@@ -69,7 +69,7 @@ impl Replica {
     }
 
     fn read_layouts(&mut self) -> Result<(), Error> {
-        let layouts = layout::read(self.writer.session()?, &self.owner.origin, &self.schema, self.allowed)?;
+        let layouts = layout::read(self.writer.session()?, &self.owner.origin, &self.schema, &self.allowed)?;
         if let Some(refusal) = layouts.refusals.first() {
             return Err(refused(&refusal.message, refusal.hint));
         }
@@ -282,7 +282,7 @@ impl Replica {
             self.writer.push(Step::Sql(constraints::RESTORE.into()));
         }
         for name in std::mem::take(&mut self.layouts.removed) {
-            let steps = [Step::Slow(drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
+            let steps = [Step::Slow(ddl::drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
             if self.engine.dialect == MYSQL {
                 after.extend(steps);
             } else {
@@ -317,27 +317,15 @@ impl Target for Replica {
     fn plan(&mut self, schema: &Schema) -> Result<Plan, Error> {
         self.schema = schema.clone();
         self.read_layouts()?;
-        let notes = notes::at_start(&self.layouts, &self.engine, schema);
-        let mut plan = Plan { notes, histories: Vec::from_iter(self.layouts.histories.clone()), ..Plan::default() };
-        // The first copy is committed in parts only if it includes every table.
-        if !self.layouts.tables.is_empty() && self.layouts.tables.values().all(|layout| layout.recorded.is_none()) {
-            plan.copy.clone_from(&plan.histories);
-        }
-        let frozen = self.layouts.tables.values().filter(|layout| layout.is_frozen);
-        plan.cut_over = frozen.map(|layout| layout.source.name.clone()).collect();
-        let is_reset = |name: &String| self.layouts.tables.get(name).is_some_and(|layout| layout.is_stale);
-        let in_the_way = self.layouts.added_keys.iter().filter(|key| key.tables.iter().any(is_reset));
-        plan.statements.extend(in_the_way.map(|key| key.drop.clone()));
-        for layout in self.layouts.tables.values().filter(|layout| layout.is_stale) {
-            plan.copy.push(layout.source.name.clone());
-            plan.statements.extend(ddl::reset(&self.engine, layout).statements());
-        }
-        plan.statements.extend(self.layouts.removed.iter().map(|name| drop_table(&self.engine, name)));
-        Ok(plan)
+        Ok(plan::of(&self.layouts, &self.engine, schema))
     }
 
     fn leftovers(&mut self) -> Result<Vec<String>, Error> {
         leftovers::find(self.writer.session()?, &self.owner, &self.schema, &self.layouts)
+    }
+
+    fn set_time_zones(&mut self, time_zones: TimeZones) {
+        self.allowed.time_zones = time_zones;
     }
 
     fn allow_rounding(&mut self) {
@@ -350,7 +338,7 @@ impl Target for Replica {
 
     fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
         let session = self.writer.session()?;
-        let layouts = layout::read(session, &self.owner.origin, schema, self.allowed)?;
+        let layouts = layout::read(session, &self.owner.origin, schema, &self.allowed)?;
         scan::run(session, &layouts, next)
     }
 
@@ -470,8 +458,4 @@ fn usable<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
 
 fn held_id(literals: Option<Vec<String>>) -> String {
     literals.unwrap_or_default().join(",")
-}
-
-fn drop_table(engine: &Engine, name: &str) -> String {
-    format!("DROP TABLE IF EXISTS {}", engine.table(name))
 }

@@ -8,6 +8,7 @@ mod fit;
 mod identity;
 mod key;
 mod lease;
+mod local_times;
 mod log;
 mod notices;
 mod omissions;
@@ -44,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::capture::Capture;
 pub use self::fit::stored_rounding;
 use self::key::Encoding;
+pub use self::local_times::stored_time_zones;
 use self::log::Followed;
 pub use self::log::TOPIC;
 pub use self::progress::{Progress, progress};
@@ -55,7 +57,7 @@ pub use self::verify::{Comparison, TableComparison};
 use crate::catalog::{self, Skipped};
 use crate::destination::{Address, Cutover, Owner, Target};
 use crate::table::Table;
-use crate::{Error, Options, changes};
+use crate::{Error, Options, TimeZones, changes};
 
 /// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
 const RETRY_WITHIN_MS: i64 = 5_000;
@@ -72,6 +74,7 @@ pub struct Replication {
     target: Address,
     options: Options,
     rounds: bool,
+    time_zones: TimeZones,
     is_repairing: bool,
     sequences: Vec<(String, String)>,
     shared: Arc<Shared>,
@@ -134,6 +137,7 @@ impl Replication {
             target,
             options,
             rounds: false,
+            time_zones: TimeZones::default(),
             is_repairing: false,
             sequences: Vec::new(),
             shared,
@@ -183,10 +187,10 @@ impl Replication {
                 name,
             });
         }
-        let migrates_outbox = needs_migration(&outbox);
+        let (migrates_outbox, local_times) = (needs_migration(&outbox), self.local_times(&source, &plan, |_| true)?);
         let notes =
             (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes);
-        let notes = notes.chain(target.leftovers()?).collect();
+        let notes = notes.chain(local_times).chain(target.leftovers()?).collect();
         Ok(Plan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
     }
 
@@ -202,6 +206,7 @@ impl Replication {
             schema::set_max_pending(&mut source, Some(limit))?;
         }
         self.store_rounding(&source)?;
+        self.store_time_zones(&source)?;
         let stored = settings::options(&source, &self.destination)?;
         if stored.as_ref() == Some(&self.options) {
             capture::refresh(&source)?;
@@ -363,13 +368,17 @@ impl Replication {
                 hint: "run `litepost replicate` without this option first".to_owned(),
             });
         };
-        if !stored.selects_like(&self.options) {
-            return Err(Error::Refused {
-                message: "the replica was started with other tables, exclusions or types".to_owned(),
-                hint: "give the same ones, or replicate with the new ones first".to_owned(),
-            });
-        }
-        Ok(source)
+        let other = if !stored.selects_like(&self.options) {
+            "tables, exclusions or types"
+        } else if local_times::stored(&source, &self.destination)? != self.time_zones {
+            "time zones"
+        } else {
+            return Ok(source);
+        };
+        Err(Error::Refused {
+            message: format!("the replica was started with other {other}"),
+            hint: "give the same ones, or replicate with the new ones first".to_owned(),
+        })
     }
 
     /// New options must name only what exists. Stored ones may name what a migration has dropped since.
@@ -377,6 +386,7 @@ impl Replication {
         let (whole, stored) =
             (identity::catalog_for(source, &self.options)?, settings::options(source, &self.destination)?);
         catalog::select(&whole, &self.options.without(&stored.unwrap_or_default()))?;
+        self.time_zones.require_columns(&whole, &local_times::stored(source, &self.destination)?)?;
         let selected = catalog::select_existing(&whole, &self.options)?;
         Ok(Selection { tables: selected.tables, skipped: selected.skipped })
     }
@@ -388,6 +398,7 @@ impl Replication {
             owner.epoch = settings::get(source, "epoch")?.ok_or_else(|| settings::missing("epoch"))?;
         }
         let mut target = self.target.connect(&self.database, owner)?;
+        target.set_time_zones(self.time_zones.clone());
         if self.rounds {
             target.allow_rounding();
         }
@@ -418,6 +429,7 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     let existed = settings::delete(&tx, &settings::replica(destination))?;
     settings::delete(&tx, &settings::progress(destination))?;
     settings::delete(&tx, &fit::setting(destination))?;
+    settings::delete(&tx, &local_times::setting(destination))?;
     settings::delete(&tx, &settings::fence(destination))?;
     if existed || settings::replicas(&tx)?.is_empty() {
         capture::install(&tx, &BTreeSet::new())?;

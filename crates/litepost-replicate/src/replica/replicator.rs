@@ -21,7 +21,7 @@ use super::state::State;
 use super::{Replication, capture};
 use crate::Error;
 use crate::catalog::Skipped;
-use crate::destination::Target;
+use crate::destination::{Plan, Target};
 
 const ROWS_PER_READ: usize = 20_000;
 const READS_PER_COMMIT: usize = 12;
@@ -186,9 +186,7 @@ impl Replicator {
                 }
             }
             self.skipped.clone_from(&shape.skipped);
-            if !self.replication.shared.has_sought_leftovers.swap(true, Ordering::Relaxed) {
-                session.target.leftovers()?.iter().for_each(|note| self.replication.note(note));
-            }
+            self.tell_notes(session.target.as_mut(), &plan)?;
             // Without a ledger entry, tables that exist already may have readers.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
             session.has_work |= !plan.statements.is_empty() || !session.state.fits(&shape);
@@ -206,6 +204,19 @@ impl Replicator {
         session.has_work |= !session.reset.is_empty();
         session.planned = Some(shape);
         Ok(session)
+    }
+
+    /// Reports the local times in the tables that are about to be copied and, once in a process, the excluded values.
+    fn tell_notes(&self, target: &mut dyn Target, plan: &Plan) -> Result<(), Error> {
+        let replication = &self.replication;
+        let mut notes = replication.local_times(&self.source.connection, plan, |table| plan.copy.contains(table))?;
+        if !replication.shared.has_sought_leftovers.swap(true, Ordering::Relaxed) {
+            notes.extend(target.leftovers()?);
+        }
+        for note in &notes {
+            replication.note(note);
+        }
+        Ok(())
     }
 
     fn connect(&self) -> Result<Session, Error> {

@@ -7,6 +7,7 @@ use std::path::Path;
 use litepost_relay::config::{App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose};
 use litepost_relay::config::{ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _};
 use litepost_relay::replica::{self, Options};
+use litepost_replicate::TimeZones;
 use litepost_replicate::destination::Address;
 
 use super::Replicate;
@@ -143,6 +144,11 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
         .round(command.round || keeps_rounding)
         .overwrite(overwrite)
         .drop_removed(drop_removed);
+    let zones = time_zones(command, source, &name)?;
+    replica = replica.time_zones(zones.columns);
+    if let Some(zone) = zones.default {
+        replica = replica.time_zone(zone);
+    }
     if let Some(tables) = tables {
         replica = replica.tables(tables);
     }
@@ -186,6 +192,27 @@ fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Fa
         overwrite: given.overwrite,
         drop_removed: given.drop_removed || (is_action && kept.drop_removed),
     })
+}
+
+/// The stored time zones, with those of the flags in their place.
+fn time_zones(command: &Replicate, source: &Path, name: &str) -> Result<TimeZones, Failure> {
+    let mut zones =
+        if command.new_selection { TimeZones::default() } else { litepost_replicate::stored_time_zones(source, name)? };
+    if command.time_zone.is_empty() && !(command.verify || command.repair || command.cutover) {
+        let own = zones.columns.iter().map(|(column, zone)| format!("{column}={zone}"));
+        for kept in zones.default.iter().cloned().chain(own) {
+            report::say(&harmless(&format!("{name}: keeping --time-zone {kept}; --new-selection discards earlier choices")));
+        }
+    }
+    for (column, zone) in command.time_zone.iter().cloned() {
+        if let Some(column) = column {
+            zones.columns.retain(|known, _| !known.eq_ignore_ascii_case(&column));
+            zones.columns.insert(column, zone);
+        } else {
+            zones.default = Some(zone);
+        }
+    }
+    Ok(zones)
 }
 
 fn as_flags(options: &Options) -> String {

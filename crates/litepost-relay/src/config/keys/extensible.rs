@@ -42,5 +42,11 @@ keys! {
         /// application's own writes.
         #[default = "false"]
         round: bool,
+        /// The [time zone](move-to-postgres.md#time-zones) of the source's times that have no offset.
+        #[default = "\"UTC\""]
+        time_zone: crate::config::replica::ZoneName,
+        /// Time zones of single columns, which replace `time_zone`.
+        #[default = "none"]
+        time_zones: crate::config::replica::ColumnZones,
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! They are [`SinkType`]s, so that a replica's secrets are masked and read again like those of any destination.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost_replicate::destination::Address;
-use litepost_replicate::{Options, Replication};
+use litepost_replicate::{Options, Replication, TimeZones};
 
+use crate::config::keys::ConversionKeys;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
 
@@ -51,7 +53,7 @@ pub(in crate::config) fn is_kind(kind: &SinkType) -> bool {
 }
 
 /// The source and the options as [`SinkSettings::options`], from which a factory is built again when a secret changes.
-pub(super) fn pack(database: &str, options: &Options, rounds: bool) -> toml::Table {
+pub(super) fn pack(database: &str, options: &Options, conversion: &ConversionKeys) -> toml::Table {
     let mut table = toml::Table::new();
     table.insert("database".into(), database.into());
     table.extend(options.tables.clone().map(|tables| ("tables".to_owned(), tables.into())));
@@ -59,14 +61,18 @@ pub(super) fn pack(database: &str, options: &Options, rounds: bool) -> toml::Tab
     table.insert("types".into(), options.types.clone().into());
     table.insert("overwrite".into(), options.overwrite.into());
     table.insert("drop_removed".into(), options.drop_removed.into());
-    table.insert("round".into(), rounds.into());
+    table.insert("round".into(), conversion.round.as_ref().is_some_and(|given| given.value).into());
+    table.extend(conversion.time_zone.as_ref().map(|given| ("time_zone".to_owned(), given.value.0.clone().into())));
+    let zones = conversion.time_zones.iter().flat_map(|given| given.value.0.iter().cloned());
+    table.insert("time_zones".into(), zones.collect::<BTreeMap<_, _>>().into());
     table
 }
 
+fn read<T: serde::de::DeserializeOwned>(table: &toml::Table, key: &str) -> Option<T> {
+    table.get(key)?.clone().try_into().ok()
+}
+
 fn unpack(table: &toml::Table) -> Option<(PathBuf, Options)> {
-    fn read<T: serde::de::DeserializeOwned>(table: &toml::Table, key: &str) -> Option<T> {
-        table.get(key)?.clone().try_into().ok()
-    }
     let options = Options {
         tables: read(table, "tables"),
         exclude: read(table, "exclude")?,
@@ -85,5 +91,9 @@ pub(super) fn replication(kind: &str, settings: &SinkSettings) -> Result<Replica
     let (database, options) = unpack(&settings.options).ok_or_else(|| SinkConfigError::new("", "is not a replica"))?;
     let target = Address::configured(kind, settings)?;
     let rounds = settings.options.get("round").and_then(toml::Value::as_bool).unwrap_or(false);
-    Ok(Replication::new(settings.base_dir.join(database), &settings.destination, target, options).rounding(rounds))
+    let mut zones = TimeZones::default();
+    zones.default = read(&settings.options, "time_zone");
+    zones.columns = read(&settings.options, "time_zones").unwrap_or_default();
+    let replication = Replication::new(settings.base_dir.join(database), &settings.destination, target, options);
+    Ok(replication.rounding(rounds).with_time_zones(zones))
 }

@@ -1,5 +1,6 @@
 //! The values of a replica's keys.
 
+use litepost_replicate::TimeZones;
 use serde_json::json;
 
 use crate::config::problem::quoted;
@@ -79,4 +80,41 @@ fn column(name: String) -> Result<String, String> {
         return Ok(name);
     }
     Err(format!("expected \"table.column\", found {}", quoted(&name)))
+}
+
+/// The name of a time zone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ZoneName(pub(in crate::config) String);
+
+impl Kind for ZoneName {
+    fn read(node: &Node) -> Result<Self, String> {
+        let Value::Text(name) = &node.value else { return expected(&Self::describe(), node) };
+        TimeZones::check(name).map(|()| Self(name.clone()))
+    }
+    fn schema() -> serde_json::Value {
+        String::schema()
+    }
+    fn describe() -> String {
+        "a time zone such as \"America/Chicago\"".into()
+    }
+}
+
+/// Time zones by `table.column`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ColumnZones(pub(in crate::config) Vec<(String, String)>);
+
+impl Kind for ColumnZones {
+    fn read(node: &Node) -> Result<Self, String> {
+        if node.entries().is_none() {
+            return expected(&Self::describe(), node);
+        }
+        let ColumnTypes(zones) = ColumnTypes::read(node)?;
+        zones.iter().try_for_each(|(_, name)| TimeZones::check(name)).map(|()| Self(zones))
+    }
+    fn schema() -> serde_json::Value {
+        ColumnTypes::schema()
+    }
+    fn describe() -> String {
+        "a table such as { \"orders.created_at\" = \"UTC\" }".into()
+    }
 }

@@ -67,7 +67,7 @@ pub(super) fn literal(text: &str, element: &Codec) -> Result<String, Misfit> {
 
 /// The same for a literal that PostgreSQL has written, whose elements are already rounded and have its time zone offsets.
 pub(super) fn stored(text: &str, element: &Codec) -> Option<String> {
-    let mut out = Literal::default();
+    let (mut out, element) = (Literal::default(), &Codec { zone: None, ..element.clone() });
     from_literal(text, element, &|item| element.read(Value::Text(item.into())), &mut out).ok()?;
     Some(out.text)
 }

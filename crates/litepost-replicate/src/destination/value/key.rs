@@ -109,7 +109,13 @@ impl Codec {
 
     /// The source's key for one that was read from the target.
     pub(in crate::destination) fn decode(&self, stored: Value) -> Value {
-        let value = self.read(stored);
+        let mut value = self.read(stored);
+        let is_local = self.form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
+        if let (Value::Text(utc), Some(zone), true) = (&value, &self.zone, is_local)
+            && let Some(local) = super::time::in_zone(&String::from_utf8_lossy(utc), zone)
+        {
+            value = Value::Text(local.into());
+        }
         let spelled = match (&value, &self.form, self.source) {
             _ if matches!(self.kind, Kind::Native(_)) => None,
             (Value::Text(bytes), Some(form), _) => form.spell(&String::from_utf8_lossy(bytes), self.kind),

@@ -12,6 +12,7 @@ mod time;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use jiff::tz::TimeZone;
 use litepost_sql::dialect::{Dialect, MYSQL};
 
 pub(super) use self::key::KeyForm;
@@ -70,6 +71,10 @@ pub(super) struct Codec {
     element: Option<Box<Self>>,
     /// Whether the server ignores trailing spaces when it compares keys.
     pub(super) pads_keys: bool,
+    /// Whether the server shows a value in each session's time zone.
+    is_instant: bool,
+    /// The zone of a time without an offset, unless that is UTC.
+    zone: Option<TimeZone>,
 }
 
 impl Codec {
@@ -80,8 +85,9 @@ impl Codec {
             let kind = if element.kind == Kind::Lossy { Kind::Other } else { element.kind };
             Box::new(Self { kind, converts: true, is_chosen: true, ..element })
         });
+        let kind = Kind::of(sql_type, engine);
         Self {
-            kind: Kind::of(sql_type, engine),
+            kind,
             dialect: engine.dialect,
             is_libsql: engine.is_libsql,
             source,
@@ -99,6 +105,9 @@ impl Codec {
             labels: Vec::new(),
             element,
             pads_keys: false,
+            is_instant: matches!(kind, Kind::Timestamp { zoned: true, .. })
+                || (engine.dialect == MYSQL && split_type(sql_type).0 == "timestamp"),
+            zone: None,
         }
     }
 
@@ -121,6 +130,18 @@ impl Codec {
             element.set_labels(labels);
         } else {
             (self.kind, self.labels) = (Kind::Enum, labels);
+        }
+    }
+
+    /// Whether the values, or their elements, depend on the time zone in which the source's times are read.
+    pub(super) fn holds_instants(&self) -> bool {
+        self.element.as_deref().unwrap_or(self).is_instant
+    }
+
+    pub(super) fn set_zone(&mut self, zone: Option<TimeZone>) {
+        match &mut self.element {
+            Some(element) => element.zone = zone,
+            None => self.zone = zone,
         }
     }
 
@@ -311,7 +332,7 @@ impl Codec {
             Kind::Date => return Ok(Cell::Text(time::date(text)?.into())),
             Kind::Time(digits) => return Ok(Cell::Text(time::time(text, self.precision(digits))?.into())),
             Kind::Timestamp { digits, zoned } => {
-                return Ok(self.stamp(time::timestamp(text, self.precision(digits), zoned)?, zoned));
+                return Ok(self.stamp(time::timestamp(text, self.precision(digits), zoned, self.zone.as_ref())?, zoned));
             }
             Kind::Interval => {
                 return Ok(Cell::Text(time::interval(time::since_epoch(text).ok_or(TEXT)?, self.rounds)?.into()));
@@ -404,7 +425,7 @@ impl Codec {
                 Some(number.filter(|_| self.source != Affinity::Text).unwrap_or_else(|| from_text(digits)))
             }
             Kind::Time(digits) => time::time(text, self.precision(digits)).ok().map(from_text),
-            Kind::Timestamp { digits, .. } => time::timestamp(text, self.precision(digits), true).ok().map(from_text),
+            Kind::Timestamp { digits, .. } => time::timestamp(text, self.precision(digits), true, None).ok().map(from_text),
             Kind::Array => array::stored(text, self.element.as_ref()?).map(from_text),
             Kind::Uuid if self.compact_uuid => Some(from_text(text.replace('-', ""))),
             _ => None,
@@ -416,7 +437,7 @@ impl Codec {
         let stored = self.read(stored);
         let reader = match self.kind {
             Kind::Enum | Kind::Array => Cow::Borrowed(self),
-            _ => Cow::Owned(Self { converts: true, unit: None, is_django_decimal: false, ..self.clone() }),
+            _ => Cow::Owned(Self { converts: true, unit: None, is_django_decimal: false, zone: None, ..self.clone() }),
         };
         match (self.convert(value), reader.convert(&stored)) {
             (Ok(Cell::Real(one)), Ok(Cell::Real(other))) => one.to_bits() == other.to_bits(),

@@ -1,9 +1,11 @@
 //! Dates and times in the text forms that SQLite and its libraries write.
 //!
-//! A time without an offset is UTC, as in SQLite's own functions. Nothing depends on a local or session time zone.
+//! A time without an offset is UTC, as in SQLite's own functions, unless the user has given its zone. Nothing depends on the
+//! machine's or the session's time zone.
 
 use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime, Time};
+use jiff::tz::{AmbiguousOffset, TimeZone};
 
 use super::{Misfit, spelling};
 
@@ -145,13 +147,14 @@ fn read_offset(text: &str) -> Option<i64> {
     }
 }
 
-fn read_timestamp(text: &str) -> Option<(DateTime, i64)> {
+/// The time, and its offset if it has one.
+fn read_timestamp(text: &str) -> Option<(DateTime, Option<i64>)> {
     let (date, rest) = read_date(text)?;
     if rest.is_empty() {
-        return Some((date.to_datetime(Time::midnight()), 0));
+        return Some((date.to_datetime(Time::midnight()), None));
     }
     let (time, rest) = read_time(rest.strip_prefix([' ', 'T'])?)?;
-    Some((date.to_datetime(time), read_offset(rest)?))
+    Some((date.to_datetime(time), if rest.trim_ascii().is_empty() { None } else { Some(read_offset(rest)?) }))
 }
 
 /// Appends `HH:MM:SS`, with six fractional digits unless they are all zero.
@@ -194,7 +197,7 @@ fn write_timestamp(at: DateTime, precision: Precision) -> Result<String, Misfit>
 /// A date, or midnight of a date.
 pub(super) fn date(text: &str) -> Result<&str, Misfit> {
     match read_timestamp(text) {
-        Some((at, 0)) if at.time() == Time::midnight() => Ok(&text[..10]),
+        Some((at, None | Some(0))) if at.time() == Time::midnight() => Ok(&text[..10]),
         _ => Err(NOT_A_DATE.into()),
     }
 }
@@ -211,14 +214,28 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, Misfit> {
 }
 
 /// The time in UTC, without an offset. An offset other than zero is accepted only if the target type is `zoned`.
-pub(super) fn timestamp(text: &str, precision: Precision, zoned: bool) -> Result<String, Misfit> {
-    match read_timestamp(text).ok_or(NOT_A_TIMESTAMP)? {
-        (at, 0) => write_timestamp(at, precision),
-        (at, minutes) if zoned => {
-            write_timestamp(at.checked_sub(SignedDuration::from_mins(minutes)).map_err(|_| NOT_A_TIMESTAMP)?, precision)
+///
+/// A time without an offset is in `zone`. In an hour that is repeated or skipped, it has the offset from before the change.
+pub(super) fn timestamp(text: &str, precision: Precision, zoned: bool, zone: Option<&TimeZone>) -> Result<String, Misfit> {
+    let (at, minutes) = read_timestamp(text).ok_or(NOT_A_TIMESTAMP)?;
+    let offset = match (minutes, zone) {
+        (Some(0), _) | (None, None) => return write_timestamp(at, precision),
+        (Some(minutes), _) if zoned => SignedDuration::from_mins(minutes),
+        (Some(_), _) => return Err("the value has a time zone offset, which the type would lose".into()),
+        (None, Some(zone)) => {
+            let (AmbiguousOffset::Unambiguous { offset }
+            | AmbiguousOffset::Gap { before: offset, .. }
+            | AmbiguousOffset::Fold { before: offset, .. }) = zone.to_ambiguous_timestamp(at).offset();
+            SignedDuration::from_secs(offset.seconds().into())
         }
-        _ => Err("the value has a time zone offset, which the type would lose".into()),
-    }
+    };
+    write_timestamp(at.checked_sub(offset).map_err(|_| OUT_OF_RANGE)?, precision)
+}
+
+/// The time in `zone` for a result of [`timestamp`].
+pub(super) fn in_zone(utc: &str, zone: &TimeZone) -> Option<String> {
+    let instant = TimeZone::UTC.to_timestamp(read_timestamp(utc)?.0).ok()?;
+    write_timestamp(zone.to_datetime(instant), Precision { digits: 6, rounds: false }).ok()
 }
 
 /// The time that is `elapsed` after the start of 1970.
@@ -228,7 +245,7 @@ pub(super) fn after_epoch(elapsed: SignedDuration, precision: Precision) -> Resu
 
 /// The inverse of [`after_epoch`]. SQLAlchemy stores an interval in this way.
 pub(super) fn since_epoch(text: &str) -> Option<SignedDuration> {
-    read_timestamp(text).filter(|(_, offset)| *offset == 0).map(|(at, _)| at.duration_since(EPOCH))
+    read_timestamp(text).filter(|(_, offset)| offset.unwrap_or(0) == 0).map(|(at, _)| at.duration_since(EPOCH))
 }
 
 /// The text of a PostgreSQL interval.

@@ -1,0 +1,84 @@
+//! Stores a replica's time zones, and finds the columns that may need one.
+
+use std::path::Path;
+
+use litepost::connection::{self, Access};
+use rusqlite::Connection;
+
+use super::{Replication, settings};
+use crate::catalog::quote;
+use crate::destination::Plan;
+use crate::{Error, TimeZones};
+
+/// The rows of a column that are searched for a time without an offset.
+const SEARCHED_ROWS: u32 = 100_000;
+
+/// The setting that exists while a replica has time zones.
+pub(super) fn setting(destination: &str) -> String {
+    format!("replica_time_zones:{destination}")
+}
+
+/// The time zones with which a replica was last started.
+pub fn stored_time_zones(database: &Path, destination: &str) -> Result<TimeZones, Error> {
+    stored(&connection::open(database, Access::ReadOnly)?, destination)
+}
+
+pub(super) fn stored(source: &Connection, destination: &str) -> Result<TimeZones, Error> {
+    if !settings::has_table(source, "litepost_meta")? {
+        return Ok(TimeZones::default());
+    }
+    Ok(settings::get(source, &setting(destination))?.unwrap_or_default())
+}
+
+impl Replication {
+    /// Sets the time zones of the source's times that have no offset. By default they are UTC.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_time_zones(self, time_zones: TimeZones) -> Self {
+        Self { time_zones, ..self }
+    }
+
+    pub(super) fn store_time_zones(&self, source: &Connection) -> Result<(), Error> {
+        if stored(source, &self.destination)? == self.time_zones {
+            return Ok(());
+        }
+        let tx = litepost::write_lock::begin(source)?;
+        if self.time_zones == TimeZones::default() {
+            settings::delete(&tx, &setting(&self.destination))?;
+        } else {
+            settings::set(&tx, &setting(&self.destination), &self.time_zones)?;
+        }
+        Ok(tx.commit()?)
+    }
+
+    /// Names the columns whose times depend on a time zone, in the tables that `is_wanted` selects.
+    pub(super) fn local_times(
+        &self,
+        source: &Connection,
+        plan: &Plan,
+        is_wanted: impl Fn(&String) -> bool,
+    ) -> Result<Vec<String>, Error> {
+        let mut by_zone = std::collections::BTreeMap::<&str, Vec<String>>::new();
+        for (table, column) in plan.instants.iter().filter(|(table, _)| is_wanted(table)) {
+            let sql = format!(
+                "SELECT 1 FROM (SELECT {} COLLATE BINARY AS v FROM main.{} LIMIT {SEARCHED_ROWS}) \
+                 WHERE typeof(v) = 'text' AND v GLOB '*[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]*' \
+                 AND v NOT GLOB '*:[0-9][0-9]*[+ZzU]*' AND v NOT GLOB '*:[0-9][0-9]*-[0-9][0-9]*'",
+                quote(column),
+                quote(table)
+            );
+            if source.prepare(&sql)?.exists([])? {
+                let zone = self.time_zones.name_of(table, column).unwrap_or("UTC");
+                by_zone.entry(zone).or_default().push(format!("{table}.{column}"));
+            }
+        }
+        let note = |(zone, columns): (&str, Vec<String>)| {
+            format!(
+                "the times in {} have no offset, and are read as {zone}; if the application writes them in another zone, \
+                 give it with --time-zone or `time_zone`",
+                columns.join(", ")
+            )
+        };
+        Ok(by_zone.into_iter().map(note).collect())
+    }
+}
