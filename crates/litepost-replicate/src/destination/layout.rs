@@ -9,10 +9,10 @@ use super::dialect::{Engine, digest};
 use super::existing::{self, Existing, Present};
 use super::ledger::Record;
 use super::ownership::{self, Holder, Refusal};
-use super::session::Session;
+use super::session::{Session, Step};
 use super::type_map::TypeMap;
 use super::value::{Codec, Kind};
-use super::{Schema, refused};
+use super::{Owner, Schema, refused};
 use crate::table::{Column, ROWID_COLUMN, Table};
 use crate::{Error, TimeZones};
 
@@ -62,6 +62,8 @@ pub(super) struct Layout {
     pub(super) record: Record,
     /// What is recorded now.
     pub(super) recorded: Option<Record>,
+    /// The record that the target has under the table's name, even if it is another source's or describes a dropped table.
+    pub(super) stored: Option<Record>,
     /// The target's other columns that stay, and those that are dropped.
     pub(super) kept: Vec<Present>,
     pub(super) dropped: Vec<String>,
@@ -108,6 +110,18 @@ impl Layout {
             .is_some_and(|existing| existing.foreign_keys > 0 || (is_adopted && existing.has_triggers))
     }
 
+    /// Takes the table for this source. Until [`Layout::record`] is saved, its record says that it must be copied.
+    pub(super) fn claim(&self, engine: &Engine) -> [Step; 2] {
+        let known = self.recorded.as_ref().unwrap_or(&self.record);
+        let unfinished = Record { shape: String::new(), epoch: self.record.epoch, ..known.clone() };
+        unfinished.claim(engine, &self.name, self.stored.as_ref())
+    }
+
+    /// Keeps the table for this source until the transaction ends.
+    pub(super) fn hold(&self, engine: &Engine) -> Step {
+        self.stored.as_ref().filter(|_| !self.was_reset).unwrap_or(&self.record).hold(engine, &self.name)
+    }
+
     fn lacks_source_key(&self, engine: &Engine) -> bool {
         self.existing.as_ref().is_some_and(|existing| {
             let is_key = |name: &&str| existing.column(engine, name).is_some_and(|column| column.is_key);
@@ -123,7 +137,7 @@ pub(super) struct Layouts {
     /// By source name.
     pub(super) tables: BTreeMap<String, Layout>,
     /// The target's tables that are to be dropped.
-    pub(super) removed: Vec<String>,
+    pub(super) removed: Vec<(String, Record)>,
     /// The target's tables that are no longer in the source, and stay.
     pub(super) obsolete: Vec<String>,
     /// The source's tables that are not copied, because the target has its own migration history in them.
@@ -157,19 +171,24 @@ impl Layouts {
 
 /// What the user has chosen beside the schema. See the setters of [`super::Target`].
 #[derive(Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct Allowed {
     pub(super) time_zones: TimeZones,
     pub(super) rounding: bool,
     pub(super) discarding: bool,
+    /// Whether `overwrite` no longer takes a table from another source.
+    pub(super) yields: bool,
+    /// Whether this epoch of the source has committed a position in the target.
+    pub(super) has_position: bool,
 }
 
 pub(super) fn read(
     session: &mut dyn Session,
-    origin: &str,
+    owner: &Owner,
     schema: &Schema,
     allowed: &Allowed,
 ) -> Result<Layouts, Error> {
-    let engine = session.engine().clone();
+    let (engine, origin) = (session.engine().clone(), owner.origin.as_str());
     let records = Record::read_all(session)?;
     let gone = records.iter().filter(|(name, record)| {
         let is_replicated = schema.tables.iter().any(|table| engine.fold_table(engine.shorten(&table.name)) == **name);
@@ -199,14 +218,16 @@ pub(super) fn read(
             name = lower;
         }
         let found = existing.remove(&engine.fold_table(name));
-        let record = ownership::current(records.get(&engine.fold_table(name)), found.as_ref(), origin);
-        let holder = ownership::holder(session, name, found.as_ref(), record, origin)?;
+        let stored = records.get(&engine.fold_table(name));
+        let record = ownership::current(stored, found.as_ref(), origin);
+        let holder = ownership::holder(session, name, found.as_ref(), record, owner, allowed.has_position)?;
         holders.push((name.to_owned(), holder));
         if holder == Holder::MigrationHistory {
             layouts.histories.insert(table.name.clone());
             continue;
         }
-        let mut layout = complete(start(&map, table, name, origin, found, record), &map, &allowed.time_zones)?;
+        let mut layout = complete(start(&map, table, name, owner, found, record), &map, &allowed.time_zones)?;
+        layout.stored = stored.cloned();
         freeze(&mut layout, schema.overwrite, allowed);
         layout.may_clear |= schema.overwrite && holder != Holder::Free;
         for (at, field) in layout.fields.iter_mut().enumerate() {
@@ -218,13 +239,13 @@ pub(super) fn read(
         }
         layouts.tables.insert(table.name.clone(), layout);
     }
-    let (refusals, replaced) = ownership::judge(&holders, schema);
+    let (refusals, replaced) = ownership::judge(&holders, schema, allowed.yields);
     layouts.refusals.splice(0..0, refusals);
     layouts.replaced = replaced;
     for (name, record) in gone {
         match existing.get(name) {
             Some(table) if schema.drop_removed && record.created && table.has_marker => {
-                layouts.removed.push(name.clone());
+                layouts.removed.push((name.clone(), record.clone()));
             }
             Some(_) => layouts.obsolete.push(name.clone()),
             None => {}
@@ -249,14 +270,15 @@ fn start(
     map: &TypeMap<'_>,
     table: &Table,
     name: &str,
-    origin: &str,
+    owner: &Owner,
     existing: Option<Existing>,
     record: Option<&Record>,
 ) -> Layout {
-    let (schema, own) = (map.schema, record.filter(|record| record.origin == origin));
+    let (schema, own) = (map.schema, record.filter(|record| record.origin == owner.origin));
     let created = existing.as_ref().is_none_or(|existing| existing.has_marker);
     let record = Record {
-        origin: origin.to_owned(),
+        origin: owner.origin.clone(),
+        epoch: Some(owner.epoch),
         source: table.name.clone(),
         created,
         overwrote: schema.overwrite,
@@ -272,6 +294,7 @@ fn start(
         existing,
         record,
         recorded: own.cloned(),
+        stored: None,
         kept: Vec::new(),
         dropped: Vec::new(),
         is_stale: false,

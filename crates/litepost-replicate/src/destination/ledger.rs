@@ -1,7 +1,8 @@
 //! What a target records about a replica: its position, the replicator's state, and the tables that belong to it.
 //!
 //! The position is a row of the SQL destinations' ledger. Invariant: every write of that row raises its `updated_at`,
-//! and every transaction first checks that this is still the value that it has read.
+//! and every transaction first checks that this is still the value that it has read. Before it writes a table, it also locks
+//! that table's record and checks its owner.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +25,11 @@ const KEY: [&str; 5] = ["origin", "epoch", "destination", "generation", "lane"];
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
+    /// With `epoch`, the table's owner. They come first, because statements compare the start of the JSON.
     pub(super) origin: String,
+    /// `None` in a record of release 0.1.2 or earlier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) epoch: Option<i64>,
     /// The table's name in the source.
     pub(super) source: String,
     /// Whether litepost created the table, and may change its types and key.
@@ -52,13 +57,39 @@ pub(super) struct Record {
 impl Record {
     /// Whether the rows that were copied under this record are those that `wanted` describes.
     pub(super) fn has_rows_of(&self, wanted: &Self) -> bool {
-        (&self.shape, &self.forms, &self.zones) == (&wanted.shape, &wanted.forms, &wanted.zones)
+        // Another epoch is another copy of the source.
+        (self.cut_over || self.epoch.is_none() || self.epoch == wanted.epoch)
+            && (&self.shape, &self.forms, &self.zones) == (&wanted.shape, &wanted.forms, &wanted.zones)
     }
 
     pub(super) fn save(&self, engine: &Engine, name: &str) -> Step {
         let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
         let (name, replace) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &["record"]));
         Step::Sql(format!("INSERT INTO {TABLES} (name, record) VALUES ({name}, {record}){replace}"))
+    }
+
+    /// Makes this the record of a table. Fails with [`Fault::Moved`] unless the table has no record, or that of this or the
+    /// `previous` owner.
+    pub(super) fn claim(&self, engine: &Engine, name: &str, previous: Option<&Self>) -> [Step; 2] {
+        let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
+        let (name, ignore) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &[]));
+        let filter = format!("name = {name} AND ({} OR {})", self.is_owner(engine), previous.unwrap_or(self).is_owner(engine));
+        [
+            Step::Sql(format!("INSERT INTO {TABLES} (name, record) VALUES ({name}, {record}){ignore}")),
+            Step::Guard { table: TABLES, set: format!("record = {record}"), filter },
+        ]
+    }
+
+    /// Locks the record of a table. Fails with [`Fault::Moved`] unless it still has this owner.
+    pub(super) fn hold(&self, engine: &Engine, name: &str) -> Step {
+        let filter = format!("name = {} AND {}", engine.text(&engine.fold_table(name)), self.is_owner(engine));
+        Step::Guard { table: TABLES, set: "record = record".to_owned(), filter }
+    }
+
+    fn is_owner(&self, engine: &Engine) -> String {
+        let epoch = self.epoch.map(|epoch| format!("\"epoch\":{epoch},")).unwrap_or_default();
+        let start = format!("{{\"origin\":{},{epoch}\"source\":", serde_json::json!(self.origin));
+        format!("substr(record, 1, {}) = {}", start.chars().count(), engine.text(&start))
     }
 
     pub(super) fn forget(engine: &Engine, name: &str) -> Step {
@@ -163,6 +194,7 @@ impl Ledger {
     pub(super) fn advance(&self, from: &Mark, to: &Mark) -> Step {
         let (seq, hash) = to.position.as_ref().map_or((0, ""), |position| (position.seq, position.hash.as_str()));
         Step::Guard {
+            table: "litepost_ledger",
             set: format!("seq = {seq}, last_hash = {}, updated_at = {}", self.engine.text(hash), to.revision),
             filter: format!("{} AND updated_at = {}", self.filter, from.revision),
         }

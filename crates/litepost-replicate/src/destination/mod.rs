@@ -165,6 +165,9 @@ pub trait Target: Send {
     /// From the next plan on, rounds the values that the server would round if the application wrote them.
     fn allow_rounding(&mut self);
 
+    /// From the next plan on, `overwrite` takes no table from another source.
+    fn yield_tables(&mut self);
+
     /// From the next plan on, `overwrite` takes back every table that was cut over, and not only those with a new column or type.
     fn allow_discarding(&mut self) {}
 

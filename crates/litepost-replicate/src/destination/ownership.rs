@@ -2,10 +2,10 @@
 //!
 //! Invariant: `--overwrite` is never suggested while it would replace a table that another source fills.
 
-use super::Schema;
 use super::existing::Existing;
 use super::ledger::Record;
 use super::session::{Fault, Session};
+use super::{Owner, Schema};
 
 /// Why a replica cannot start.
 #[derive(Clone, Debug)]
@@ -45,7 +45,8 @@ pub(super) fn holder(
     name: &str,
     existing: Option<&Existing>,
     record: Option<&Record>,
-    origin: &str,
+    owner: &Owner,
+    has_position: bool,
 ) -> Result<Holder, Fault> {
     let Some(existing) = existing else { return Ok(Holder::Free) };
     let any_row = format!("SELECT 1 FROM {} LIMIT 1", session.engine().table(name));
@@ -54,7 +55,9 @@ pub(super) fn holder(
     Ok(match record {
         _ if !existing.is_table => Holder::NotATable,
         _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => Holder::Diverted,
-        Some(record) if record.origin == origin => Holder::Free,
+        // A copy of this source was adopted, and has filled the table since.
+        Some(record) if has_position && record.epoch > Some(owner.epoch) && !record.cut_over => Holder::OtherSource,
+        Some(record) if record.origin == owner.origin => Holder::Free,
         Some(_) => Holder::OtherSource,
         None if session.query(&any_row)?.is_empty() => Holder::Free,
         None if is_server && !existing.has_marker && is_migration_history(name) => Holder::MigrationHistory,
@@ -81,7 +84,7 @@ fn is_migration_history(name: &str) -> bool {
 }
 
 /// The refusals for the target's tables, given with their holders, and the notes on what `--overwrite` replaces.
-pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema) -> (Vec<Refusal>, Vec<String>) {
+pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) -> (Vec<Refusal>, Vec<String>) {
     let named = |wanted: Holder, one: &str, many: &str| {
         let names: Vec<&str> =
             tables.iter().filter(|(_, holder)| *holder == wanted).map(|(name, _)| name.as_str()).collect();
@@ -105,7 +108,7 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema) -> (Vec<Refusa
     );
     let hint = "until the cutover, use NO INHERIT, DISABLE RULE, or a role that the policies do not restrict; or leave the table out";
     refusals.extend(diverted.map(|message| Refusal { message, hint }));
-    if schema.overwrite {
+    if schema.overwrite && !(yields && others.is_some()) {
         return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
     }
     let hint = if others.is_some() {
@@ -114,6 +117,6 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema) -> (Vec<Refusa
     } else {
         "if these are seed rows of a new schema, replace them with --overwrite; otherwise use another database, or leave these tables out"
     };
-    refusals.extend(others.into_iter().chain(filled).map(|message| Refusal { message, hint }));
+    refusals.extend(others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| Refusal { message, hint }));
     (refusals, Vec::new())
 }

@@ -20,7 +20,7 @@ pub(super) fn of(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Plan {
             plan.copy.push(layout.source.name.clone());
             plan.statements.extend(ddl::reset(engine, layout).statements());
         }
-        plan.statements.extend(layouts.removed.iter().map(|name| ddl::drop_table(engine, name)));
+        plan.statements.extend(layouts.removed.iter().map(|(name, _)| ddl::drop_table(engine, name)));
         for layout in layouts.tables.values() {
             let instants = layout.source.columns.iter().zip(&layout.fields).filter(|(_, field)| field.codec.holds_instants());
             plan.instants.extend(instants.map(|(column, _)| (layout.source.name.clone(), column.name.clone())));

@@ -45,6 +45,8 @@ struct Transaction {
     held: Option<Held>,
     /// The tables whose foreign keys and triggers it has suspended.
     suspended: BTreeSet<String>,
+    /// The tables whose records it has locked.
+    owned: BTreeSet<String>,
 }
 
 impl Replica {
@@ -65,11 +67,12 @@ impl Replica {
 
     fn take_mark(&mut self, token: Option<i64>) -> Result<Option<Position>, Error> {
         let mark = self.ledger.claim(self.writer.session()?, token)?;
+        self.allowed.has_position = mark.position.is_some();
         Ok(self.mark.insert(mark).position.clone())
     }
 
     fn read_layouts(&mut self) -> Result<(), Error> {
-        let layouts = layout::read(self.writer.session()?, &self.owner.origin, &self.schema, &self.allowed)?;
+        let layouts = layout::read(self.writer.session()?, &self.owner, &self.schema, &self.allowed)?;
         if let Some(refusal) = layouts.refusals.first() {
             return Err(refused(&refusal.message, refusal.hint));
         }
@@ -150,10 +153,8 @@ impl Replica {
             let reset = ddl::reset(&self.engine, layout);
             if !reset.before.is_empty() {
                 // If the transaction does not follow, the record says that the table must still be copied.
-                let unfinished = layout.recorded.as_ref().or(layout.existing.is_none().then_some(&layout.record));
-                let first = unfinished
-                    .map(|record| Record { shape: String::new(), ..record.clone() }.save(&self.engine, &layout.name));
-                let steps = first.into_iter().chain(reset.before.iter().cloned().map(Step::Slow));
+                let first = (layout.may_clear || layout.existing.is_none()).then(|| layout.claim(&self.engine));
+                let steps = first.into_iter().flatten().chain(reset.before.iter().cloned().map(Step::Slow));
                 self.run_alone(steps).map_err(|stop| stop.about(name))?;
             }
             resets.insert(name.clone(), reset);
@@ -168,9 +169,11 @@ impl Replica {
             loading: None,
             held: None,
             suspended: BTreeSet::new(),
+            owned: resets.keys().cloned().collect(),
         });
         for (name, mut reset) in resets {
             if let Some(layout) = self.layouts.tables.get_mut(&name) {
+                layout.claim(&self.engine).into_iter().for_each(|step| self.writer.push(step));
                 (layout.is_stale, layout.was_reset) = (false, true);
                 layout.written = reset.shadow.clone().unwrap_or_else(|| self.engine.table(&layout.name));
                 layout.fields.iter_mut().for_each(|field| field.change = Change::None);
@@ -185,6 +188,9 @@ impl Replica {
     fn prepare_to_write(&mut self, table: &str) -> Result<(), Error> {
         if usable(&self.layouts, table)?.is_stale {
             return Err(misuse(&format!("the target's table {table} has to be copied again")));
+        }
+        if open(&mut self.transaction)?.owned.insert(table.to_owned()) {
+            self.writer.push(planned(&self.layouts, table)?.hold(&self.engine));
         }
         for drop in self.layouts.take_added_keys(table) {
             self.writer.push_setup(drop);
@@ -281,7 +287,8 @@ impl Replica {
         if !suspended.is_empty() {
             self.writer.push(Step::Sql(constraints::RESTORE.into()));
         }
-        for name in std::mem::take(&mut self.layouts.removed) {
+        for (name, record) in std::mem::take(&mut self.layouts.removed) {
+            self.writer.push(record.hold(&self.engine, &name));
             let steps = [Step::Slow(ddl::drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
             if self.engine.dialect == MYSQL {
                 after.extend(steps);
@@ -303,7 +310,9 @@ impl Replica {
 
 impl Target for Replica {
     fn position(&mut self) -> Result<Option<Position>, Error> {
-        Ok(self.ledger.read(self.writer.session()?)?.and_then(|mark| mark.position))
+        let position = self.ledger.read(self.writer.session()?)?.and_then(|mark| mark.position);
+        self.allowed.has_position = position.is_some();
+        Ok(position)
     }
 
     fn claim(&mut self, token: i64) -> Result<Option<Position>, Error> {
@@ -332,13 +341,17 @@ impl Target for Replica {
         self.allowed.rounding = true;
     }
 
+    fn yield_tables(&mut self) {
+        self.allowed.yields = true;
+    }
+
     fn allow_discarding(&mut self) {
         self.allowed.discarding = true;
     }
 
     fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
         let session = self.writer.session()?;
-        let layouts = layout::read(session, &self.owner.origin, schema, &self.allowed)?;
+        let layouts = layout::read(session, &self.owner, schema, &self.allowed)?;
         scan::run(session, &layouts, next)
     }
 
@@ -402,10 +415,11 @@ impl Target for Replica {
                 let message = format!("table {} has not been copied yet", layout.source.name);
                 return Err(refused(message, "let replication catch up, then repeat the cutover").into());
             }
-            let records = replica.layouts.tables.values().map(|layout| {
+            let records = replica.layouts.tables.values().flat_map(|layout| {
                 let recorded = layout.recorded.clone().unwrap_or_default();
                 let overwrote = recorded.overwrote || replica.schema.overwrite;
-                Record { cut_over: true, overwrote, ..recorded }.save(&replica.engine, &layout.name)
+                let record = Record { cut_over: true, overwrote, ..recorded };
+                record.claim(&replica.engine, &layout.name, layout.stored.as_ref())
             });
             let records: Vec<Step> = records.collect();
             let from = replica.current_mark()?;

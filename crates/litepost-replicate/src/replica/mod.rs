@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::sync::atomic::{self, AtomicBool, AtomicU32};
 
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
@@ -88,6 +88,8 @@ struct Shared {
     notices: notices::Notices,
     /// Whether the target has been searched for values that are no longer replicated.
     has_sought_leftovers: AtomicBool,
+    /// Whether the target's tables have been this source's. Two running replicas must not keep taking them from each other.
+    has_owned_tables: AtomicBool,
 }
 
 /// The tables of a replica.
@@ -399,6 +401,9 @@ impl Replication {
         }
         let mut target = self.target.connect(&self.database, owner)?;
         target.set_time_zones(self.time_zones.clone());
+        if self.shared.has_owned_tables.load(atomic::Ordering::Relaxed) {
+            target.yield_tables();
+        }
         if self.rounds {
             target.allow_rounding();
         }

@@ -202,6 +202,9 @@ impl Replicator {
             session.reset.extend(session.state.align(&shape, options, |name| self.untraceable.contains(name))?);
         }
         session.has_work |= !session.reset.is_empty();
+        if session.reset.is_empty() && !self.replication.shared.has_owned_tables.swap(true, Ordering::Relaxed) {
+            session.target.yield_tables();
+        }
         session.planned = Some(shape);
         Ok(session)
     }
@@ -261,6 +264,8 @@ impl Replicator {
         overlap(|| Ok(durable.make_durable()?), || batch.apply(target.as_mut()))?;
         state.is_live |= batch.is_last;
         target.commit(&state.to_ledger())?;
+        target.yield_tables();
+        self.replication.shared.has_owned_tables.store(true, Ordering::Relaxed);
         (*has_work, self.after_gap) = (false, None);
         self.untraceable.clear();
         // A target that stops answering must still be noticed in time.

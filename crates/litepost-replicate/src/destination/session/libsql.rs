@@ -174,8 +174,8 @@ impl Session for Libsql {
                     continue;
                 }
                 // Not every server counts changed rows, so a query overflows if the row is not found.
-                Step::Guard { filter, .. } => self.pending.push(format!(
-                    "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM litepost_ledger WHERE {filter})))"
+                Step::Guard { table, filter, .. } => self.pending.push(format!(
+                    "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM {table} WHERE {filter})))"
                 )),
                 _ => {}
             }

@@ -30,8 +30,9 @@ const WHOLE_TABLE: Duration = Duration::from_secs(6 * 3600);
 /// A part of a transaction.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Updates the ledger's row, and fails with [`Fault::Moved`] unless `filter` finds it.
+    /// Updates and locks one of litepost's own rows, and fails with [`Fault::Moved`] unless `filter` finds it.
     Guard {
+        table: &'static str,
         set: String,
         filter: String,
     },
@@ -44,7 +45,7 @@ pub(super) enum Step {
 impl Step {
     fn sql(&self) -> String {
         match self {
-            Self::Guard { set, filter } => format!("UPDATE litepost_ledger SET {set} WHERE {filter}"),
+            Self::Guard { table, set, filter } => format!("UPDATE {table} SET {set} WHERE {filter}"),
             Self::Sql(sql) | Self::Slow(sql) => sql.clone(),
             Self::Rows(batch) => batch.sql(),
         }
@@ -54,7 +55,7 @@ impl Step {
 /// Why a step failed: a [`litepost_sql::Fault`] without the row's values, or a failed fencing check.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// Another connection has changed the ledger's row.
+    /// Another connection has changed the ledger's row, or taken a table.
     Moved,
     /// The server refuses the statement or its values. `context` may name a column, and may contain values.
     Rejected {
