@@ -108,7 +108,7 @@ pub(super) fn trimmed(expression: &str) -> String {
 
 /// The name of a collation, in upper case if it is built in.
 pub(super) fn collation(name: &str) -> String {
-    ["BINARY", "NOCASE", "RTRIM"].into_iter().find(|known| known.eq_ignore_ascii_case(name)).unwrap_or(name).to_owned()
+    super::COLLATIONS.into_iter().find(|known| known.eq_ignore_ascii_case(name)).unwrap_or(name).to_owned()
 }
 
 /// The items between the first parentheses of a statement.

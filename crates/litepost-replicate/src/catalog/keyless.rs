@@ -1,8 +1,9 @@
 //! Gives a table without a primary key another key: a unique index, or else its rowid.
 
 use super::select::names;
+use super::{is_own_collation, quote};
 use crate::Options;
-use crate::table::{Column, Identity, Index, ROWID_COLUMN, Table};
+use crate::table::{Column, Identity, Index, IndexPart, ROWID_COLUMN, Table};
 
 /// The unique index that suits best as a key, and its columns. Those that may hold NULL come last.
 ///
@@ -25,6 +26,7 @@ pub(crate) fn best_index<'a>(table: &'a Table, replicas: &[Options]) -> Option<(
         Some((index, key))
     };
     let candidates = table.indexes.iter().filter(|index| index.unique && index.predicate.is_none());
+    let candidates = candidates.filter(|index| !index.parts.iter().any(|part| is_own_collation(&part.collation)));
     let rank = |key: &[usize]| (key.iter().any(|at| !table.columns[*at].not_null), key.len(), key.to_vec());
     candidates.filter_map(with_columns).min_by_key(|(_, key)| rank(key))
 }
@@ -33,6 +35,17 @@ pub(crate) fn best_index<'a>(table: &'a Table, replicas: &[Options]) -> Option<(
 pub(crate) fn by_index(table: &Table, index: &Index, key: Vec<usize>) -> Table {
     let key_collations = index.parts.iter().map(|part| part.collation.clone()).collect();
     Table { key, key_collations, identity: Identity::UniqueIndex, ..table.clone() }
+}
+
+/// `table` with a UNIQUE constraint in place of its primary key.
+pub(crate) fn without_key(mut table: Table) -> Table {
+    let part = |(at, collation): (usize, String)| {
+        let name = &table.columns[at].name;
+        IndexPart { column: Some(name.clone()), expression: quote(name), collation, descending: false }
+    };
+    let parts = table.key.drain(..).zip(table.key_collations.drain(..)).map(part).collect();
+    table.indexes.push(Index { name: format!("sqlite_autoindex_{}_0", table.name), unique: true, parts, predicate: None });
+    table
 }
 
 /// `table` with its rowid as a further column and as its key. `None` if its columns have taken the names for that.

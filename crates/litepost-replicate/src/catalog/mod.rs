@@ -10,7 +10,7 @@ pub use litepost_store::quote::{identifier as quote, literal};
 
 use crate::table::Table;
 pub(crate) use ddl::writes_to;
-pub(crate) use keyless::{best_index, by_index, by_rowid};
+pub(crate) use keyless::{best_index, by_index, by_rowid, without_key};
 pub use read::read;
 pub(crate) use read::{rows, text};
 pub(crate) use select::column_part;
@@ -30,6 +30,14 @@ pub struct Catalog {
 
 /// Why a shadow table is skipped. It is left out together with its virtual table.
 const SHADOW: &str = "it holds the data of a virtual table";
+
+/// SQLite's own collations. litepost never registers another: with a substitute, lookups in an index would miss rows.
+const COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
+
+/// Whether only the application has this collation.
+pub(crate) fn is_own_collation(name: &str) -> bool {
+    !COLLATIONS.contains(&name)
+}
 
 /// A table that cannot be captured.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

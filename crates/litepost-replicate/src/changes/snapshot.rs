@@ -241,7 +241,9 @@ type SortColumn = (String, String);
 /// The columns of the key, and then the rowid unless the table has none or its columns hide it.
 fn sort_columns(table: &Table) -> Vec<SortColumn> {
     let key = table.key.iter().zip(&table.key_collations);
-    let key = key.map(|(at, collation)| (format!("NEW.{}", quote(&table.columns[*at].name)), quote(collation)));
+    // Any total order will do, although one that no index has costs a sort for each chunk.
+    let usable = |name: &str| quote(if catalog::is_own_collation(name) { "BINARY" } else { name });
+    let key = key.map(|(at, collation)| (format!("NEW.{}", quote(&table.columns[*at].name)), usable(collation)));
     key.chain(table.rowid_name().map(|rowid| (format!("NEW.{rowid}"), "BINARY".to_owned()))).collect()
 }
 

@@ -136,7 +136,7 @@ impl Schema {
 fn sample(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<Value>> {
     let sql = format!(
         "SELECT CASE typeof(v) WHEN 'text' THEN substr(v, 1, 64) WHEN 'blob' THEN coalesce(substr(v, 1, 64), v) ELSE v END
-         FROM (SELECT {} AS v FROM main.{} LIMIT 10000) WHERE v IS NOT NULL LIMIT 200",
+         FROM (SELECT {} COLLATE BINARY AS v FROM main.{} LIMIT 10000) WHERE v IS NOT NULL LIMIT 200",
         quote(column),
         quote(table)
     );

@@ -1,4 +1,4 @@
-//! Decides what identifies the rows of each table that has no primary key.
+//! Decides what identifies the rows of each table that has no primary key, or one that only the application can search.
 //!
 //! Invariant: the choice depends only on the schema, the replicas' options and the choice that is stored with the
 //! triggers, so the triggers and all replicas agree on it. Rows are read only for an index that is new as a key.
@@ -11,6 +11,9 @@ use super::settings;
 use crate::catalog::{self, Catalog, Skipped, quote};
 use crate::table::{Identity, Table};
 use crate::{Error, Options};
+
+/// Why a table is skipped whose rows cannot be looked up at all.
+pub(super) const UNREADABLE_KEY: &str = "its key has a collation of the application, and it has no rowid";
 
 /// What is stored about the key of a table without a primary key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +64,14 @@ pub(super) fn catalog(snapshot: &Connection, captured: &Captured, replicas: &[Op
             whole.tables.push(table);
         } else {
             whole.skipped.push(Skipped { name, reason: "it has no key, and its columns hide the rowid".into() });
+        }
+    }
+    let is_unreadable = |table: &mut Table| table.key_collations.iter().any(|name| catalog::is_own_collation(name));
+    for table in whole.tables.extract_if(.., is_unreadable).collect::<Vec<_>>() {
+        let name = table.name.clone();
+        match catalog::by_rowid(catalog::without_key(table)) {
+            Some(table) => whole.tables.push(table),
+            None => whole.skipped.push(Skipped { name, reason: UNREADABLE_KEY.into() }),
         }
     }
     whole.tables.sort_by(|one, other| one.name.cmp(&other.name));

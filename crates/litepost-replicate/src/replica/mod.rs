@@ -387,9 +387,17 @@ impl Replication {
     fn select(&self, source: &Connection) -> Result<Selection, Error> {
         let (whole, stored) =
             (identity::catalog_for(source, &self.options)?, settings::options(source, &self.destination)?);
+        let is_new = stored.is_none();
         catalog::select(&whole, &self.options.without(&stored.unwrap_or_default()))?;
         self.time_zones.require_columns(&whole, &local_times::stored(source, &self.destination)?)?;
         let selected = catalog::select_existing(&whole, &self.options)?;
+        // A replica that runs already keeps following its other tables.
+        if let Some(table) = selected.skipped.iter().find(|table| is_new && table.reason == identity::UNREADABLE_KEY) {
+            return Err(Error::Refused {
+                message: format!("cannot replicate the table {}: {}", table.name, table.reason),
+                hint: format!("leave it out with --exclude {}, or rebuild it with a rowid", table.name),
+            });
+        }
         Ok(Selection { tables: selected.tables, skipped: selected.skipped })
     }
 

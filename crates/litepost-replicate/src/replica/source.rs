@@ -265,7 +265,9 @@ impl Source {
                     (batch.is_last, state.version) = (!state.is_copying(), batch.shape.version);
                 }
                 for table in state.to_count.iter().filter(|_| batch.is_last) {
+                    // SQLite would count the entries of an index, even if it lacks that index's collation.
                     let sql = format!("SELECT count(*) FROM main.{}", quote(table));
+                    let sql = if snapshot.prepare(&sql).is_ok() { sql } else { sql + " NOT INDEXED" };
                     batch.counts.push((table.clone(), snapshot.query_row(&sql, [], |row| row.get(0))?));
                 }
                 Ok((batch, true))

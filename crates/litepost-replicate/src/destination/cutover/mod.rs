@@ -19,7 +19,8 @@ use super::session::{Fault, Session, Step};
 use super::tokens::{self, Token};
 use super::{Cutover, Schema, constraints, refused};
 use crate::Error;
-use crate::table::Index;
+use crate::catalog::is_own_collation;
+use crate::table::{Index, IndexPart};
 
 /// Statements that succeed or fail together, and what they add.
 struct Action {
@@ -250,6 +251,17 @@ impl Context<'_> {
         let usual = format!("{}_{}_key", self.layout.name, columns.join("_"));
         self.engine.object_name(declared.filter(|name| !is_shared(name)).unwrap_or(&usual))
     }
+}
+
+/// What the target can keep of a unique index with a collation of the application: values differ at least in their bytes.
+fn exact_index(context: &Context<'_>, index: &Index) -> Option<Index> {
+    let exact = |part: &IndexPart| match &part.collation {
+        name if is_own_collation(name) => IndexPart { collation: "BINARY".to_owned(), ..part.clone() },
+        _ => part.clone(),
+    };
+    let parts: Vec<IndexPart> = index.parts.iter().map(exact).collect();
+    let name = format!("{}_exact", context.index_name(index));
+    (index.unique && parts != index.parts).then(|| Index { name, parts, ..index.clone() })
 }
 
 /// Whether the index was declared as a UNIQUE constraint.

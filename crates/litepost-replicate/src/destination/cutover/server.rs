@@ -2,7 +2,7 @@
 
 use litepost_sql::dialect::Dialect;
 
-use super::{Context, Work, expression, is_constraint, sequences};
+use super::{Context, Work, exact_index, expression, is_constraint, sequences};
 use crate::destination::dialect::Engine;
 use crate::destination::existing::Present;
 use crate::destination::layout::{Field, Layout, Layouts};
@@ -74,7 +74,8 @@ pub(super) fn table(session: &mut dyn Session, context: &Context<'_>, work: &mut
         }
     }
     checks(context, work);
-    for index in source.indexes.iter().chain(&collated_key(context)) {
+    let exact: Vec<Index> = source.indexes.iter().filter_map(|index| exact_index(context, index)).collect();
+    for index in source.indexes.iter().chain(&exact).chain(&collated_key(context)) {
         self::index(context, index, work);
         if let Some(lookup) = lookup_index(context, index) {
             self::index(context, &lookup, work);

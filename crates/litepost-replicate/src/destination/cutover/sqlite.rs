@@ -1,11 +1,13 @@
 //! The cutover's statements for SQLite and libSQL, where constraints can only be added by rebuilding the table.
 
-use super::{Context, Work};
-use crate::catalog::{literal, quote};
+use super::{Context, Work, exact_index};
+use crate::catalog::{is_own_collation, literal, quote};
 use crate::destination::ddl::sqlite_options;
 use crate::destination::existing::SQLITE_MARKER;
 use crate::destination::layout::Field;
 use crate::table::{Column, ForeignKey, Index, ROWID_COLUMN};
+
+const NO_COLLATION: &str = "only the application has that collation";
 
 pub(super) fn table(context: &Context<'_>, work: &mut Work) {
     let layout = context.layout;
@@ -14,10 +16,19 @@ pub(super) fn table(context: &Context<'_>, work: &mut Work) {
     if layout.record.created && !layout.is_frozen {
         work.add(&format!("the constraints and defaults of {}", layout.name), rebuild(context, counts));
     }
-    for index in layout.source.indexes.iter().filter(|_| layout.record.created) {
+    for column in layout.source.columns.iter().filter(|_| layout.record.created) {
+        if let Some(collation) = column.collation.as_ref().filter(|name| is_own_collation(name)) {
+            work.skip(&format!("the collation {collation} of {}.{}", layout.name, column.name), NO_COLLATION);
+        }
+    }
+    let exact: Vec<Index> = layout.source.indexes.iter().filter_map(|index| exact_index(context, index)).collect();
+    for index in layout.source.indexes.iter().chain(&exact).filter(|_| layout.record.created) {
         let name = context.index_name(index);
-        if !context.has(&name) {
-            work.add(&format!("index {name} on {}", layout.name), [create_index(index, &name, &layout.written)]);
+        let what = format!("index {name} on {}", layout.name);
+        match () {
+            () if context.has(&name) => {}
+            () if index.parts.iter().any(|part| is_own_collation(&part.collation)) => work.skip(&what, NO_COLLATION),
+            () => work.add(&what, [create_index(index, &name, &layout.written)]),
         }
     }
     if let Some(last) = context.sequence.filter(|_| counts) {
@@ -65,7 +76,7 @@ fn rebuild(context: &Context<'_>, counts: bool) -> Vec<String> {
 }
 
 fn collated(sql: &str, collation: &str) -> String {
-    if collation == "BINARY" { sql.to_owned() } else { format!("{sql} COLLATE {}", quote(collation)) }
+    if collation == "BINARY" || is_own_collation(collation) { sql.to_owned() } else { format!("{sql} COLLATE {}", quote(collation)) }
 }
 
 fn definition(column: &Column, field: &Field) -> String {
