@@ -205,6 +205,9 @@ pub trait Target: Send {
     /// Up to `limit` keys that follow `after` in the target's own order, as the source would store them.
     fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error>;
 
+    /// Fails if [`Target::cutover`] could not set every sequence. Changes nothing.
+    fn require_sequences(&mut self, sequences: &BTreeMap<String, i64>) -> Result<(), Error>;
+
     /// Adds indexes, constraints, defaults and sequences, and hands the tables over to the application: later attempts to
     /// write them are refused unless `overwrite` is set. Can be repeated. `sequences` comes from [`Schema::sequences`].
     /// Needs [`Target::claim`] or [`Target::join`] unless `dry_run` is set.

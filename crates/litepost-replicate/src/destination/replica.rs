@@ -403,12 +403,19 @@ impl Target for Replica {
         verify::keys(self.writer.session()?, planned(&self.layouts, table)?, after, limit)
     }
 
+    fn require_sequences(&mut self, sequences: &BTreeMap<String, i64>) -> Result<(), Error> {
+        let work = cutover::plan(self.writer.session()?, &self.schema, &self.layouts, sequences)?;
+        work.require_in_range()?;
+        work.describe().require_sequences()
+    }
+
     fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<Cutover, Error> {
         self.guarded(|replica| {
             replica.read_layouts()?;
-            let work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
+            let mut work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
             work.require_in_range()?;
             if dry_run {
+                work.try_indexes(replica.writer.session()?, &replica.layouts)?;
                 return Ok(replica.with_notes(work.describe()));
             }
             if let Some(layout) = replica.layouts.tables.values().find(|layout| layout.is_stale && !layout.is_frozen) {

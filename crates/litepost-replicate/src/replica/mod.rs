@@ -3,6 +3,7 @@
 //! Every call blocks, so none may be made on a thread that runs asynchronous tasks.
 
 mod capture;
+mod cutover;
 mod fence;
 mod fit;
 mod identity;
@@ -27,7 +28,6 @@ mod uninstall;
 mod verify;
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{self, AtomicBool, AtomicU32};
@@ -46,7 +46,6 @@ pub use self::capture::Capture;
 pub use self::fit::stored_rounding;
 use self::key::Encoding;
 pub use self::local_times::stored_time_zones;
-use self::log::Followed;
 pub use self::log::TOPIC;
 pub use self::progress::{Progress, progress};
 pub use self::replicator::Replicator;
@@ -55,9 +54,9 @@ use self::state::State;
 pub use self::uninstall::{Uninstalled, uninstall};
 pub use self::verify::{Comparison, TableComparison};
 use crate::catalog::{self, Skipped};
-use crate::destination::{Address, Cutover, Owner, Target};
+use crate::destination::{Address, Owner, Target};
 use crate::table::Table;
-use crate::{Error, Options, TimeZones, changes};
+use crate::{Error, Options, TimeZones};
 
 /// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
 const RETRY_WITHIN_MS: i64 = 5_000;
@@ -274,85 +273,6 @@ impl Replication {
             });
         }
         Ok(comparison)
-    }
-
-    /// Catches up, compares every row, and adds indexes, constraints and sequence values. The application must have stopped.
-    ///
-    /// From then on, the source refuses writes to the replica's tables, until the replica is removed.
-    pub fn cutover(&self, dry_run: bool) -> Result<Cutover, Error> {
-        let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
-        fence::require_followed(&self.stored_shape(&source)?.skipped)?;
-        changes::require_finished(&source)?;
-        if !dry_run && self.target.kind() == "postgres" {
-            self.hand_over(true)?.require_sequences()?;
-        }
-        if dry_run { self.hand_over(true) } else { fence::around(self, &source, || self.hand_over(false)) }
-    }
-
-    fn hand_over(&self, dry_run: bool) -> Result<Cutover, Error> {
-        let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
-        if !dry_run {
-            capture::refresh(&source)?;
-            lease::catch_up(self, &source)?;
-            verify::require_equal(self, &source)?;
-            changes::require_finished(&source)?;
-        }
-        let mut target = self.connect(&source)?;
-        let position = if dry_run { None } else { target.join()? };
-        let state = State::from_ledger(position.as_ref());
-        let mut shape = self.stored_shape(&source)?;
-        shape.schema.chosen_sequences.clone_from(&self.sequences);
-        target.plan(&shape.schema)?;
-        if !dry_run {
-            self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;
-        }
-        let (omitted, inboxes) =
-            (omissions::list(&source, &self.options, shape.schema.tables())?, omissions::inboxes(&source)?);
-        let mut cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
-        cutover.untranslated.extend(omitted);
-        // MySQL adds foreign keys without checking them.
-        if self.target.kind() == "mysql" {
-            cutover.untranslated.extend(omissions::orphans(&source, shape.schema.tables()));
-        }
-        for name in inboxes {
-            if name.to_ascii_lowercase().starts_with("litepost_") {
-                cutover.inboxes.push(name);
-            } else if let Some(table) = shape.find(&name).map(|at| &shape.tables[at].reader.table)
-                && (self.target.kind() == "mysql" || (self.target.kind() == "postgres" && table.inbox_time().is_none()))
-            {
-                cutover.notes.push(format!(
-                    "the inbox {name} is copied as an ordinary table; give it an inbox's column types; see `litepost inbox schema --help`"
-                ));
-            }
-        }
-        if !dry_run {
-            let again = if cutover.is_final {
-                "drop the target's tables, replicate, and run the cutover again"
-            } else {
-                "run --repair --overwrite, and run the cutover again"
-            };
-            let hint = format!("the target lacks these changes; stop the application, {again}");
-            self.require_unchanged(&source, &state, &hint)?;
-        }
-        Ok(cutover)
-    }
-
-    /// Fails if a replicated table has changed since `state`.
-    fn require_unchanged(&self, source: &Connection, state: &State, hint: &str) -> Result<(), Error> {
-        let (shape, mut place) = (self.stored_shape(source)?, state.place.clone());
-        let mut has_changed = !shape.tables.iter().all(|table| state.has_copy(table));
-        let mut followed = Followed::Partly;
-        while followed != Followed::End && !has_changed {
-            followed = place.follow(&*source.unchecked_transaction()?, |_, table, _| {
-                has_changed |= shape.find(table).is_some();
-                Ok(ControlFlow::Continue(()))
-            })?;
-        }
-        if has_changed {
-            let message = "the source is still being written to".to_owned();
-            return Err(Error::Refused { message, hint: hint.to_owned() });
-        }
-        Ok(())
     }
 
     /// The tables as they are now, without checking their triggers.

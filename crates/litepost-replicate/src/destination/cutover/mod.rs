@@ -8,11 +8,13 @@ mod keyless;
 mod sequences;
 mod server;
 mod sqlite;
+mod trial;
 
 use std::collections::BTreeMap;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
+use self::trial::Trial;
 use super::dialect::Engine;
 use super::layout::{Layout, Layouts};
 use super::session::{Fault, Session, Step};
@@ -28,6 +30,8 @@ struct Action {
     statements: Vec<String>,
     /// Whether the cutover fails without it.
     is_required: bool,
+    /// Present for an index.
+    trial: Option<Trial>,
 }
 
 #[derive(Default)]
@@ -147,11 +151,15 @@ fn validate_own_keys(session: &mut dyn Session, layouts: &Layouts, work: &mut Wo
 impl Work {
     fn add(&mut self, what: &str, statements: impl IntoIterator<Item = String>) {
         let statements = statements.into_iter().collect();
-        self.actions.push(Action { what: what.to_owned(), statements, is_required: false });
+        self.actions.push(Action { what: what.to_owned(), statements, is_required: false, trial: None });
     }
 
     fn require(&mut self, what: &str, statement: String) {
-        self.actions.push(Action { what: what.to_owned(), statements: vec![statement], is_required: true });
+        self.actions.push(Action { what: what.to_owned(), statements: vec![statement], is_required: true, trial: None });
+    }
+
+    fn add_index(&mut self, what: &str, statement: String, trial: Trial) {
+        self.actions.push(Action { what: what.to_owned(), statements: vec![statement], is_required: false, trial: Some(trial) });
     }
 
     fn skip(&mut self, what: &str, why: &str) {

@@ -2,6 +2,7 @@
 
 use litepost_sql::dialect::Dialect;
 
+use super::trial::{self, Trial};
 use super::{Context, Work, exact_index, expression, is_constraint, sequences};
 use crate::destination::dialect::Engine;
 use crate::destination::existing::Present;
@@ -280,13 +281,14 @@ fn index(context: &Context<'_>, index: &Index, work: &mut Work) {
     let is_plain = predicate.is_empty()
         && index.parts.iter().all(|part| part.column.is_some() && part.collation == "BINARY" && !part.descending);
     let name = context.engine.quote(&name);
+    let create = |table: &str| format!("CREATE {unique}INDEX {name} ON {table} ({parts}){predicate}");
     // Django creates an index in SQLite for what it later drops as a constraint in PostgreSQL.
     let statement = if index.unique && is_plain && (is_constraint(index) || context.schema.is_django()) {
         context.alter(&format!("ADD CONSTRAINT {name} UNIQUE ({parts})"))
     } else {
-        format!("CREATE {unique}INDEX {name} ON {} ({parts}){predicate}", context.layout.written)
+        create(&context.layout.written)
     };
-    work.add(&what, [statement]);
+    work.add_index(&what, statement, Trial::new(context.layout, index, create(trial::COPY)));
 }
 
 /// Foreign keys and statistics.

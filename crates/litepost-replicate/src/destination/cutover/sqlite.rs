@@ -1,5 +1,6 @@
 //! The cutover's statements for SQLite and libSQL, where constraints can only be added by rebuilding the table.
 
+use super::trial::Trial;
 use super::{Context, Work, exact_index};
 use crate::catalog::{is_own_collation, literal, quote};
 use crate::destination::ddl::sqlite_options;
@@ -28,7 +29,10 @@ pub(super) fn table(context: &Context<'_>, work: &mut Work) {
         match () {
             () if context.has(&name) => {}
             () if index.parts.iter().any(|part| is_own_collation(&part.collation)) => work.skip(&what, NO_COLLATION),
-            () => work.add(&what, [create_index(index, &name, &layout.written)]),
+            () => {
+                let statement = create_index(index, &name, &layout.written);
+                work.add_index(&what, statement.clone(), Trial::new(layout, index, statement));
+            }
         }
     }
     if let Some(last) = context.sequence.filter(|_| counts) {
