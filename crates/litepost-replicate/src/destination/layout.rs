@@ -1,6 +1,6 @@
 //! Matches the source's tables with the target's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
@@ -141,7 +141,8 @@ pub(super) struct Layouts {
     /// The target's tables that are no longer in the source, and stay.
     pub(super) obsolete: Vec<String>,
     /// The source's tables that are not copied, because the target has its own migration history in them.
-    pub(super) histories: BTreeSet<String>,
+    /// With the target's name and definition of each.
+    pub(super) histories: BTreeMap<String, (String, Existing)>,
     /// Says which rows `overwrite` replaces.
     pub(super) replaced: Vec<String>,
     /// Nothing may be written while there are any.
@@ -223,7 +224,7 @@ pub(super) fn read(
         let holder = ownership::holder(session, name, found.as_ref(), record, owner, allowed.has_position)?;
         holders.push((name.to_owned(), holder));
         if holder == Holder::MigrationHistory {
-            layouts.histories.insert(table.name.clone());
+            layouts.histories.insert(table.name.clone(), (name.to_owned(), found.unwrap_or_default()));
             continue;
         }
         let mut layout = complete(start(&map, table, name, owner, found, record), &map, &allowed.time_zones)?;

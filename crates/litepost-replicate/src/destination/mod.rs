@@ -13,6 +13,7 @@ mod dialect;
 mod existing;
 mod failure;
 mod held;
+mod history;
 mod layout;
 mod ledger;
 mod leftovers;
@@ -33,6 +34,7 @@ mod writer;
 use std::collections::BTreeMap;
 
 pub use self::address::Address;
+pub use self::history::History;
 pub use self::schema::Schema;
 use crate::table::{Key, Row};
 use crate::{Error, TimeZones};
@@ -198,6 +200,9 @@ pub trait Target: Send {
     /// Compares all of a table's rows with the target's by their values, for a table whose key the cutover has removed.
     /// Returns how many the target lacks, and how many only it has.
     fn compare_all(&mut self, table: &str, rows: &[Row]) -> Result<(u64, u64), Error>;
+
+    /// The target's own rows in one of [`Plan::histories`]. Not allowed inside a transaction.
+    fn history(&mut self, table: &str) -> Result<History, Error>;
 
     /// The number of rows in a table. Not allowed inside a transaction.
     fn count(&mut self, table: &str) -> Result<i64, Error>;

@@ -32,7 +32,7 @@ pub(super) fn lasting(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Ve
     const STALE: &str =
         "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
     let history = |name| format!("table {name} is not copied, because it lists the migrations of the target's schema");
-    let mut notes: Vec<String> = layouts.histories.iter().map(history).collect();
+    let mut notes: Vec<String> = layouts.histories.keys().map(history).collect();
     notes.extend(layouts.obsolete.iter().map(|name| format!("table {name} is no longer in the source, but {STALE}")));
     for layout in layouts.tables.values() {
         let table = &layout.source.name;

@@ -6,7 +6,7 @@ use super::{Plan, Schema, ddl, notes};
 
 pub(super) fn of(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Plan {
         let notes = notes::at_start(layouts, engine, schema);
-        let mut plan = Plan { notes, histories: Vec::from_iter(layouts.histories.clone()), ..Plan::default() };
+        let mut plan = Plan { notes, histories: layouts.histories.keys().cloned().collect(), ..Plan::default() };
         // The first copy is committed in parts only if it includes every table.
         if !layouts.tables.is_empty() && layouts.tables.values().all(|layout| layout.recorded.is_none()) {
             plan.copy.clone_from(&plan.histories);

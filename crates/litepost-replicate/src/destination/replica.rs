@@ -13,7 +13,7 @@ use super::layout::{self, Allowed, Change, Layout, Layouts};
 use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
 use super::writer::{Failed, Writer};
-use super::{Cutover, Difference, NextRows, Owner, Plan, Position, Problem, Schema, Target};
+use super::{Cutover, Difference, History, NextRows, Owner, Plan, Position, Problem, Schema, Target};
 use super::{constraints, cutover, ddl, leftovers, notes, plan, refused, round_trip, scan, verify};
 use crate::table::{Key, Row};
 use crate::{Error, TimeZones};
@@ -148,7 +148,7 @@ impl Replica {
             self.read_layouts()?;
         }
         let mut resets = BTreeMap::new();
-        for name in reset.iter().filter(|name| !self.layouts.histories.contains(*name)).collect::<BTreeSet<_>>() {
+        for name in reset.iter().filter(|name| !self.layouts.histories.contains_key(*name)).collect::<BTreeSet<_>>() {
             let layout = usable(&self.layouts, name)?;
             let reset = ddl::reset(&self.engine, layout);
             if !reset.before.is_empty() {
@@ -203,7 +203,7 @@ impl Replica {
     }
 
     fn write(&mut self, table: &str, rows: &[Row], replace: bool) -> Result<(), Stop> {
-        if rows.is_empty() || self.layouts.histories.contains(table) {
+        if rows.is_empty() || self.layouts.histories.contains_key(table) {
             return Ok(());
         }
         self.prepare_to_write(table)?;
@@ -238,7 +238,7 @@ impl Replica {
     }
 
     fn remove(&mut self, table: &str, keys: &[Key]) -> Result<(), Stop> {
-        if keys.is_empty() || self.layouts.histories.contains(table) {
+        if keys.is_empty() || self.layouts.histories.contains_key(table) {
             return Ok(());
         }
         self.prepare_to_write(table)?;
@@ -381,7 +381,7 @@ impl Target for Replica {
     }
 
     fn compare(&mut self, table: &str, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error> {
-        if self.layouts.histories.contains(table) {
+        if self.layouts.histories.contains_key(table) {
             return Ok(Vec::new());
         }
         verify::compare(self.writer.session()?, planned(&self.layouts, table)?, rows)
@@ -391,13 +391,18 @@ impl Target for Replica {
         verify::compare_all(self.writer.session()?, planned(&self.layouts, table)?, rows)
     }
 
+    fn history(&mut self, table: &str) -> Result<History, Error> {
+        let Some((name, existing)) = self.layouts.histories.get(table) else { return Ok(History::default()) };
+        Ok(History::read(self.writer.session()?, name, existing)?)
+    }
+
     fn count(&mut self, table: &str) -> Result<i64, Error> {
         let sql = format!("SELECT count(*) FROM {}", planned(&self.layouts, table)?.written);
         Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer(row, 0)))
     }
 
     fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error> {
-        if self.layouts.histories.contains(table) {
+        if self.layouts.histories.contains_key(table) {
             return Ok(Vec::new());
         }
         verify::keys(self.writer.session()?, planned(&self.layouts, table)?, after, limit)

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 
 use super::log::Followed;
 use super::state::State;
-use super::{Replication, capture, fence, lease, omissions, verify};
+use super::{Replication, capture, fence, history, lease, omissions, verify};
 use crate::destination::Cutover;
 use crate::{Error, changes};
 
@@ -39,11 +39,12 @@ impl Replication {
             changes::require_finished(&source)?;
         }
         let mut target = self.connect(&source)?;
-        let position = if dry_run { None } else { target.join()? };
+        let position = if dry_run { target.position()? } else { target.join()? };
         let state = State::from_ledger(position.as_ref());
         let mut shape = self.stored_shape(&source)?;
         shape.schema.chosen_sequences.clone_from(&self.sequences);
-        target.plan(&shape.schema)?;
+        let plan = target.plan(&shape.schema)?;
+        let behind = history::notes(&source, &shape, target.as_mut(), &plan.histories, &state.histories)?;
         if !dry_run {
             self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;
         }
@@ -51,6 +52,7 @@ impl Replication {
             (omissions::list(&source, &self.options, shape.schema.tables())?, omissions::inboxes(&source)?);
         let mut cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
         cutover.untranslated.extend(omitted);
+        cutover.notes.extend(behind);
         // MySQL adds foreign keys without checking them.
         if self.target.kind() == "mysql" {
             cutover.untranslated.extend(omissions::orphans(&source, shape.schema.tables()));

@@ -6,6 +6,7 @@ mod capture;
 mod cutover;
 mod fence;
 mod fit;
+mod history;
 mod identity;
 mod key;
 mod lease;

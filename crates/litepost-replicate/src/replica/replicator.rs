@@ -18,7 +18,7 @@ use super::progress::Reporter;
 use super::shape::Shape;
 use super::source::{Batch, Read, Source};
 use super::state::State;
-use super::{Replication, capture};
+use super::{Replication, capture, history};
 use crate::Error;
 use crate::catalog::Skipped;
 use crate::destination::{Plan, Target};
@@ -186,7 +186,9 @@ impl Replicator {
                 }
             }
             self.skipped.clone_from(&shape.skipped);
-            self.tell_notes(session.target.as_mut(), &plan)?;
+            let (source, target) = (&self.source.connection, session.target.as_mut());
+            self.tell_notes(target, &plan)?;
+            session.has_work |= history::record(source, &shape, target, &plan.histories, &mut session.state.histories)?;
             // Without a ledger entry, tables that exist already may have readers.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
             session.has_work |= !plan.statements.is_empty() || !session.state.fits(&shape);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::history::Baseline;
 use super::log::Place;
 use super::shape::{Shape, ShapedTable};
 use crate::destination::{Plan, Position};
@@ -25,6 +26,9 @@ pub(super) struct State {
     /// that came and went had no probe, so REPLACE may have deleted rows without logging them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) to_count: BTreeSet<String>,
+    /// By the name of each table in which the target has its own migration history.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) histories: BTreeMap<String, Baseline>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

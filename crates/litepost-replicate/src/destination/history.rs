@@ -1,0 +1,33 @@
+//! The contents of a table that lists migrations, in a form that can be compared across databases.
+
+use std::collections::BTreeMap;
+
+use super::existing::Existing;
+use super::session::{Fault, Session, text};
+use crate::table::Row;
+
+/// A table of migrations.
+#[derive(Debug, Default)]
+pub struct History {
+    /// The sorted values of each column as text, by its name in lower case.
+    pub(crate) columns: BTreeMap<String, Vec<String>>,
+    pub(crate) rows: i64,
+}
+
+impl History {
+    pub(crate) fn new<'a>(names: impl Iterator<Item = &'a str>, rows: &[Row]) -> Self {
+        let column = |(at, name): (usize, &str)| {
+            let mut values: Vec<String> = rows.iter().map(|row| text(row, at)).collect();
+            values.sort();
+            (name.to_ascii_lowercase(), values)
+        };
+        Self { columns: names.enumerate().map(column).collect(), rows: rows.len().try_into().unwrap_or(i64::MAX) }
+    }
+
+    /// Reads the target's table `name`.
+    pub(super) fn read(session: &mut dyn Session, name: &str, table: &Existing) -> Result<Self, Fault> {
+        let (engine, names) = (session.engine(), table.columns.iter().map(|column| column.name.as_str()));
+        let sql = format!("SELECT {} FROM {}", engine.list(names.clone()), engine.table(name));
+        Ok(Self::new(names, &session.query(&sql)?))
+    }
+}
