@@ -6,6 +6,7 @@
 
 mod args;
 mod cli;
+mod capture;
 mod clock;
 mod commands;
 mod event_name;

@@ -14,6 +14,7 @@ use litepost::connection::{self, Access};
 use litepost::schema;
 use litepost_relay::config::{App, Purpose};
 use litepost_relay::stores::Location;
+use litepost_replicate::changes::Lack;
 use litepost_store::health::Severity;
 use litepost_store::lanes::Routing;
 use litepost_store::search::{Search, search};
@@ -122,6 +123,10 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         chart.configured = super::locate::routing_at(&outboxes, location);
         examine(&mut chart, location);
         replicas(&mut chart, location, &place);
+        for table in crate::capture::incomplete(location) {
+            let level = if table.lack == (Lack::Snapshot { after_gap: false }) { Level::Fine } else { Level::Warning };
+            chart.add("change events", level, table.summary, &table.next_step);
+        }
         for table in unimported::find(location) {
             chart.add("import", Level::Error, table.found(), &table.hint());
         }

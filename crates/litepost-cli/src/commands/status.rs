@@ -7,17 +7,16 @@ pub(super) mod stuck;
 use std::path::Path;
 
 use clap::Args;
-use litepost::connection::{self, Access};
 use litepost::sqloutbox::StuckReason;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_replicate::changes;
+use litepost_replicate::changes::Lack;
 use litepost_store::status::Condition;
-use serde::Serialize;
 
 use self::stuck::StuckRow;
 use super::import::unimported::{self, Unimported};
 use crate::args::Where;
+use crate::capture::{self, Incomplete};
 use crate::failure::Failure;
 use crate::output::{self, Out};
 use crate::report;
@@ -48,20 +47,6 @@ pub(crate) struct Status {
     json: bool,
 }
 
-/// Change events that a relay has yet to append to an outbox.
-#[derive(Serialize)]
-struct UnfinishedCapture {
-    database: String,
-    summary: String,
-}
-
-/// A file that cannot be read is reported with its destinations.
-fn unfinished_capture(location: &Location) -> Vec<UnfinishedCapture> {
-    let connection = location.file().and_then(|path| connection::open(path, Access::ReadOnly).ok());
-    let work = connection.and_then(|connection| changes::unfinished(&connection).ok()).unwrap_or_default();
-    work.into_iter().map(|summary| UnfinishedCapture { database: location.to_string(), summary }).collect()
-}
-
 /// Shows it.
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
@@ -80,7 +65,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let (unserved, aside) = (standing::unserved_files(&place, &files)?, unrouted::look(&place, &files)?);
     let stuck = stuck::find(&place, |path| !has_failed(path))?;
     let unimported: Vec<Unimported> = files.iter().flat_map(unimported::find).collect();
-    let capture: Vec<UnfinishedCapture> = files.iter().flat_map(unfinished_capture).collect();
+    let capture: Vec<Incomplete> = files.iter().flat_map(capture::incomplete).collect();
     for lost in stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
         let database = lost.database.display().to_string();
         for row in rows.iter_mut().filter(|row| row.outboxes.iter().any(|outbox| outbox.database == database)) {
@@ -101,8 +86,11 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
         if !unimported.is_empty() {
             all["unimported"] = serde_json::json!(unimported);
         }
-        if !capture.is_empty() {
-            all["unfinished_capture"] = serde_json::json!(capture);
+        let (gaps, unfinished): (Vec<_>, Vec<_>) = capture.iter().partition(|table| table.lack == Lack::Gap);
+        for (key, tables) in [("unfinished_capture", unfinished), ("capture_gaps", gaps)] {
+            if !tables.is_empty() {
+                all[key] = serde_json::json!(tables);
+            }
         }
         output::json(&all)?;
     } else {
@@ -131,7 +119,7 @@ fn tell(
     aside: &[SetAside],
     stuck: &[StuckRow],
     unimported: &[Unimported],
-    capture: &[UnfinishedCapture],
+    capture: &[Incomplete],
 ) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
@@ -160,8 +148,8 @@ fn tell(
     for table in unimported {
         out.line(format_args!("\n{}", table.line()))?;
     }
-    for UnfinishedCapture { database, summary } in capture {
-        out.line(format_args!("\n{database}: {}; a running relay continues it", output::harmless(summary)))?;
+    for Incomplete { database, summary, next_step, .. } in capture {
+        out.line(format_args!("\n{database}: {}; {next_step}", output::harmless(summary)))?;
     }
     out.flush()
 }

@@ -100,6 +100,7 @@ impl Config {
         for app in self.apps.iter().filter(|app| matches!(app.outbox, Outbox::Database(_)) && app.postgres.is_none()) {
             let tables = app.changes.changes.as_ref().map_or(&[][..], |given| &given.value.0);
             let format = app.change_format.changes_format.as_ref().map(|given| given.value).unwrap_or_default();
+            let snapshots_after_gap = app.change_format.snapshot_after_gap.as_ref().is_some_and(|given| given.value);
             // A relay that only has replicas may run beside the one that declares the app's change events.
             if tables.is_empty() && !app.destinations.is_empty() && app.replicas.len() == app.destinations.len() {
                 continue;
@@ -108,7 +109,7 @@ impl Config {
                 let stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
                 let database = app.pattern.as_ref().map_or(stem, |pattern| pattern.name_of(&file.path));
                 let tables = tables.to_vec();
-                all.entry(file.path).or_insert(Declaration { app: app.name.clone(), database, tables, format });
+                all.entry(file.path).or_insert(Declaration { app: app.name.clone(), database, tables, format, snapshots_after_gap });
             }
         }
         all

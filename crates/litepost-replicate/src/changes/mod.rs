@@ -28,6 +28,8 @@ pub struct Declaration {
     pub tables: Vec<Captured>,
     /// The form of their events.
     pub format: Format,
+    /// Whether a snapshot follows every interruption of capture.
+    pub snapshots_after_gap: bool,
 }
 
 /// The form of change events.
@@ -101,27 +103,61 @@ pub fn remove(connection: &mut Connection) -> Result<Vec<String>, Error> {
     Ok(removed)
 }
 
-/// Describes the events that a relay has yet to append: snapshots, and notices of interrupted capture. Only reads.
-pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
+/// Why the consumers of a table's events may not have its present rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Lack {
+    /// The triggers must be repaired.
+    Interrupted,
+    /// A snapshot is unfinished.
+    Snapshot {
+        /// Whether it follows an interruption.
+        after_gap: bool,
+    },
+    /// Capture was interrupted, and no snapshot has been requested since.
+    Gap,
+}
+
+impl Lack {
+    /// A sentence about the table `name`.
+    #[must_use]
+    pub fn describe(self, name: &str) -> String {
+        match self {
+            Self::Interrupted => format!("the capture of the table {name} is interrupted"),
+            Self::Snapshot { .. } => format!("the snapshot of the table {name} is unfinished"),
+            Self::Gap => format!("change events of the table {name} may be missing since a migration"),
+        }
+    }
+}
+
+/// The captured tables whose events are incomplete, in lower case. Only reads.
+pub fn lacks(connection: &Connection) -> Result<Vec<(String, Lack)>, Error> {
     let _snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction()).transpose()?;
     if !connection.table_exists(Some("main"), "litepost_meta")? {
         return Ok(Vec::new());
     }
-    let (records, mut work) = (state::records(connection)?, Vec::new());
+    let (records, mut lacks) = (state::records(connection)?, Vec::new());
     if records.is_empty() {
-        return Ok(work);
+        return Ok(lacks);
     }
     let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
     let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
     for (id, record) in records {
         let fingerprint = catalog.table(&id).map(|table| state::fingerprint(table, &triggers));
         if fingerprint != record.fingerprint || (fingerprint.is_some() && record.gaps != audit.gaps(&id)) {
-            work.push(format!("the capture of the table {id} is interrupted"));
+            lacks.push((id, Lack::Interrupted));
         } else if fingerprint.is_some() && snapshots.contains(&id) {
-            work.push(format!("the snapshot of the table {id} is unfinished"));
+            lacks.push((id, Lack::Snapshot { after_gap: record.needs_snapshot }));
+        } else if record.needs_snapshot {
+            lacks.push((id, Lack::Gap));
         }
     }
-    Ok(work)
+    Ok(lacks)
+}
+
+/// Describes the events that a relay has yet to append: snapshots, and notices of interrupted capture. Only reads.
+pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
+    Ok(lacks(connection)?.iter().filter(|(_, lack)| *lack != Lack::Gap).map(|(id, lack)| lack.describe(id)).collect())
 }
 
 /// Fails while there is [`unfinished`] work, which a cutover would abandon.

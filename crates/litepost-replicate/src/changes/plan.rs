@@ -34,6 +34,7 @@ struct Step {
 
 /// What a plan is made from.
 struct Facts<'a> {
+    connection: &'a Connection,
     declaration: &'a Declaration,
     goal: Goal,
     catalog: Catalog,
@@ -52,7 +53,7 @@ impl Plan {
             let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
             let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
             let is_utf16 = state::is_utf16(connection)?;
-            let facts = Facts { declaration, goal, catalog, triggers, audit, snapshots, is_utf16 };
+            let facts = Facts { connection, declaration, goal, catalog, triggers, audit, snapshots, is_utf16 };
             plan.saves_audit = !facts.audit.is_saved;
             for captured in &declaration.tables {
                 let record = records.remove(&captured.name.to_ascii_lowercase());
@@ -134,7 +135,7 @@ impl Facts<'_> {
                 .collect();
         let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
         let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
-        let Record { columns: before, fingerprint, gaps, .. } = record.unwrap_or_default();
+        let Record { columns: before, fingerprint, gaps, mut needs_snapshot, .. } = record.unwrap_or_default();
 
         let found = self.table(&captured.name, report);
         let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
@@ -159,7 +160,9 @@ impl Facts<'_> {
         let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
         let is_same = fingerprint == Some(state::fingerprint(table, &self.triggers));
         let is_intact = is_same && gaps == self.audit.gaps(&id);
-        if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements)) {
+        let (is_automatic, is_underway) = (self.declaration.snapshots_after_gap, self.snapshots.contains(&id));
+        let is_due = needs_snapshot && is_automatic && !is_underway;
+        if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements && !is_due)) {
             return None;
         }
         let mut starts_snapshot = self.declaration.format == Format::Debezium && before.is_empty() && own.is_empty();
@@ -170,17 +173,22 @@ impl Facts<'_> {
                 Some(_) if is_same => ("schema_changed", "may have been changed by a migration that left no trace"),
                 Some(_) => ("schema_changed", "has other columns or triggers"),
             };
+            // Consumers lack nothing of a table that is new and still empty.
+            needs_snapshot |= !(before.is_empty() && own.is_empty() && self.is_empty(table));
             // The rows that an unfinished snapshot has sent may be out of date.
-            starts_snapshot = self.snapshots.contains(&id);
+            starts_snapshot = is_underway || (needs_snapshot && is_automatic);
             statements.push(stream.gap(reason));
-            report.warnings.push(format!(
-                "the table {0} {cause}; change events may be missing, and `litepost migrate --snapshot {0}` sends its rows again",
-                table.name
-            ));
+            report.warnings.extend(needs_snapshot.then(|| gap_warning(&table.name, cause, starts_snapshot)));
         }
+        starts_snapshot |= is_due;
         let columns = columns.into_iter().map(str::to_owned).collect();
-        let record = Record { app, columns, fingerprint: None, gaps: self.audit.gaps(&id) };
+        let record = Record { app, columns, fingerprint: None, gaps: self.audit.gaps(&id), needs_snapshot };
         Some(Step { id, statements, record: Some(record), table: Some(table.clone()), starts_snapshot })
+    }
+
+    fn is_empty(&self, table: &Table) -> bool {
+        let any_row = self.connection.prepare(&format!("SELECT 1 FROM main.{}", quote(&table.name)));
+        any_row.and_then(|mut any_row| any_row.exists([])).is_ok_and(|exists| !exists)
     }
 
     fn table(&self, name: &str, report: &mut Report) -> Option<&Table> {
@@ -192,6 +200,11 @@ impl Facts<'_> {
         }
         table
     }
+}
+
+fn gap_warning(table: &str, cause: &str, starts_snapshot: bool) -> String {
+    let sender = if starts_snapshot { "a snapshot".to_owned() } else { format!("`litepost migrate --snapshot {table}`") };
+    format!("the table {table} {cause}; change events may be missing, and {sender} sends its rows again")
 }
 
 /// The columns to capture. `before` are those that were captured so far.

@@ -178,6 +178,10 @@ fn step_table(connection: &mut Connection, declaration: &Declaration, captured: 
             transaction.execute_batch(&stream.snapshot_completed(since))?;
         }
         cancel(&transaction, &id)?;
+        // An interruption starts the snapshot again, so this one began after the last of them.
+        if let Some(record) = state::records(&transaction)?.remove(&id).filter(|record| record.needs_snapshot) {
+            state::store(&transaction, &id, Some(&state::Record { needs_snapshot: false, ..record }))?;
+        }
         Step::Completed(captured.name.clone())
     };
     transaction.commit()?;

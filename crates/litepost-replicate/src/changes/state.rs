@@ -21,6 +21,9 @@ pub(super) struct Record {
     /// The audit's count of its gaps then.
     #[serde(default)]
     pub(super) gaps: i64,
+    /// Whether events may be missing, and no snapshot has been completed since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) needs_snapshot: bool,
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.

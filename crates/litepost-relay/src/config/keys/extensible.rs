@@ -32,6 +32,9 @@ keys! {
         /// The form of change events. `"debezium"` is what Debezium's readers accept, and starts with a snapshot.
         #[default = "\"sqlite\""]
         changes_format: litepost_replicate::changes::Format,
+        /// Takes a [snapshot](change-events.md#snapshots) of a table whenever a migration has interrupted its change events.
+        #[default = "false"]
+        snapshot_after_gap: bool,
     }
 }
 

@@ -1,0 +1,40 @@
+//! Reports the captured tables whose change events are incomplete. Called by `status` and `doctor`. Invariant: only reads.
+
+use litepost::connection::{self, Access};
+use litepost_relay::stores::Location;
+use litepost_replicate::changes::{self, Lack};
+use serde::Serialize;
+
+use crate::hints;
+use crate::output::harmless;
+
+/// One such table.
+#[derive(Serialize)]
+pub(crate) struct Incomplete {
+    pub(crate) database: String,
+    table: String,
+    pub(crate) summary: String,
+    pub(crate) next_step: String,
+    #[serde(skip)]
+    pub(crate) lack: Lack,
+}
+
+/// A file that cannot be read is reported with its destinations.
+pub(crate) fn incomplete(location: &Location) -> Vec<Incomplete> {
+    let connection = location.file().and_then(|path| connection::open(path, Access::ReadOnly).ok());
+    let lacks = connection.and_then(|connection| changes::lacks(&connection).ok()).unwrap_or_default();
+    let describe = |(table, lack): (String, Lack)| {
+        let database = location.to_string();
+        let next_step = if lack == Lack::Gap {
+            let (table, database) = (hints::quoted(&table), hints::quoted(&database));
+            harmless(&format!(
+                "send its rows again with `litepost migrate --snapshot {table} --database {database}`, or set \
+                 `snapshot_after_gap = true`"
+            ))
+        } else {
+            "a running relay continues it".to_owned()
+        };
+        Incomplete { database, summary: lack.describe(&table), table, next_step, lack }
+    };
+    lacks.into_iter().map(describe).collect()
+}
