@@ -2,10 +2,12 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use litepost_core::TopicFilter;
 use litepost_core::pipeline::LeftToOthers;
+use litepost_core::{Split, TopicFilter};
+use litepost_store::lanes::Routing;
 
-use crate::destination::DestinationConfig;
+use crate::destination::{DestinationConfig, split_of};
+use crate::lane::filters_of;
 
 /// The destinations of a file and what they take; changes when the configuration is read again.
 #[derive(Clone, Default)]
@@ -14,6 +16,7 @@ pub struct Coverage(Arc<Mutex<Known>>);
 #[derive(Default)]
 struct Known {
     takers: Vec<Taker>,
+    wanted: Vec<(Routing, Split)>,
     /// What no destination takes, as far as somebody was told.
     told: Vec<LeftToOthers>,
 }
@@ -42,7 +45,15 @@ impl Coverage {
             statements: d.pipeline.statements_only,
             asks: !d.pipeline.headers.matches(None),
         });
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Known { takers: takers.collect(), told: Vec::new() };
+        let routings = filters_of(destinations, false);
+        let wanted = routings.iter().map(|own| own.routing.clone()).zip(destinations.iter().map(split_of)).collect();
+        let known = Known { takers: takers.collect(), wanted, told: Vec::new() };
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+    }
+
+    /// The filter and the split of each destination.
+    pub fn wanted(&self) -> Vec<(Routing, Split)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
     }
 
     /// Warns once about each topic that a lane passed over and no destination takes.

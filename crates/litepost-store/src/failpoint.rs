@@ -118,6 +118,11 @@ pub fn timer_ms(usual: u32) -> u32 {
     if is_short { usual / 10 } else { usual }
 }
 
+/// Whether the relay closes every file as soon as it is idle. With failpoints, `LITEPOST_CLOSE_IDLE` asks for that.
+pub fn closes_idle_files() -> bool {
+    cfg!(feature = "failpoints") && std::env::var_os("LITEPOST_CLOSE_IDLE").is_some()
+}
+
 /// Fails with an I/O error when armed so.
 pub fn pass(point: Point, doing: &'static str) -> Result<(), crate::StoreError> {
     // SQLITE_IOERR, which a full or failing disk gives, and which may pass.

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::{RelayConfig, SourceConfig};
 use super::notifier::Notifier;
-use super::source::{Source, Turns};
+use super::source::{Awakened, Source, Turns};
 use super::starts;
 use super::unrouted::UnroutedRetention;
 
@@ -170,6 +170,7 @@ impl Fleet {
                 waiting,
                 intermittent: self.turns.limited_for(&config),
             },
+            woken: Awakened::default(),
         };
         self.tasks.spawn(async move { (id, source.run().await) });
         self.running.push(Running { id, config, stop, orders: self.reloads.then_some(sender), ended: Vec::new() });

@@ -1,6 +1,7 @@
 //! One outbox file: opens it, delivers from it, and closes it when it is idle or replaced. One tokio task per file.
 
 mod closed;
+mod replicas;
 #[cfg(feature = "postgres")]
 mod server;
 mod session;
@@ -17,6 +18,7 @@ use litepost_engine::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub(super) use self::replicas::Awakened;
 pub(super) use self::turns::Turns;
 use super::bridge::Bridging;
 use super::config::SourceConfig;
@@ -40,6 +42,7 @@ pub(super) struct Source {
     pub(super) stop: CancellationToken,
     pub(super) until_idle: bool,
     pub(super) orders: Orders,
+    pub(super) woken: Awakened,
 }
 
 impl Source {

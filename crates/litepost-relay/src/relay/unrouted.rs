@@ -79,6 +79,11 @@ impl UnroutedRetention {
         stored
     }
 
+    /// Everything that opening the file `path` puts into effect.
+    pub(super) fn all_of(&self, path: &Path) -> FileSettings {
+        (self.of(path), self.changes(path))
+    }
+
     /// Stores the values for `path` in that file.
     pub(super) fn apply(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
         let Stored { keep_ms, limits } = self.of(path);
@@ -86,6 +91,8 @@ impl UnroutedRetention {
         keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
     }
 }
+
+pub(super) type FileSettings = (Stored, Option<Declaration>);
 
 /// The settings that a relay stores in an outbox. What is absent is left as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

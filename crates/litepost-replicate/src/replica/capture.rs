@@ -44,6 +44,16 @@ impl Capture {
         Ok(Self { connection: connection::open(database, Access::ReadWrite)?, checked: None, quiet: Quiet::default() })
     }
 
+    /// Whether the schema has changed since the triggers were checked. Only reads.
+    pub fn is_outdated(database: &Path) -> Result<bool, Error> {
+        Ok(!is_current(&*connection::open(database, Access::ReadOnly)?.unchecked_transaction()?)?)
+    }
+
+    /// Appends an event that stays pending for each replica until it has connected and caught up.
+    pub fn wake_replicas(&self) -> Result<(), Error> {
+        log::commit_marker(&self.connection).map(drop)
+    }
+
     /// Reinstalls triggers once a migration seems over, and wakes the replicas. Returns whether it wrote anything.
     pub fn poll(&mut self) -> Result<bool, Error> {
         let version = schema_version(&self.connection)?;

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use litepost_core::{Millis, Seq, SeqRanges};
+use litepost_core::{Millis, Seq, SeqRanges, Split};
 
 use super::group::{Member, group, members};
 use super::lane::LaneView;
@@ -112,6 +112,22 @@ pub fn set_routing(
             Err(error) => return Err(error),
         }
     }
+}
+
+/// The lanes that must change before they have this filter and split. Only reads.
+pub fn lanes_to_change(store: &dyn RouteState, wanted: &[(Routing, Split)]) -> Result<Vec<LanePosition>, StoreError> {
+    let mut lanes = Vec::new();
+    for at in store.lane_positions()? {
+        let Some((routing, split)) = wanted.iter().find(|(routing, _)| routing.destination == at.destination) else {
+            continue;
+        };
+        let route = routes::open(store, &at.destination, at.lane)?;
+        let has_filter = route.is_some_and(|route| route.has_filter_of(routing) && !route.is_changing());
+        if !has_filter || at.split != *split || at.is_changing_lanes() {
+            lanes.push(at);
+        }
+    }
+    Ok(lanes)
 }
 
 /// Takes the next step. `None` if another one must follow.

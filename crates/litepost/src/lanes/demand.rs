@@ -2,10 +2,13 @@
 //!
 //! Invariant: asking takes no write lock.
 
-use litepost_core::{Millis, Seq};
+use litepost_core::{Millis, Seq, Split};
+use litepost_store::lanes::Routing;
+use litepost_store::routing;
 use rusqlite::params;
 
 use super::{Demand, LaneStore};
+use crate::aside::Routes;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::log;
@@ -38,6 +41,24 @@ impl LaneStore {
                 } else {
                     demand.due = demand.due.into_iter().chain(due).min();
                 }
+            }
+        }
+        Ok(demand)
+    }
+
+    /// As [`LaneStore::demand`], and counts it as work to give the destinations these filters and splits.
+    #[doc(hidden)]
+    pub fn demand_of(&self, wanted: &[(Routing, Split)], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
+        let names: Vec<String> = wanted.iter().map(|(routing, _)| routing.destination.clone()).collect();
+        let mut demand = self.demand(&names, owner, now_wall)?;
+        let sql = "SELECT state = 'closed' AND coalesce(owner, ?3) = ?3 FROM main.litepost_cursor \
+                   WHERE destination = ?1 AND lane = ?2 AND state <> 'stalled'";
+        for at in routing::lanes_to_change(&Routes(&self.connection), wanted)? {
+            if at.pause.is_none() || at.is_changing_lanes() {
+                let lane = params![at.destination, at.lane, owner];
+                let usable: Vec<bool> = self.connection.rows("checking a lane's state", sql, lane, |row| row.get(0))?;
+                demand.ready |= usable.contains(&true);
+                demand.obstructed |= usable.contains(&false);
             }
         }
         Ok(demand)

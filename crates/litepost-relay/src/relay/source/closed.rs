@@ -10,12 +10,15 @@ use std::time::Duration;
 use litepost::lanes::{Demand, LaneStore};
 use litepost::ownership::wal_files;
 use litepost_core::Millis;
+use litepost_engine::Coverage;
+use litepost_replicate::Capture;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Source;
 use crate::clock;
 use crate::relay::changes;
 use crate::relay::replaced::{Stamp, stamp};
+use crate::relay::unrouted::FileSettings;
 
 /// Between two checks of the metadata, without and with notifications.
 const POLL_MS: i64 = 250;
@@ -45,7 +48,7 @@ pub(super) fn stamps(path: &Path) -> Stamps {
 pub(super) enum Woken {
     Changed,
     Due,
-    /// The relay stops, or the file has other destinations.
+    /// The relay stops, or the file has other destinations or settings.
     Interrupted,
 }
 
@@ -77,14 +80,18 @@ impl Source {
             tokio::time::sleep(COMMIT_DELAY).await;
             return Woken::Changed;
         }
-        let wal = wal_files(&self.config.path)[0].clone();
+        let (wal, settings) = (wal_files(&self.config.path)[0].clone(), self.unrouted.all_of(&self.config.path));
         let every = if watched { WATCHED_POLL_MS } else { POLL_MS };
         loop {
             // All files check at the same moments, which wakes the process once.
             let poll_at = Millis((clock::mono().0 / every + 1) * every);
             tokio::select! {
                 () = self.end.cancelled() => return Woken::Interrupted,
-                order = self.orders.next() => if self.take_while_closed(order) { return Woken::Interrupted },
+                order = self.orders.next() => {
+                    if self.take_while_closed(order) || self.unrouted.all_of(&self.config.path) != settings {
+                        return Woken::Interrupted;
+                    }
+                }
                 () = written.notified() => tokio::time::sleep(COMMIT_DELAY).await,
                 () = tokio::time::sleep_until(clock::timer(poll_at.min(until))) => {}
             }
@@ -97,11 +104,11 @@ impl Source {
         }
     }
 
-    /// Waits until the file has something to deliver, or cannot be read.
-    pub(super) async fn wait_for_demand(&mut self) {
+    /// Waits until the file has work, or cannot be read. `settings` are those that it was last opened with.
+    pub(super) async fn wait_for_demand(&mut self, settings: &FileSettings) {
         let closed = clock::mono();
         let mut recheck_ms = RECHECK_MS;
-        while self.takes_turns() {
+        while self.takes_turns() && self.unrouted.all_of(&self.config.path) == *settings {
             let seen = stamps(&self.config.path);
             let Some(demand) = self.read_demand(&seen).await.filter(|demand| !demand.ready) else { return };
             let now = clock::mono();
@@ -123,14 +130,18 @@ impl Source {
     async fn read_demand(&self, seen: &Stamps) -> Option<Demand> {
         seen[0]?;
         let _reading = READING.acquire().await.ok()?;
-        let (path, names, owner) = (self.config.path.clone(), self.names(), self.owner.clone());
-        let settings = self.unrouted.clone();
+        let (path, coverage, owner) = (self.config.path.clone(), Coverage::default(), self.owner.clone());
+        coverage.set(&self.config.destinations);
+        let (settings, has_replicas, has_failed) =
+            (self.unrouted.clone(), self.replicas().next().is_some(), self.woken.has_failed);
         let read = move || {
             let store = LaneStore::open(&path).ok()?;
-            let mut demand = store.demand(&names, &owner, clock::wall()).ok()?;
+            let mut demand = store.demand_of(&coverage.wanted(), &owner, clock::wall()).ok()?;
             // Only an open file imports sqloutbox's rows.
             demand.obstructed |= store.has_sqloutbox().ok()?;
             demand.ready |= changes::is_outdated(&path, &settings);
+            demand.obstructed |= has_failed;
+            demand.ready = demand.ready || (has_replicas && !has_failed && Capture::is_outdated(&path).ok()?);
             Some(demand)
         };
         tokio::task::spawn_blocking(read).await.ok()?

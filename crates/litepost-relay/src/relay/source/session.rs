@@ -9,6 +9,7 @@ use std::time::Duration;
 use litepost::StoreError;
 use litepost::lanes::HolderInfo;
 use litepost_engine::{Coverage, LaneReport, WriterHandle, explain};
+use litepost_replicate::TOPIC;
 use tokio_util::sync::CancellationToken;
 
 use super::Source;
@@ -45,7 +46,7 @@ impl Source {
                 file.clear_leftover(*leftover);
             }
             self.stop = self.end.child_token();
-            let seen = stamps(&self.config.path);
+            let (seen, settings) = (stamps(&self.config.path), self.unrouted.all_of(&self.config.path));
             match self.open(&seen).await {
                 Ok(opened) => {
                     (pause_ms, told) = (OPEN_AGAIN_MS.0, String::new());
@@ -61,7 +62,7 @@ impl Source {
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
                         self.config.begins_now();
                     } else {
-                        self.wait_for_demand().await;
+                        self.wait_for_demand(&settings).await;
                     }
                 }
                 Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,
@@ -106,6 +107,7 @@ impl Source {
 
     /// Delivers, then closes the file. True if it was replaced.
     async fn session(&mut self, opened: Opened, reports: &mut Vec<LaneReport>) -> bool {
+        self.wake_replicas(true).await;
         let monitor = Monitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
@@ -122,6 +124,7 @@ impl Source {
             monitor.abort();
             replaced = monitor.await.unwrap_or(false) || opened.file.has_lost(&self.config.path);
             if !replaced && !self.end.is_cancelled() && self.takes_turns() {
+                self.wake_replicas(false).await;
                 let (names, holder) = (self.names(), HolderInfo::current().to_json());
                 let _ = opened
                     .outbox
@@ -193,13 +196,14 @@ impl Monitor {
                 break true;
             }
             let Some(turns) = turns else { continue };
-            let (names, owner) = (self.coverage.names(), self.owner.clone());
-            let demand = self
-                .writer
-                .call_as(move |lanes: &mut SqliteLanes| lanes.store.demand(&names, &owner, clock::wall()))
-                .await;
+            let (wanted, replicas, owner) = (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.owner.clone());
+            let read = move |SqliteLanes { store, .. }: &mut SqliteLanes| {
+                Ok((store.demand_of(&wanted, &owner, clock::wall())?, store.demand(&replicas, &owner, clock::wall())?))
+            };
             // A file that cannot be read must not keep its turn.
-            if turn.is_over(demand.unwrap_or_default(), turns.is_contended(), clock::mono()) {
+            let (demand, replicas) = self.writer.call_as(read).await.unwrap_or_default();
+            let awaits_replica = turn.awaits_replica(replicas);
+            if turn.is_over(demand, turns.is_contended(), clock::mono()) && !awaits_replica {
                 break false;
             }
         };

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use litepost::lanes::Demand;
 use litepost_core::Millis;
+use litepost_store::failpoint::closes_idle_files;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::relay::config::SourceConfig;
@@ -46,7 +47,7 @@ impl Turns {
     /// Decides whether `sources` have to take turns.
     pub(in crate::relay) fn count(&self, sources: &[SourceConfig]) {
         let databases = sources.iter().filter(|source| source.may_be_closed()).count();
-        self.limited.store(databases > OPEN_FILES_MAX, Ordering::Relaxed);
+        self.limited.store(databases > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
     }
 
     /// Set while `source` has to take turns.
@@ -66,7 +67,7 @@ impl Turns {
     }
 
     pub(super) fn is_contended(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+        self.waiting.load(Ordering::Relaxed) > 0 || closes_idle_files()
     }
 }
 
@@ -76,11 +77,19 @@ pub(super) struct Turn {
     active_at: Millis,
     progress: Option<i64>,
     has_progressed: bool,
+    /// The progress of the replicas when the turn began.
+    replicated: Option<i64>,
 }
 
 impl Turn {
     pub(super) fn new(now: Millis) -> Self {
-        Self { began: now, active_at: now, progress: None, has_progressed: false }
+        Self { began: now, active_at: now, progress: None, has_progressed: false, replicated: None }
+    }
+
+    /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts again, so a
+    /// time limit could keep it from ever finishing.
+    pub(super) fn awaits_replica(&mut self, replicas: Demand) -> bool {
+        *self.replicated.get_or_insert(replicas.progress) == replicas.progress && replicas.ready
     }
 
     pub(super) fn is_over(&mut self, demand: Demand, contended: bool, now: Millis) -> bool {

@@ -1,0 +1,53 @@
+//! Gives the replicas of a file that takes turns a pending event for any work that has none.
+//!
+//! A closed file is opened for its pending events. A first copy, new options and a table that was rebuilt without its triggers
+//! cause none. Invariant: when a turn ends, the replicas either have an event for such work or are woken again later.
+
+use std::path::Path;
+
+use litepost_engine::DestinationConfig;
+use litepost_replicate::{Capture, Error};
+
+use super::Source;
+
+/// What the replicas of a file were last woken for.
+#[derive(Default)]
+pub(in crate::relay) struct Awakened {
+    replicas: Vec<DestinationConfig>,
+    pub(super) has_failed: bool,
+}
+
+impl Source {
+    pub(super) fn replicas(&self) -> impl Iterator<Item = &DestinationConfig> {
+        self.config.destinations.iter().filter(|destination| destination.pipeline.topics.is_internal())
+    }
+
+    /// Called when a turn begins and, for replicas that a reload has changed meanwhile, when it ends.
+    pub(super) async fn wake_replicas(&mut self, is_beginning: bool) {
+        let replicas: Vec<DestinationConfig> = self.replicas().cloned().collect();
+        if replicas.is_empty() || !self.takes_turns() || self.until_idle {
+            self.woken = Awakened::default();
+            return;
+        }
+        let is_new = !replicas.iter().all(|replica| self.woken.replicas.iter().any(|known| known.is_same(replica)));
+        if !is_new && !is_beginning {
+            return;
+        }
+        let path = self.config.path.clone();
+        let woken = tokio::task::spawn_blocking(move || wake(&path, is_new).map_err(|error| error.to_string())).await;
+        match woken.unwrap_or_else(|error| Err(error.to_string())) {
+            Ok(()) => self.woken = Awakened { replicas, has_failed: false },
+            Err(error) if self.woken.has_failed => tracing::debug!(%error, "cannot wake the replicas"),
+            Err(error) => {
+                tracing::warn!(database = %self.config.path.display(), %error, "cannot wake the replicas; retrying");
+                self.woken.has_failed = true;
+            }
+        }
+    }
+}
+
+fn wake(path: &Path, is_new: bool) -> Result<(), Error> {
+    let mut capture = Capture::open(path)?;
+    // Updating the triggers appends such an event too.
+    if !capture.poll()? && is_new { capture.wake_replicas() } else { Ok(()) }
+}
