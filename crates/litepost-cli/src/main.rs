@@ -5,8 +5,8 @@
 //! understood is the user's error, but of sqloutbox's commands, where it is 2, as their scripts know it.)
 
 mod args;
-mod cli;
 mod capture;
+mod cli;
 mod clock;
 mod commands;
 mod event_name;

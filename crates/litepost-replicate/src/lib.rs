@@ -19,6 +19,7 @@ pub use error::Error;
 pub use options::Options;
 pub use replica::{
     Capture, Comparison, OLD_SQLITE, Plan, PlannedTable, Progress, Replication, Replicator, Selection, TOPIC,
-    TableComparison, Uninstalled, is_fenced, progress, remove, stored_options, stored_rounding, stored_time_zones, uninstall,
+    TableComparison, Uninstalled, is_fenced, progress, remove, stored_options, stored_rounding, stored_time_zones,
+    uninstall,
 };
 pub use time_zones::TimeZones;

@@ -33,7 +33,9 @@ use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
 
-pub use self::change::{FilterChange, Routed, check_routing, filter_change, lanes_to_change, needs_ledger, set_routing, unfinished};
+pub use self::change::{
+    FilterChange, Routed, check_routing, filter_change, lanes_to_change, needs_ledger, set_routing, unfinished,
+};
 pub use self::ending::{
     FinalState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted,
     queue_lost, rename, restarts, with_new_lanes,

@@ -40,6 +40,7 @@ impl Place {
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_litepost"));
         command.args(arguments).current_dir(self.folder()).env_clear().env("PATH", "/usr/bin:/bin");
+        command.envs(std::env::var_os("LITEPOST_CLOSE_IDLE").map(|value| ("LITEPOST_CLOSE_IDLE", value)));
         command
     }
 

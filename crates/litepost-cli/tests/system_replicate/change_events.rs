@@ -162,3 +162,55 @@ fn a_snapshot_passes_a_small_outbox_and_commands_wait_for_it() {
     place.good(&["drain", "shop.hook"]);
     assert_eq!(reads(), (1..=25).flat_map(|id| [id, id]).collect::<Vec<_>>());
 }
+
+#[test]
+fn a_gap_is_reported_until_a_snapshot_has_covered_it() {
+    let (place, server) = (site(SHOP), HttpServer::start());
+    let app = "database = 'app.db'\nchanges = ['users', 'later']";
+    configure(&place, &server, app);
+    place.good(&["migrate"]);
+    let reported = || {
+        let checks = json(&place.litepost(&["doctor", "--json"]).stdout)["checks"].as_array().unwrap().clone();
+        let warnings = checks.iter().filter(|check| check["check"] == "change events" && check["level"] == "warning");
+        (warnings.count(), place.good(&["status"]).matches("the table ").count())
+    };
+    execute(&place, "app.db", "CREATE TABLE later (id INTEGER PRIMARY KEY)");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(reported(), (0, 0), "a new and empty table has no gap");
+    for is_automatic in [false, true] {
+        execute(&place, "app.db", REBUILD);
+        assert_eq!(reported(), (1, 1));
+        place.good(&["run", "--until-idle"]);
+        assert_eq!(reported(), (1, 1));
+        let step =
+            json(&place.good(&["status", "--json"]))["capture_gaps"][0]["next_step"].as_str().unwrap().to_owned();
+        if is_automatic {
+            configure(&place, &server, &format!("{app}\nsnapshot_after_gap = true"));
+        } else {
+            place.good(&step.split('`').nth(1).unwrap().split(' ').skip(1).collect::<Vec<_>>());
+            assert_eq!(reported(), (1, 1));
+        }
+        place.good(&["run", "--until-idle"]);
+        assert_eq!(reported(), (0, 0));
+    }
+    execute(&place, "app.db", REBUILD);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(reported(), (0, 0));
+    assert_eq!(bodies(&server).iter().filter(|body| body["op"] == "r").count(), 6);
+}
+
+#[test]
+fn a_snapshot_needs_no_collation_of_the_application() {
+    let (place, server) = (site(""), HttpServer::start());
+    let application = crate::site::open(&place, "app.db");
+    application.create_collation("FOLDED", |one, other| one.to_lowercase().cmp(&other.to_lowercase())).unwrap();
+    let create = "CREATE TABLE tags (name TEXT COLLATE FOLDED PRIMARY KEY);
+        WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 501)
+        INSERT INTO tags SELECT iif(i % 2, 'a', 'B') || i FROM n";
+    application.execute_batch(create).unwrap();
+    configure(&place, &server, "database = 'app.db'\nchanges = ['tags']");
+    place.good(&["migrate", "--snapshot", "tags"]);
+    place.good(&["run", "--until-idle"]);
+    let names = bodies(&server).into_iter().filter_map(|body| body["after"]["name"].as_str().map(str::to_owned));
+    assert_eq!(names.collect::<std::collections::BTreeSet<_>>().len(), 501);
+}

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
 mod change_events;
+#[cfg(feature = "failpoints")]
+mod closed_files;
 mod command;
 mod configured;
 mod cutover;

@@ -169,3 +169,42 @@ fn an_inbox_with_the_default_name_works_after_the_cutover() {
     let times = "SELECT min(processed_at) AT TIME ZONE 'UTC', max(processed_at) > now() - interval '1 hour' FROM inbox";
     assert_eq!(server.psql(times), "2023-11-14 22:13:20.007|t");
 }
+
+#[test]
+fn time_zones_are_remembered_and_every_start_names_excluded_values() {
+    let place = site(
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, starts DATETIME, made DATETIME, secret TEXT);
+         INSERT INTO t VALUES (1, '2025-01-15 09:00:00', '2025-01-15 09:00:00', 'x')",
+    );
+    let server = postgres();
+    server.psql("CREATE TABLE t (id serial PRIMARY KEY, starts timestamptz, made timestamptz, secret text)");
+    let url = server.url();
+    let run = |flags: &[&str]| {
+        let answer = place.litepost(&[&["replicate", "app.db", &url], flags].concat());
+        assert_eq!(answer.code, 0, "{answer:#?}");
+        answer.stdout + &answer.stderr
+    };
+    for flag in ["--dry-run", "--until-idle"] {
+        let output = run(&[flag]);
+        has(&output, &["note: the times in t.starts, t.made have no offset"]);
+        assert_eq!(output.matches("--time-zone").count(), 1, "{output}");
+    }
+    let hours = || {
+        server.psql(
+            "SELECT extract(hour FROM starts AT TIME ZONE 'UTC'), extract(hour FROM made AT TIME ZONE 'UTC') FROM t",
+        )
+    };
+    run(&["--time-zone", "America/Chicago", "--time-zone", "t.made=UTC", "--until-idle"]);
+    for flags in [&["--exclude", "t.secret", "--until-idle"][..], &["--until-idle"]] {
+        has(
+            &run(flags),
+            &["keeping --time-zone t.made=UTC", "note: column t.secret is left out", r#"SET "secret" = NULL"#],
+        );
+        assert_eq!(hours(), "15|9");
+    }
+    run(&["--verify"]);
+    run(&["--new-selection", "--until-idle"]);
+    assert_eq!(hours(), "9|9");
+    let wrong = place.litepost(&["replicate", "app.db", &url, "--time-zone", "Chicago"]);
+    assert!(wrong.code != 0 && wrong.says("is not a time zone"), "{wrong:#?}");
+}

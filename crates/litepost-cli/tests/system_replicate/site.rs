@@ -125,9 +125,13 @@ impl Running {
         self.until(text, |process| process.output().contains(text));
     }
 
+    pub(crate) fn signal(&self, signal: &str) {
+        assert!(Command::new("kill").args([signal, &self.child.id().to_string()]).status().unwrap().success());
+    }
+
     /// Sends a signal, and returns the exit status.
     pub(crate) fn stop(&mut self, signal: &str) -> Option<i32> {
-        assert!(Command::new("kill").args([signal, &self.child.id().to_string()]).status().unwrap().success());
+        self.signal(signal);
         self.wait()
     }
 

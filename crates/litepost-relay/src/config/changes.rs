@@ -109,7 +109,13 @@ impl Config {
                 let stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
                 let database = app.pattern.as_ref().map_or(stem, |pattern| pattern.name_of(&file.path));
                 let tables = tables.to_vec();
-                all.entry(file.path).or_insert(Declaration { app: app.name.clone(), database, tables, format, snapshots_after_gap });
+                all.entry(file.path).or_insert(Declaration {
+                    app: app.name.clone(),
+                    database,
+                    tables,
+                    format,
+                    snapshots_after_gap,
+                });
             }
         }
         all

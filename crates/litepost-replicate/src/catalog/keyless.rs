@@ -44,7 +44,12 @@ pub(crate) fn without_key(mut table: Table) -> Table {
         IndexPart { column: Some(name.clone()), expression: quote(name), collation, descending: false }
     };
     let parts = table.key.drain(..).zip(table.key_collations.drain(..)).map(part).collect();
-    table.indexes.push(Index { name: format!("sqlite_autoindex_{}_0", table.name), unique: true, parts, predicate: None });
+    table.indexes.push(Index {
+        name: format!("sqlite_autoindex_{}_0", table.name),
+        unique: true,
+        parts,
+        predicate: None,
+    });
     table
 }
 

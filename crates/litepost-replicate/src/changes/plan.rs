@@ -203,7 +203,8 @@ impl Facts<'_> {
 }
 
 fn gap_warning(table: &str, cause: &str, starts_snapshot: bool) -> String {
-    let sender = if starts_snapshot { "a snapshot".to_owned() } else { format!("`litepost migrate --snapshot {table}`") };
+    let sender =
+        if starts_snapshot { "a snapshot".to_owned() } else { format!("`litepost migrate --snapshot {table}`") };
     format!("the table {table} {cause}; change events may be missing, and {sender} sends its rows again")
 }
 

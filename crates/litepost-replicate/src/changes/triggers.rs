@@ -169,11 +169,14 @@ impl Capture<'_> {
     /// One row of the list that [`field`] encodes.
     fn value(&self, row: &str, name: &str) -> String {
         // `+` keeps one column's affinity from being applied to the values of the others.
-        let value = format!("+{row}.{}", quote(name));
+        let mut value = format!("+{row}.{}", quote(name));
+        let column = self.table.columns.iter().find(|column| column.name == name);
+        if column.and_then(|column| column.collation.as_deref()).is_some_and(crate::catalog::is_own_collation) {
+            value.push_str(" COLLATE BINARY");
+        }
         if self.stream.declaration.format == Format::Sqlite {
             return format!("({value})");
         }
-        let column = self.table.columns.iter().find(|column| column.name == name);
         let declared = column.map(|column| column.declared.to_ascii_uppercase()).unwrap_or_default();
         if declared.starts_with("BOOL") || declared.replace(' ', "") == "TINYINT(1)" {
             let words = "WHEN 't' THEN 1 WHEN 'true' THEN 1 WHEN 'f' THEN 0 WHEN 'false' THEN 0";

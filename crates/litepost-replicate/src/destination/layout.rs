@@ -229,6 +229,9 @@ pub(super) fn read(
         }
         let mut layout = complete(start(&map, table, name, owner, found, record), &map, &allowed.time_zones)?;
         layout.stored = stored.cloned();
+        // Another copy of the source has written it. Without a position, every table is copied anyway.
+        let is_foreign = |record: &Record| !record.cut_over && record.epoch.is_some_and(|epoch| epoch != owner.epoch);
+        layout.is_stale |= allowed.has_position && layout.recorded.as_ref().is_some_and(is_foreign);
         freeze(&mut layout, schema.overwrite, allowed);
         layout.may_clear |= schema.overwrite && holder != Holder::Free;
         for (at, field) in layout.fields.iter_mut().enumerate() {

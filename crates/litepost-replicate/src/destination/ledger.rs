@@ -57,9 +57,7 @@ pub(super) struct Record {
 impl Record {
     /// Whether the rows that were copied under this record are those that `wanted` describes.
     pub(super) fn has_rows_of(&self, wanted: &Self) -> bool {
-        // Another epoch is another copy of the source.
-        (self.cut_over || self.epoch.is_none() || self.epoch == wanted.epoch)
-            && (&self.shape, &self.forms, &self.zones) == (&wanted.shape, &wanted.forms, &wanted.zones)
+        (&self.shape, &self.forms, &self.zones) == (&wanted.shape, &wanted.forms, &wanted.zones)
     }
 
     pub(super) fn save(&self, engine: &Engine, name: &str) -> Step {
@@ -73,7 +71,8 @@ impl Record {
     pub(super) fn claim(&self, engine: &Engine, name: &str, previous: Option<&Self>) -> [Step; 2] {
         let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
         let (name, ignore) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &[]));
-        let filter = format!("name = {name} AND ({} OR {})", self.is_owner(engine), previous.unwrap_or(self).is_owner(engine));
+        let filter =
+            format!("name = {name} AND ({} OR {})", self.is_owner(engine), previous.unwrap_or(self).is_owner(engine));
         [
             Step::Sql(format!("INSERT INTO {TABLES} (name, record) VALUES ({name}, {record}){ignore}")),
             Step::Guard { table: TABLES, set: format!("record = {record}"), filter },

@@ -64,5 +64,7 @@ fn columns(session: &mut dyn Session, schema: &Schema, layout: &Layout) -> Resul
 }
 
 fn note(what: &str, remove: &str) -> String {
-    format!("{what} is left out, but the target still has the values that were copied before; to remove them, run there: {remove}")
+    format!(
+        "{what} is left out, but the target still has the values that were copied before; to remove them, run there: {remove}"
+    )
 }

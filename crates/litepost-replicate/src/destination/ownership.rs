@@ -117,6 +117,8 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) 
     } else {
         "if these are seed rows of a new schema, replace them with --overwrite; otherwise use another database, or leave these tables out"
     };
-    refusals.extend(others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| Refusal { message, hint }));
+    refusals.extend(
+        others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| Refusal { message, hint }),
+    );
     (refusals, Vec::new())
 }

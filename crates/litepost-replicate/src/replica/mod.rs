@@ -190,8 +190,7 @@ impl Replication {
             });
         }
         let (migrates_outbox, local_times) = (needs_migration(&outbox), self.local_times(&source, &plan, |_| true)?);
-        let notes =
-            (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes);
+        let notes = (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes);
         let notes = notes.chain(local_times).chain(target.leftovers()?).collect();
         Ok(Plan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
     }

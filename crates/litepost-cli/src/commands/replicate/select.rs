@@ -201,7 +201,9 @@ fn time_zones(command: &Replicate, source: &Path, name: &str) -> Result<TimeZone
     if command.time_zone.is_empty() && !(command.verify || command.repair || command.cutover) {
         let own = zones.columns.iter().map(|(column, zone)| format!("{column}={zone}"));
         for kept in zones.default.iter().cloned().chain(own) {
-            report::say(&harmless(&format!("{name}: keeping --time-zone {kept}; --new-selection discards earlier choices")));
+            report::say(&harmless(&format!(
+                "{name}: keeping --time-zone {kept}; --new-selection discards earlier choices"
+            )));
         }
     }
     for (column, zone) in command.time_zone.iter().cloned() {

@@ -209,6 +209,21 @@ async fn keys_are_exact_and_the_table_refuses_what_the_types_refuse() {
     );
 }
 
+/// MySQL, unlike MariaDB, would read such text as a number if a parameter had ever been one.
+#[tokio::test]
+async fn ids_that_spell_one_number_are_different_on_mysql() {
+    let server = tokio::task::spawn_blocking(MariaDb::start_mysql).await.unwrap();
+    let mut conn = Conn::new(Opts::from_url(&server.url()).unwrap()).await.unwrap();
+    let inbox = Inbox::with_options(&table_name(), InboxOptions::default()).unwrap();
+    conn.query_drop(inbox.schema(Dialect::MySql)).await.unwrap();
+    let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
+    for expected in [Claim::First, Claim::Duplicate] {
+        for message in ["7", "007", "07", "7.0", "7e0"] {
+            assert_eq!(inbox.claim(&mut tx, &scope(), &id(message)).await.unwrap(), expected, "{message:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn another_unique_index_is_not_taken_for_the_key() {
     let inbox = inbox().await;

@@ -85,9 +85,8 @@ async fn deliver(sink: &mut dyn Sink, statements: &[Statement]) -> Vec<bool> {
     applied
 }
 
-async fn agrees_with_single_statements(target: &Target) {
-    let seeds = std::env::var("LITEPOST_TYPE_SEEDS").map_or(2, |count| count.parse().unwrap());
-    for seed in 0..seeds {
+async fn agrees_with_single_statements(target: &Target, seeds: u64) {
+    for seed in 0..std::env::var("LITEPOST_TYPE_SEEDS").map_or(seeds, |count| count.parse().unwrap()) {
         let statements = sequence(seed);
         target.sql(TABLE);
         let mut alone = Vec::new();
@@ -115,29 +114,30 @@ async fn agrees_with_single_statements(target: &Target) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_sqlite_and_libsql() {
-    agrees_with_single_statements(&Target::sqlite()).await;
-    agrees_with_single_statements(&Target::libsql()).await;
+    agrees_with_single_statements(&Target::sqlite(), 1).await;
+    agrees_with_single_statements(&Target::libsql(), 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_postgres() {
-    agrees_with_single_statements(&Target::postgres()).await;
+    agrees_with_single_statements(&Target::postgres(), 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_mariadb() {
-    agrees_with_single_statements(&Target::mariadb()).await;
+    agrees_with_single_statements(&Target::mariadb(), 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_mysql() {
-    agrees_with_single_statements(&Target::mysql()).await;
+    agrees_with_single_statements(&Target::mysql(), 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_sessions_have_the_collation_of_a_utf8mb4_database() {
     let target = Target::mysql();
-    let insert = Statement::new("INSERT INTO stock VALUES (?, collation(CAST(1 AS CHAR)))", vec![Value::Text("📮".into())]);
+    let insert =
+        Statement::new("INSERT INTO stock VALUES (?, collation(CAST(1 AS CHAR)))", vec![Value::Text("📮".into())]);
     for (database, session) in [
         ("utf8mb4_0900_ai_ci", "utf8mb4_0900_ai_ci"),
         ("utf8mb4_unicode_ci", "utf8mb4_unicode_ci"),

@@ -49,7 +49,10 @@ fn keep_key(context: &Context<'_>, work: &mut Work) {
         Identity::PrimaryKey => {}
         Identity::Rowid(_) => {
             let hide = format!("MODIFY COLUMN {ROWID_COLUMN} bigint NOT NULL AUTO_INCREMENT INVISIBLE");
-            work.require(&format!("hiding litepost's key in {}", layout.name), format!("ALTER TABLE {} {hide}", layout.written));
+            work.require(
+                &format!("hiding litepost's key in {}", layout.name),
+                format!("ALTER TABLE {} {hide}", layout.written),
+            );
             work.notes.push(format!("table {} keeps {ROWID_COLUMN} as an invisible column, because {WHY}", table.name));
         }
         Identity::UniqueIndex => {

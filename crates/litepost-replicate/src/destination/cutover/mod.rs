@@ -155,11 +155,21 @@ impl Work {
     }
 
     fn require(&mut self, what: &str, statement: String) {
-        self.actions.push(Action { what: what.to_owned(), statements: vec![statement], is_required: true, trial: None });
+        self.actions.push(Action {
+            what: what.to_owned(),
+            statements: vec![statement],
+            is_required: true,
+            trial: None,
+        });
     }
 
     fn add_index(&mut self, what: &str, statement: String, trial: Trial) {
-        self.actions.push(Action { what: what.to_owned(), statements: vec![statement], is_required: false, trial: Some(trial) });
+        self.actions.push(Action {
+            what: what.to_owned(),
+            statements: vec![statement],
+            is_required: false,
+            trial: Some(trial),
+        });
     }
 
     fn skip(&mut self, what: &str, why: &str) {

@@ -80,7 +80,11 @@ fn rebuild(context: &Context<'_>, counts: bool) -> Vec<String> {
 }
 
 fn collated(sql: &str, collation: &str) -> String {
-    if collation == "BINARY" || is_own_collation(collation) { sql.to_owned() } else { format!("{sql} COLLATE {}", quote(collation)) }
+    if collation == "BINARY" || is_own_collation(collation) {
+        sql.to_owned()
+    } else {
+        format!("{sql} COLLATE {}", quote(collation))
+    }
 }
 
 fn definition(column: &Column, field: &Field) -> String {

@@ -29,7 +29,10 @@ pub(super) struct Trial {
 impl Trial {
     pub(super) fn new(layout: &Layout, index: &Index, statement: String) -> Self {
         let table = &layout.source;
-        let named = index.parts.iter().filter_map(|part| table.columns.iter().position(|own| Some(&own.name) == part.column.as_ref()));
+        let named = index
+            .parts
+            .iter()
+            .filter_map(|part| table.columns.iter().position(|own| Some(&own.name) == part.column.as_ref()));
         let texts = index.parts.iter().map(|part| &part.expression).chain(&index.predicate);
         let columns = texts.flat_map(|text| columns_used(table, text)).chain(named).collect();
         Self { table: table.name.clone(), columns, statement }
@@ -38,7 +41,11 @@ impl Trial {
 
 impl Work {
     /// Moves the indexes that cannot be built from the statements to the omissions.
-    pub(in crate::destination) fn try_indexes(&mut self, session: &mut dyn Session, layouts: &Layouts) -> Result<(), Fault> {
+    pub(in crate::destination) fn try_indexes(
+        &mut self,
+        session: &mut dyn Session,
+        layouts: &Layouts,
+    ) -> Result<(), Fault> {
         let mut refused = BTreeMap::new();
         for layout in layouts.tables.values() {
             let trials = self.actions.iter().enumerate().filter_map(|(at, action)| Some((at, action.trial.as_ref()?)));
@@ -86,7 +93,11 @@ fn compile(session: &mut dyn Session, trials: &[(usize, &Trial)]) -> Result<Refu
 }
 
 /// The inner error says why the server has refused the copy.
-fn build(session: &mut dyn Session, layout: &Layout, trials: &[(usize, &Trial)]) -> Result<Result<Refused, String>, Fault> {
+fn build(
+    session: &mut dyn Session,
+    layout: &Layout,
+    trials: &[(usize, &Trial)],
+) -> Result<Result<Refused, String>, Fault> {
     let (engine, mut refused) = (session.engine().clone(), Vec::new());
     let is_mysql = engine.dialect == MYSQL;
     let key = layout.source.key.iter().filter(|_| engine.requires_key);

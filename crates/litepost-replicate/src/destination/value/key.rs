@@ -110,7 +110,8 @@ impl Codec {
     /// The source's key for one that was read from the target.
     pub(in crate::destination) fn decode(&self, stored: Value) -> Value {
         let mut value = self.read(stored);
-        let is_local = self.form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
+        let is_local =
+            self.form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
         if let (Value::Text(utc), Some(zone), true) = (&value, &self.zone, is_local)
             && let Some(local) = super::time::in_zone(&String::from_utf8_lossy(utc), zone)
         {

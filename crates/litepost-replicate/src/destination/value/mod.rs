@@ -425,7 +425,9 @@ impl Codec {
                 Some(number.filter(|_| self.source != Affinity::Text).unwrap_or_else(|| from_text(digits)))
             }
             Kind::Time(digits) => time::time(text, self.precision(digits)).ok().map(from_text),
-            Kind::Timestamp { digits, .. } => time::timestamp(text, self.precision(digits), true, None).ok().map(from_text),
+            Kind::Timestamp { digits, .. } => {
+                time::timestamp(text, self.precision(digits), true, None).ok().map(from_text)
+            }
             Kind::Array => array::stored(text, self.element.as_ref()?).map(from_text),
             Kind::Uuid if self.compact_uuid => Some(from_text(text.replace('-', ""))),
             _ => None,

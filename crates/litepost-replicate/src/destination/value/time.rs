@@ -127,7 +127,9 @@ fn read_offset(text: &str) -> Option<i64> {
     // Many zones have a number for an abbreviation, and Guam has `ChST`.
     let is_zone = |name: &str| match name.strip_prefix(['+', '-']) {
         Some(digits) => matches!(digits.len(), 2 | 4) && digits.bytes().all(|byte| byte.is_ascii_digit()),
-        None => name.len() > 2 && name.ends_with(char::is_uppercase) && name.bytes().all(|byte| byte.is_ascii_alphabetic()),
+        None => {
+            name.len() > 2 && name.ends_with(char::is_uppercase) && name.bytes().all(|byte| byte.is_ascii_alphabetic())
+        }
     };
     let text = text.split_once(' ').filter(|(_, name)| is_zone(name)).map_or(text, |(offset, _)| offset);
     if matches!(text, "" | "Z" | "z") {
@@ -216,7 +218,12 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, Misfit> {
 /// The time in UTC, without an offset. An offset other than zero is accepted only if the target type is `zoned`.
 ///
 /// A time without an offset is in `zone`. In an hour that is repeated or skipped, it has the offset from before the change.
-pub(super) fn timestamp(text: &str, precision: Precision, zoned: bool, zone: Option<&TimeZone>) -> Result<String, Misfit> {
+pub(super) fn timestamp(
+    text: &str,
+    precision: Precision,
+    zoned: bool,
+    zone: Option<&TimeZone>,
+) -> Result<String, Misfit> {
     let (at, minutes) = read_timestamp(text).ok_or(NOT_A_TIMESTAMP)?;
     let offset = match (minutes, zone) {
         (Some(0), _) | (None, None) => return write_timestamp(at, precision),

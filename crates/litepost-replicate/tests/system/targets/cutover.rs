@@ -153,3 +153,54 @@ pub(super) fn django_gets_its_types_and_constraints(server: &Server) {
         "one_name|u|f\npositive|c|f\nshop_order_at_uniq|u|f\nshop_order_parent_id_fkey|f|t\nshop_order_pkey|p|f"
     );
 }
+
+pub(super) fn the_dry_run_names_the_indexes_that_fail(server: &Server) {
+    let app = App::new(
+        server,
+        "CREATE TABLE link (id INTEGER PRIMARY KEY, address TEXT, packed TEXT, a TEXT, b TEXT, c TEXT, d TEXT, e TEXT);
+         CREATE UNIQUE INDEX one_address ON link (address); CREATE INDEX by_packed ON link (packed);
+         CREATE INDEX by_all ON link (a, b, c, d, e);
+         INSERT INTO link (address, packed) VALUES ('short', ''), (hex(randomblob(2000)), hex(zeroblob(2000)))",
+    );
+    app.sync("");
+    let named = |dry_run: bool| {
+        let cutover = app.replication().cutover(dry_run).unwrap();
+        assert_eq!(cutover.notes, [""; 0]);
+        cutover.untranslated.iter().map(|line| line.split(": ").next().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    // PostgreSQL limits the size of a value after compression, and MySQL that of the columns.
+    let expected = match server {
+        Server::Postgres(_) => vec!["unique index one_address on link"],
+        Server::MySql(_) => vec!["index by_all on link"],
+        _ => Vec::new(),
+    };
+    assert_eq!(named(true), expected);
+    assert_eq!(named(false), expected);
+}
+
+pub(super) fn a_migration_of_only_the_source_is_noticed(server: &Server) {
+    // The source remembers a migration whose file was deleted.
+    let schema =
+        "CREATE TABLE schema_migrations (version text PRIMARY KEY); INSERT INTO schema_migrations VALUES ('2');
+        CREATE TABLE alembic_version (version_num text PRIMARY KEY); INSERT INTO alembic_version VALUES ('a')";
+    server.sql(schema);
+    let app = App::new(
+        server,
+        &format!("{schema}; INSERT INTO schema_migrations VALUES ('1'); CREATE TABLE plan (id INTEGER PRIMARY KEY)"),
+    );
+    let warnings =
+        || app.replication().cutover(true).unwrap().notes.iter().filter(|note| note.contains("has migrated")).count();
+    app.sync("");
+    assert_eq!(warnings(), 0);
+    let migration =
+        |n: u8| format!("INSERT INTO schema_migrations VALUES ('{n}'); UPDATE alembic_version SET version_num = '{n}'");
+    for n in [3, 4] {
+        app.sync(&migration(n));
+        assert_eq!(warnings(), 2, "migration {n}");
+        server.sql(&migration(n));
+        assert_eq!(warnings(), 0, "migration {n}");
+    }
+    app.sync(&migration(5));
+    assert!(app.replication().cutover(false).unwrap().notes.join("").contains("has migrated"));
+    server.sql("DROP TABLE schema_migrations, alembic_version");
+}

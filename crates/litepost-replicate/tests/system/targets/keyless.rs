@@ -39,3 +39,41 @@ pub(super) fn in_the_applications_tables(server: &Server) {
     }
     follow_and_cut_over(server, "own");
 }
+
+pub(super) fn on_a_server_that_requires_keys(server: &Server) {
+    let app = App::new(
+        server,
+        "CREATE TABLE tagged (post INT NOT NULL, tag INT NOT NULL, UNIQUE (post, tag)); INSERT INTO tagged VALUES (1, 1);
+         CREATE TABLE line (n INT); CREATE INDEX by_n ON line (n); INSERT INTO line VALUES (5), (5)",
+    );
+    app.sync("");
+    for dry_run in [true, false] {
+        let cutover = app.replication().cutover(dry_run).unwrap();
+        assert_eq!((cutover.untranslated.len(), cutover.notes.len()), (0, 1), "{cutover:?}");
+    }
+    app.assert_verified();
+    server.sql("INSERT INTO line VALUES (5); INSERT INTO tagged VALUES (1, 2)");
+    assert_eq!(server.sql("SELECT * FROM line"), "5\n5\n5");
+    assert!(server.refuses("INSERT INTO tagged VALUES (1, 2)"));
+}
+
+pub(super) fn keys_with_a_collation_of_the_application(server: &Server) {
+    let mut app = App::new(server, "");
+    app.db.create_collation("FOLDED", |one, other| one.to_lowercase().cmp(&other.to_lowercase())).unwrap();
+    let create = "CREATE TABLE setting (name VARCHAR(20) COLLATE FOLDED NOT NULL PRIMARY KEY, n INT, wide TEXT, other COLLATE FOLDED);
+        INSERT INTO setting (name, n) VALUES ('a', 1), ('B', 2), ('É', 3);
+        CREATE TABLE alias (name TEXT COLLATE FOLDED NOT NULL UNIQUE); INSERT INTO alias VALUES ('x');
+        CREATE TABLE compact (name TEXT COLLATE FOLDED PRIMARY KEY) WITHOUT ROWID";
+    assert!(app.refusal(create).contains("the table compact"));
+    app.options.exclude.insert("compact".into());
+    app.sync("");
+    app.sync("UPDATE setting SET n = 4 WHERE name = 'b'; REPLACE INTO setting (name, n) VALUES ('é', 5); REPLACE INTO alias VALUES ('X')");
+    // After a schema change, the rows are counted too.
+    app.sync("CREATE INDEX by_setting_n ON setting (n); DELETE FROM setting WHERE name = 'A'");
+    assert_eq!(server.sql("SELECT name, n FROM setting ORDER BY n"), "B|4\né|5");
+    app.assert_verified();
+    let omitted = app.replication().cutover(false).unwrap().untranslated.join("\n");
+    assert!(omitted.contains("the collation FOLDED of setting.name"), "{omitted}");
+    assert!(server.refuses("INSERT INTO setting (name) VALUES ('B')"));
+    server.sql("INSERT INTO setting VALUES ('c', 6, NULL, NULL)");
+}

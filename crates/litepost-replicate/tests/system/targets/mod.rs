@@ -4,8 +4,10 @@ mod cutover;
 mod histories;
 mod keyless;
 mod own_schema;
+mod owners;
 mod protocol;
 mod tables;
+mod time_zones;
 mod values;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,6 +34,10 @@ const EXACT: &[Scenario] = &[
     tables::an_empty_table_keeps_its_constraints,
     tables::rows_evicted_unseen_are_deleted,
     tables::schema_changes_follow_and_drop_nothing,
+    owners::a_source_that_has_lost_a_table_stops_writing_it,
+    owners::an_original_stops_once_its_adopted_copy_has_the_table,
+    owners::excluded_values_are_named_until_they_are_removed,
+    keyless::keys_with_a_collation_of_the_application,
     keyless::in_new_tables,
     keyless::in_the_applications_tables,
     protocol::only_the_newest_connection_commits,
@@ -41,9 +47,18 @@ const EXACT: &[Scenario] = &[
     cutover::long_text_keeps_its_defaults_and_uniqueness,
     cutover::defaults_are_kept_and_dropped_data_is_named,
     cutover::rows_without_a_parent_are_reported,
+    cutover::the_dry_run_names_the_indexes_that_fail,
 ];
-const POSTGRES_ONLY: &[Scenario] = &[cutover::rails_gets_serial_keys, cutover::django_gets_its_types_and_constraints];
-const MYSQL_ONLY: &[Scenario] = &[values::mysql_gets_no_value_that_it_might_alter];
+const POSTGRES_ONLY: &[Scenario] = &[
+    cutover::rails_gets_serial_keys,
+    cutover::django_gets_its_types_and_constraints,
+    cutover::a_migration_of_only_the_source_is_noticed,
+    time_zones::local_times_keep_their_meaning,
+    time_zones::local_times_in_keys_and_arrays,
+    time_zones::times_as_go_prints_them,
+];
+const MYSQL_ONLY: &[Scenario] =
+    &[values::mysql_gets_no_value_that_it_might_alter, time_zones::local_times_keep_their_meaning];
 const RANDOM: &[Scenario] = &[histories::random_histories_end_equal];
 
 enum Server {
@@ -224,6 +239,21 @@ fn the_owner_loads_the_schema_of_an_application() {
 #[test]
 fn mariadb_holds_an_exact_replica() {
     Server::mariadb().run(&[EXACT, MYSQL_ONLY].concat());
+}
+
+#[test]
+fn mysql_holds_an_exact_replica_although_it_requires_primary_keys() {
+    let server = MariaDb::start_mysql();
+    server.sql("SET GLOBAL sql_require_primary_key = ON");
+    Server::MySql(server).run(&[
+        values::keys_stay_distinct,
+        values::numbers_and_text_that_look_alike_stay_apart,
+        tables::schema_changes_follow_and_drop_nothing,
+        owners::a_source_that_has_lost_a_table_stops_writing_it,
+        keyless::on_a_server_that_requires_keys,
+        cutover::the_application_can_take_over,
+        cutover::the_dry_run_names_the_indexes_that_fail,
+    ]);
 }
 
 #[test]

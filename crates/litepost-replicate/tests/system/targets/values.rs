@@ -180,3 +180,13 @@ pub(super) fn mysql_gets_no_value_that_it_might_alter(server: &Server) {
     assert_eq!(app.unfit("UPDATE moods SET m = 'SAD' WHERE id = 1"), "moods 1 m");
     assert!(app.refusal("CREATE TABLE places (id INTEGER PRIMARY KEY, p TEXT)").contains("does not know"));
 }
+
+pub(super) fn numbers_and_text_that_look_alike_stay_apart(server: &Server) {
+    let mut app =
+        App::new(server, "CREATE TABLE codes (code TEXT PRIMARY KEY, other); INSERT INTO codes VALUES (1067, 10115)");
+    app.options.types.insert("codes.other".into(), "varchar(9)".into());
+    app.sync("");
+    app.sync("INSERT INTO codes VALUES ('007', '01067'), (7, 7), ('07', '07')");
+    app.sync("DELETE FROM codes WHERE code IN (1067, '007')");
+    assert_eq!(server.sql("SELECT * FROM codes ORDER BY code"), "07|07\n7|7");
+}

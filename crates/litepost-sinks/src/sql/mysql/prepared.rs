@@ -88,9 +88,7 @@ fn types(statement: &Statement, values: &[My]) -> Option<Vec<Discriminant<My>>> 
         other => other.is_numeric_type() || matches!(other, MYSQL_TYPE_BIT | MYSQL_TYPE_YEAR),
     };
     let is_in_range = |text: &[u8]| text.len() <= 18 && text.iter().all(u8::is_ascii_digit);
-    let may_retype = |(parameter, value): (&Column, &My)| {
-        matches!(value, My::Bytes(text) if is_integer(parameter) && !is_in_range(text))
-    };
+    let may_retype = |(parameter, value): (&Column, &My)| matches!(value, My::Bytes(text) if is_integer(parameter) && !is_in_range(text));
     (!statement.params().iter().zip(values).any(may_retype)).then(|| values.iter().map(discriminant).collect())
 }
 
