@@ -101,3 +101,30 @@ fn a_snapshot_follows_a_rebuild() {
     relay.until("the snapshot arrives", |_| events().contains("snapshot.completed"));
     assert_eq!(events().matches("\"row.read\"").count(), 2);
 }
+
+#[test]
+fn a_skipped_event_is_settled_and_a_corrected_destination_continues() {
+    let place = site(SHOP);
+    let app = "[app.shop]\ndatabase = 'app.db'\n[app.shop.sink.out]\ntype = 'blackhole'\nconnection = {}\n";
+    place.write("litepost.toml", app);
+    place.good(&["migrate"]);
+    let mut relay = start(&place);
+    until_closed(&mut relay, &place);
+    place.good(&["pause", "shop.out", "--key", "a"]);
+    execute(
+        &place,
+        "app.db",
+        "INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', 'a', '1'), ('t', 'a', '2')",
+    );
+    let is = |sql: &str, expected: &str| query(&place, "app.db", sql) == expected;
+    relay.until("both are held", |_| is("SELECT waiting FROM litepost_blocked", "2"));
+    until_closed(&mut relay, &place);
+    place.good(&["skip", "shop.out", "1", "--reason", "test"]);
+    relay.until("the first is a dead letter", |_| is("SELECT count(*) FROM litepost_dead", "1"));
+    // A held key cannot move to another ordering.
+    reload(&mut relay, &place, &format!("{app}ordering = 'strict'"));
+    relay.until("the destination stops", |_| is("SELECT state FROM litepost_cursor", "stalled"));
+    place.write("litepost.toml", app);
+    relay.signal("-HUP");
+    relay.until("it continues", |_| is("SELECT state FROM litepost_cursor", "closed"));
+}

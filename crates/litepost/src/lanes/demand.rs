@@ -4,7 +4,7 @@
 
 use litepost_core::{Millis, Seq, Split};
 use litepost_store::lanes::Routing;
-use litepost_store::routing;
+use litepost_store::routing::{self, LanePosition};
 use rusqlite::params;
 
 use super::{Demand, LaneStore};
@@ -46,19 +46,29 @@ impl LaneStore {
         Ok(demand)
     }
 
-    /// As [`LaneStore::demand`], and counts it as work to give the destinations these filters and splits.
+    /// As [`LaneStore::demand`], with the work that no pending event shows: giving the destinations these filters and splits,
+    /// settling a skipped event, and finding out whether a stopped lane can continue.
     #[doc(hidden)]
     pub fn demand_of(&self, wanted: &[(Routing, Split)], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
         let names: Vec<String> = wanted.iter().map(|(routing, _)| routing.destination.clone()).collect();
         let mut demand = self.demand(&names, owner, now_wall)?;
-        let sql = "SELECT state = 'closed' AND coalesce(owner, ?3) = ?3 FROM main.litepost_cursor \
-                   WHERE destination = ?1 AND lane = ?2 AND state <> 'stalled'";
-        for at in routing::lanes_to_change(&Routes(&self.connection), wanted)? {
-            if at.pause.is_none() || at.is_changing_lanes() {
-                let lane = params![at.destination, at.lane, owner];
-                let usable: Vec<bool> = self.connection.rows("checking a lane's state", sql, lane, |row| row.get(0))?;
-                demand.ready |= usable.contains(&true);
-                demand.obstructed |= usable.contains(&false);
+        let changing = routing::lanes_to_change(&Routes(&self.connection), wanted)?;
+        let sql = "SELECT lane, state = 'closed' AND coalesce(owner, ?2) = ?2, \
+                 EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination'), \
+                 state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_skip AS s CROSS JOIN main.litepost_blocked AS b \
+                     ON b.first_seq = s.seq WHERE s.destination = ?1 AND b.destination = ?1 AND b.lane = c.lane) \
+                 FROM main.litepost_cursor AS c WHERE destination = ?1";
+        for name in &names {
+            let lanes: Vec<(u32, bool, bool, bool)> =
+                self.connection.rows("checking for other work", sql, [name.as_str(), owner], |row| row.try_into())?;
+            for (lane, is_usable, is_paused, has_work) in lanes {
+                let change = changing.iter().find(|at| at.destination == *name && at.lane == lane);
+                // A change of lanes pauses the destination itself.
+                let is_paused = is_paused && !change.is_some_and(LanePosition::is_changing_lanes);
+                if !is_paused && (has_work || change.is_some()) {
+                    demand.ready |= is_usable;
+                    demand.obstructed |= !is_usable;
+                }
             }
         }
         Ok(demand)
