@@ -3,9 +3,11 @@
 //! Invariant: `--overwrite` is never suggested while it would replace a table that another source fills.
 
 use super::existing::Existing;
+use super::layout::Layout;
 use super::ledger::Record;
 use super::session::{Fault, Session};
-use super::{Owner, Schema};
+use super::{Owner, Schema, refused};
+use crate::Error;
 
 /// Why a replica cannot start.
 #[derive(Clone, Debug)]
@@ -121,4 +123,25 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) 
         others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| Refusal { message, hint }),
     );
     (refusals, Vec::new())
+}
+
+/// Why a table that the cutover has handed to the application is not written.
+pub(super) fn handed_over(layout: &Layout) -> Error {
+    let (table, recorded) = (&layout.source.name, layout.recorded.clone().unwrap_or_default());
+    let again = match (recorded.overwrote, recorded.created) {
+        (true, false) => "use a new database or schema",
+        (true, true) => "drop the target's tables",
+        (false, _) => "use --repair --overwrite",
+    };
+    let (change, undo) = if recorded.zones == layout.record.zones {
+        ("has changed in the source", "")
+    } else {
+        ("has another time zone now", "give the earlier zone again, or ")
+    };
+    refused(
+        format!("table {table} {change}, but the cutover has handed it to the application"),
+        format!(
+            "{undo}end replication with --remove; to replicate again and lose the application's writes to all tables, {again}"
+        ),
+    )
 }

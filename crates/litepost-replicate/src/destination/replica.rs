@@ -14,7 +14,7 @@ use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
 use super::writer::{Failed, Writer};
 use super::{Cutover, Difference, History, NextRows, Owner, Plan, Position, Problem, Schema, Target};
-use super::{constraints, cutover, ddl, leftovers, notes, plan, refused, round_trip, scan, verify};
+use super::{constraints, cutover, ddl, leftovers, notes, ownership, plan, refused, round_trip, scan, verify};
 use crate::table::{Key, Row};
 use crate::{Error, TimeZones};
 
@@ -111,7 +111,11 @@ impl Replica {
             (Fault::Moved, _) => {
                 let now = self.writer.session().and_then(|session| self.ledger.read(session)).ok().flatten();
                 let is_taken = now.zip(self.mark.as_ref()).is_some_and(|(now, own)| now.token > own.token);
-                if is_taken { fenced() } else { Fault::Moved.into() }
+                match self.read_layouts() {
+                    _ if is_taken => fenced(),
+                    Err(refusal @ Error::Refused { .. }) => refusal,
+                    _ => Fault::Moved.into(),
+                }
             }
             (fault, _) => fault.into(),
         }
@@ -465,21 +469,7 @@ fn planned<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
 /// The layout of a table that may be written.
 fn usable<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
     let layout = planned(layouts, table)?;
-    if !layout.is_frozen {
-        return Ok(layout);
-    }
-    let message = format!("table {table} has changed in the source, but the cutover has handed it to the application");
-    let again = match &layout.recorded {
-        Some(record) if record.overwrote && !record.created => "use a new database or schema",
-        Some(record) if record.overwrote => "drop the target's tables",
-        _ => "use --repair --overwrite",
-    };
-    Err(refused(
-        message,
-        format!(
-            "end replication with --remove; to replicate again and lose the application's writes to all tables, {again}"
-        ),
-    ))
+    if layout.is_frozen { Err(ownership::handed_over(layout)) } else { Ok(layout) }
 }
 
 fn held_id(literals: Option<Vec<String>>) -> String {

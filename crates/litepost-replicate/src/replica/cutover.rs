@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use super::log::Followed;
 use super::state::State;
 use super::{Replication, capture, fence, history, lease, omissions, verify};
-use crate::destination::Cutover;
+use crate::destination::{Cutover, Plan};
 use crate::{Error, changes};
 
 impl Replication {
@@ -53,6 +53,9 @@ impl Replication {
         let mut cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
         cutover.untranslated.extend(omitted);
         cutover.notes.extend(behind);
+        if dry_run {
+            cutover.notes.extend(self.last_warnings(&source, &plan, &state)?);
+        }
         // MySQL adds foreign keys without checking them.
         if self.target.kind() == "mysql" {
             cutover.untranslated.extend(omissions::orphans(&source, shape.schema.tables()));
@@ -80,8 +83,26 @@ impl Replication {
         Ok(cutover)
     }
 
+    /// What can still be corrected before the cutover, and what its dry run could not see.
+    fn last_warnings(&self, source: &Connection, plan: &Plan, state: &State) -> Result<Vec<String>, Error> {
+        let is_undecided = |table: &String| self.time_zones.default.is_none() && !plan.cut_over.contains(table);
+        let mut notes = self.local_times(source, plan, is_undecided)?;
+        if matches!(self.target.kind(), "postgres" | "mysql") && self.has_changed(source, state)? {
+            notes.push("the target lacks the latest changes, so no index was tried with their values".to_owned());
+        }
+        Ok(notes)
+    }
+
     /// Fails if a replicated table has changed since `state`.
     fn require_unchanged(&self, source: &Connection, state: &State, hint: &str) -> Result<(), Error> {
+        if self.has_changed(source, state)? {
+            let message = "the source is still being written to".to_owned();
+            return Err(Error::Refused { message, hint: hint.to_owned() });
+        }
+        Ok(())
+    }
+
+    fn has_changed(&self, source: &Connection, state: &State) -> Result<bool, Error> {
         let (shape, mut place) = (self.stored_shape(source)?, state.place.clone());
         let mut has_changed = !shape.tables.iter().all(|table| state.has_copy(table));
         let mut followed = Followed::Partly;
@@ -91,10 +112,6 @@ impl Replication {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
-        if has_changed {
-            let message = "the source is still being written to".to_owned();
-            return Err(Error::Refused { message, hint: hint.to_owned() });
-        }
-        Ok(())
+        Ok(has_changed)
     }
 }

@@ -217,7 +217,8 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, Misfit> {
 
 /// The time in UTC, without an offset. An offset other than zero is accepted only if the target type is `zoned`.
 ///
-/// A time without an offset is in `zone`. In an hour that is repeated or skipped, it has the offset from before the change.
+/// A time without an offset is in `zone`. An hour that is repeated or skipped is read as PostgreSQL reads it, so that the
+/// application finds its rows there.
 pub(super) fn timestamp(
     text: &str,
     precision: Precision,
@@ -232,7 +233,7 @@ pub(super) fn timestamp(
         (None, Some(zone)) => {
             let (AmbiguousOffset::Unambiguous { offset }
             | AmbiguousOffset::Gap { before: offset, .. }
-            | AmbiguousOffset::Fold { before: offset, .. }) = zone.to_ambiguous_timestamp(at).offset();
+            | AmbiguousOffset::Fold { after: offset, .. }) = zone.to_ambiguous_timestamp(at).offset();
             SignedDuration::from_secs(offset.seconds().into())
         }
     };

@@ -163,6 +163,9 @@ pub(super) fn the_dry_run_names_the_indexes_that_fail(server: &Server) {
          INSERT INTO link (address, packed) VALUES ('short', ''), (hex(randomblob(2000)), hex(zeroblob(2000)))",
     );
     app.sync("");
+    app.db.execute_batch("UPDATE link SET a = 'late'").unwrap();
+    assert_eq!(app.replication().cutover(true).unwrap().notes.join("").contains("latest changes"), !server.is_sqlite());
+    app.sync("");
     let named = |dry_run: bool| {
         let cutover = app.replication().cutover(dry_run).unwrap();
         assert_eq!(cutover.notes, [""; 0]);

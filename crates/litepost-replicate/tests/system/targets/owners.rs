@@ -17,8 +17,8 @@ pub(super) fn a_source_that_has_lost_a_table_stops_writing_it(server: &Server) {
     running.catch_up().unwrap();
     second.sync("");
     first.db.execute_batch("UPDATE owned SET origin = 'late'; INSERT INTO owned VALUES (2, 'late')").unwrap();
-    running.catch_up().unwrap_err();
     let error = running.catch_up().unwrap_err();
+    assert_eq!(running.catch_up().unwrap_err().to_string(), error.to_string());
     assert!(
         matches!(&error, Error::Refused { message, .. } if message.contains("replica of another database")),
         "{error}"

@@ -40,8 +40,11 @@ pub(super) fn local_times_keep_their_meaning(server: &Server) {
     local.replicator().unwrap().catch_up().unwrap();
     assert_eq!(
         ["starts", "logged", "marked", "shown"].map(times),
-        ["15:00 14:00 08:30 06:30", written, written, written]
+        ["15:00 14:00 08:30 07:30", written, written, written]
     );
+    if server.is_postgres() {
+        assert_eq!(server.sql("SELECT count(*) FROM visit WHERE starts = shown AT TIME ZONE 'America/Chicago'"), "4");
+    }
     assert!(local.verify().unwrap().is_equal());
     server.sql("UPDATE visit SET starts = logged WHERE id = 1");
     assert!(!local.verify().unwrap().is_equal());
