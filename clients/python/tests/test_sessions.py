@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session, declarative_base
 
 import litepost
 from conftest import log
+from litepost.inbox import Inbox
 
 Base = declarative_base()
 
@@ -84,6 +85,33 @@ def test_a_savepoint_before_the_first_write_does_not_commit(engines, path):
             getattr(session, end)()
             assert [row[2] for row in log(path)] == events
             assert session.scalar(text("SELECT count(*) FROM orders")) == orders
+
+
+def install(inbox, engine):
+    with engine.connect() as connection:
+        connection.connection.executescript(inbox.schema("sqlite"))
+
+
+def test_a_claim_without_a_default_bind_goes_to_the_only_inbox(engines):
+    shop, users = engines
+    inbox = Inbox()
+    install(inbox, shop)
+    for binds, first in (({Base: shop}, True), ({User: users, Order: shop}, False)):
+        with Session(binds=binds) as session, session.begin():
+            assert inbox.claim(session, "s", "1") is first
+    install(inbox, users)
+    with Session(binds=binds) as session, session.begin(), pytest.raises(litepost.LitepostError, match="bind_arg"):
+        inbox.claim(session, "s", "1")
+
+
+def test_a_savepoint_with_only_a_claim_does_not_commit(engines):
+    inbox = Inbox()
+    install(inbox, engines[0])
+    with Session(engines[0]) as session:
+        for end, first in (("rollback", True), ("commit", True), ("commit", False)):
+            with session.begin_nested():
+                assert inbox.claim(session, "s", "1") is first
+            getattr(session, end)()
 
 
 @pytest.mark.parametrize("bind_key", [None, "shop"])

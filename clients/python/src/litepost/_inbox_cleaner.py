@@ -113,8 +113,8 @@ class InboxCleaner:
     def run(self, conn: Any) -> CleanupResult:
         """Deletes batch by batch until one deletes nothing, each in a transaction of its own.
 
-        ``conn`` is a connection of the cleaner's own with no transaction open: sqlite3, psycopg, PyMySQL, or a
-        SQLAlchemy Engine, Connection or Session, whose ``schema_translate_map`` applies.
+        ``conn`` is a connection of the cleaner's own with no transaction open: sqlite3, psycopg, psycopg2, PyMySQL,
+        Django's, or a SQLAlchemy Engine, Connection or Session, whose ``schema_translate_map`` applies.
         """
         with cleaner_connection(conn) as owned:
             cleaner = copy.copy(self)

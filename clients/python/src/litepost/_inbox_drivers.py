@@ -11,7 +11,6 @@ import sqlite3
 import sys
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from .errors import LitepostError, NoTransaction
@@ -22,9 +21,10 @@ Dialect: TypeAlias = Literal["postgres", "mysql", "sqlite"]
 # The status flag of MySQL's protocol, and its number for a duplicate key.
 _IN_TRANSACTION = 1
 _DUPLICATE = 1062
-
-
 _DEADLOCK = 1213
+READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+# By the names that SQLAlchemy and Django give them.
+_DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
 
 
 class InboxError(LitepostError):
@@ -84,14 +84,24 @@ async def arun(driver: Driver, steps: Steps) -> Any:
 def _family(conn: object) -> str:
     """Which library an object is of, by the classes it is made from: a subclass of the user's counts."""
     roots = {kind.__module__.partition(".")[0] for kind in type(conn).__mro__}
-    for known in ("sqlalchemy", "psycopg", "asyncpg", "pymysql", "aiomysql"):
+    for known in ("sqlalchemy", "psycopg", "psycopg2", "asyncpg", "pymysql", "aiomysql", "aiosqlite"):
         if known in roots:
             return known
-    return ""
+    return "django" if hasattr(conn, "in_atomic_block") and hasattr(conn, "vendor") else ""
 
 
 def is_sqlalchemy(conn: object) -> bool:
     return _family(conn) == "sqlalchemy"
+
+
+def is_aiosqlite(conn: object) -> bool:
+    return _family(conn) == "aiosqlite"
+
+
+def _dialect(name: str) -> Dialect:
+    if name not in _DIALECTS:
+        raise TypeError(f"the inbox does not support {name!r}; use PostgreSQL, MySQL or SQLite")
+    return _DIALECTS[name]
 
 
 def _numbered(sql: str) -> str:
@@ -109,57 +119,54 @@ def _unknown(conn: object, other: str) -> TypeError:
     return TypeError(f"{kind.__module__}.{kind.__qualname__} is not a connection type that {other} supports")
 
 
-def _none_open() -> NoTransaction:
+def none_open() -> NoTransaction:
     return NoTransaction("no transaction is open on this connection; claim in the handler's transaction")
 
 
 def sync(conn: Any) -> Driver:
+    """For a synchronous connection. A SQLAlchemy Session has been replaced by its Connection."""
     if isinstance(conn, sqlite3.Connection):
         if not conn.in_transaction and (conn.isolation_level is None or getattr(conn, "autocommit", -1) is True):
-            raise _none_open()
+            raise none_open()
         return Driver("sqlite", _sqlite3(conn))
     family = _family(conn)
     if family == "psycopg" and not _is_async_psycopg(conn):
         if conn.autocommit and conn.info.transaction_status == 0:
-            raise _none_open()
+            raise none_open()
         return Driver("postgres", _psycopg(conn))
+    if family == "psycopg2":
+        _in_psycopg2_transaction(conn)
+        return Driver("postgres", _psycopg2(conn))
     if family == "pymysql":
         _in_mysql_transaction(conn)
         return Driver("mysql", _pymysql(conn))
-    if family == "sqlalchemy":
-        if hasattr(conn, "registry") and callable(conn):
-            conn = conn()
-        if hasattr(conn, "sync_session") or hasattr(conn, "sync_connection"):
-            raise TypeError("this is an asynchronous connection; use `await inbox.aclaim(...)`")
-        if not conn.in_transaction():
-            raise _none_open()
-        connection: Any = conn.connection() if hasattr(conn, "get_bind") else conn
-        return _alchemy(connection, lambda statement, sql: _result(connection, statement, sql))
+    if family == "django":
+        if not conn.in_atomic_block and conn.get_autocommit():
+            raise none_open()
+        return _django(conn)
+    if family == "aiosqlite" or (family == "sqlalchemy" and hasattr(conn, "run_sync")):
+        raise TypeError("this is an asynchronous connection; use `await inbox.aclaim(...)`")
+    if family == "sqlalchemy" and hasattr(conn, "exec_driver_sql"):
+        if not conn.in_transaction() or (is_autocommit(conn) and not _has_begun(conn.connection.driver_connection)):
+            raise none_open()
+        return _alchemy(conn)
     raise _unknown(conn, "claim")
 
 
-async def asynchronous(conn: Any) -> Driver:
+def asynchronous(conn: Any) -> Driver:
+    """For the asynchronous drivers that do not wrap a synchronous connection."""
     family = _family(conn)
     if family == "asyncpg":
         if not conn.is_in_transaction():
-            raise _none_open()
+            raise none_open()
         return Driver("postgres", _asyncpg(conn))
     if family == "psycopg" and _is_async_psycopg(conn):
         if conn.autocommit and conn.info.transaction_status == 0:
-            raise _none_open()
+            raise none_open()
         return Driver("postgres", _apsycopg(conn))
     if family == "aiomysql":
         _in_mysql_transaction(conn)
         return Driver("mysql", _aiomysql(conn))
-    if family == "sqlalchemy" and (hasattr(conn, "sync_session") or hasattr(conn, "sync_connection")):
-        if not conn.in_transaction():
-            raise _none_open()
-        connection: Any = await conn.connection() if hasattr(conn, "sync_session") else conn
-
-        async def run(statement: Statement, sql: str) -> Any:
-            return await connection.run_sync(_result, statement, sql)
-
-        return _alchemy(connection.sync_connection, run)
     raise _unknown(conn, "aclaim")
 
 
@@ -167,9 +174,26 @@ def _is_async_psycopg(conn: Any) -> bool:
     return any(kind.__name__ == "AsyncConnection" for kind in type(conn).__mro__)
 
 
+def _has_begun(driver: Any) -> bool:
+    """Whether a driver of SQLite or PostgreSQL has a transaction open."""
+    if hasattr(driver, "is_in_transaction"):
+        return driver.is_in_transaction()
+    if _family(driver) in ("psycopg", "psycopg2"):
+        return driver.info.transaction_status != 0
+    return getattr(driver, "in_transaction", False) is True
+
+
+def _in_psycopg2_transaction(conn: Any) -> None:
+    if conn.autocommit and not _has_begun(conn):
+        # Inside `with conn`, psycopg2 begins a transaction in autocommit mode too, but only at the first statement.
+        _psycopg2(conn)(Statement("SELECT 1", (), rows=True))
+        if not _has_begun(conn):
+            raise none_open()
+
+
 def _in_mysql_transaction(conn: Any) -> None:
     if conn.get_autocommit() and not conn.server_status & _IN_TRANSACTION:
-        raise _none_open()
+        raise none_open()
 
 
 def _marked(statement: Statement, error: Exception) -> Any:
@@ -192,19 +216,45 @@ def _sqlite3(conn: sqlite3.Connection) -> Callable[[Statement], Any]:
 
 def _psycopg(conn: Any) -> Callable[[Statement], Any]:
     def run(statement: Statement) -> Any:
-        cursor = conn.cursor(row_factory=sys.modules["psycopg.rows"].tuple_row)
-        text, counts = _counted(conn, statement)
-        cursor.execute(_percent(text), statement.values, prepare=False)
-        if counts:
-            return len(cursor.fetchall())
-        return cursor.fetchall() if statement.rows else cursor.rowcount
+        return _on_cursor(
+            conn, conn.cursor(row_factory=sys.modules["psycopg.rows"].tuple_row), statement, prepare=False
+        )
 
     return run
 
 
+def _psycopg2(conn: Any) -> Callable[[Statement], Any]:
+    def run(statement: Statement) -> Any:
+        with conn.cursor(cursor_factory=sys.modules["psycopg2.extensions"].cursor) as cursor:
+            return _on_cursor(conn, cursor, statement)
+
+    return run
+
+
+def _django(conn: Any) -> Driver:
+    """Statements go through Django's cursor, so that its query log and wrappers see them."""
+
+    def run(statement: Statement) -> Any:
+        try:
+            with conn.cursor() as cursor:
+                return _on_cursor(conn.connection, cursor, statement)
+        except Exception as error:
+            return _marked(statement, error)
+
+    return Driver(_dialect(conn.vendor), run)
+
+
+def _on_cursor(conn: Any, cursor: Any, statement: Statement, **options: Any) -> Any:
+    text, counts = _counted(conn, statement)
+    cursor.execute(_percent(text), statement.values, **options)
+    if counts:
+        return len(cursor.fetchall())
+    return cursor.fetchall() if statement.rows else cursor.rowcount
+
+
 def _counted(conn: Any, statement: Statement) -> tuple[str, bool]:
     """The text, and whether its rows are counted: in a pipeline how many were changed shows only when they are read."""
-    counts = not statement.rows and bool(conn.pgconn.pipeline_status)
+    counts = not statement.rows and hasattr(conn, "pgconn") and bool(conn.pgconn.pipeline_status)
     return (f"{statement.sql} RETURNING 1" if counts else statement.sql), counts
 
 
@@ -254,14 +304,9 @@ def _asyncpg(conn: Any) -> Callable[[Statement], Any]:
     return run
 
 
-def _alchemy(connection: Any, run: Callable[[Statement, str], Any]) -> Driver:
+def _alchemy(connection: Any) -> Driver:
     """SQLAlchemy hands the text to the driver as it is, so it must be in the driver's own placeholders."""
-    if is_autocommit(connection):
-        raise _none_open()
-    names: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
-    dialect = names.get(connection.dialect.name)
-    if dialect is None:
-        raise TypeError(f"the inbox does not support {connection.dialect.name!r}; use PostgreSQL, MySQL or SQLite")
+    dialect = _dialect(connection.dialect.name)
     styles: dict[str, Callable[[str], str]] = {
         "qmark": str,
         "numeric_dollar": _numbered,
@@ -271,7 +316,7 @@ def _alchemy(connection: Any, run: Callable[[Statement, str], Any]) -> Driver:
     write = styles[connection.dialect.paramstyle]
 
     def written(statement: Statement) -> Any:
-        return run(statement, write(statement.sql))
+        return _result(connection, statement, write(statement.sql))
 
     return Driver(dialect, written, connection.get_execution_options().get("schema_translate_map"))
 
@@ -329,10 +374,19 @@ def _result(connection: Any, statement: Statement, sql: str) -> Any:
     return result.fetchall() if statement.rows else result.rowcount
 
 
+def sqlstate(error: BaseException) -> str | None:
+    """The SQLSTATE of a driver's error, also inside SQLAlchemy's. psycopg2 calls it ``pgcode``."""
+    for each in (error, getattr(error, "orig", None)):
+        if state := getattr(each, "sqlstate", None) or getattr(each, "pgcode", None):
+            return state
+    return None
+
+
 def is_conflict(error: BaseException) -> bool:
     """Whether the server has rolled the transaction back in favour of another: a deadlock, a serialization failure."""
-    error = getattr(error, "orig", None) or error
-    if getattr(error, "sqlstate", None) in ("40001", "40P01"):
+    # SQLAlchemy and Django wrap the driver's error.
+    error = getattr(error, "orig", None) or error.__cause__ or error
+    if sqlstate(error) in ("40001", "40P01"):
         return True
     number = next(iter(error.args), None)
     # PyMySQL tells no SQLSTATE; 1213 is the deadlock.
@@ -347,31 +401,41 @@ def owned(conn: Any) -> Owned:
     family = _family(conn)
     if isinstance(conn, sqlite3.Connection):
         _none_may_be_open(conn.in_transaction)
-        execute = conn.execute
-        return Owned(
-            Driver("sqlite", _sqlite3(conn)),
-            lambda: execute("BEGIN IMMEDIATE"),
-            lambda: execute("COMMIT"),
-            lambda: execute("ROLLBACK"),
-        )
-    if family == "psycopg" and not _is_async_psycopg(conn):
-        _none_may_be_open(conn.info.transaction_status != 0)
-        driver, execute = Driver("postgres", _psycopg(conn)), partial(conn.execute, prepare=False)
+        return _by_statements(Driver("sqlite", _sqlite3(conn)))
+    if family == "django":
+        _none_may_be_open(conn.in_atomic_block or not conn.get_autocommit())
+        return _by_statements(_django(conn))
+    if family == "psycopg2" or (family == "psycopg" and not _is_async_psycopg(conn)):
+        _none_may_be_open(_has_begun(conn))
+        driver = Driver("postgres", _psycopg(conn) if family == "psycopg" else _psycopg2(conn))
         if conn.autocommit:
-            begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
-            return Owned(driver, lambda: execute(begin), lambda: execute("COMMIT"), lambda: execute("ROLLBACK"))
-        level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
-        return Owned(driver, lambda: execute(level), conn.commit, conn.rollback)
+            return _by_statements(driver)
+        return Owned(driver, _control(driver, READ_COMMITTED), conn.commit, conn.rollback)
     if family == "pymysql":
         _none_may_be_open(bool(conn.server_status & _IN_TRANSACTION))
 
         def begin_mysql() -> None:
             with conn.cursor() as cursor:
-                cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+                cursor.execute(READ_COMMITTED)
             conn.begin()
 
         return Owned(Driver("mysql", _pymysql(conn)), begin_mysql, conn.commit, conn.rollback)
     raise _unknown(conn, "a cleaner")
+
+
+def _by_statements(driver: Driver) -> Owned:
+    """For a connection whose driver leaves transactions to the caller."""
+    begin: dict[Dialect, tuple[str, ...]] = {
+        "sqlite": ("BEGIN IMMEDIATE",),
+        "postgres": ("BEGIN ISOLATION LEVEL READ COMMITTED",),
+        "mysql": (READ_COMMITTED, "BEGIN"),
+    }
+    commit, rollback = _control(driver, "COMMIT"), _control(driver, "ROLLBACK")
+    return Owned(driver, _control(driver, *begin[driver.dialect]), commit, rollback)
+
+
+def _control(driver: Driver, *statements: str) -> Callable[[], Any]:
+    return lambda: [driver.run(Statement(sql, (), rows=False)) for sql in statements]
 
 
 def _none_may_be_open(is_open: bool) -> None:

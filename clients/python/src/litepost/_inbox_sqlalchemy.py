@@ -1,7 +1,7 @@
-"""The cleaner's connection when the caller passes a SQLAlchemy Engine, Connection or Session.
+"""The connection for a claim or for the cleaner when the caller passes a SQLAlchemy Engine, Connection or Session.
 
-Used by ``_inbox_cleaner``. Invariants: SQLAlchemy is not imported; the caller's connection keeps its options and is
-left without an open transaction.
+Used by ``inbox`` and ``_inbox_cleaner``. Invariant: the cleaner leaves the caller's connection with its options, and
+without an open transaction.
 """
 
 from __future__ import annotations
@@ -11,8 +11,24 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from . import _inbox_drivers as drivers
-from ._inbox_drivers import InboxError, Owned
-from .errors import NoTransaction
+from ._inbox_drivers import Driver, InboxError, Owned
+from ._inbox_sql import Table
+from ._sqlalchemy import outlast_savepoint, table_connection, unscoped
+
+
+def claim_driver(source: Any, table: Table) -> Driver:
+    """The driver for the transaction that is open on any synchronous connection or session."""
+    source = unscoped(source)
+    if not drivers.is_sqlalchemy(source) or hasattr(source, "run_sync"):
+        return drivers.sync(source)
+    if hasattr(source, "get_bind"):
+        if not source.in_transaction():
+            raise drivers.none_open()
+        source = table_connection(source, table.name, table.schema or None)
+    driver = drivers.sync(source)
+    if driver.dialect == "sqlite":
+        outlast_savepoint(source)
+    return driver
 
 
 @contextmanager
@@ -21,8 +37,7 @@ def cleaner_connection(source: Any) -> Generator[Owned, None, None]:
     if not drivers.is_sqlalchemy(source):
         yield drivers.owned(source)
         return
-    if hasattr(source, "registry") and callable(source):
-        source = source()
+    source = unscoped(source)
     if hasattr(source, "sync_engine") or hasattr(source, "sync_session"):
         raise TypeError("this connection is asynchronous; use `await connection.run_sync(cleaner.run)`")
     _require_no_transaction(source)
@@ -47,15 +62,14 @@ def _require_no_transaction(source: Any) -> None:
 
 def _owned(connection: Any) -> Owned:
     connection.begin()
-    try:
-        driver = drivers.sync(connection)
-    except NoTransaction:
-        raise InboxError("the cleaner needs transactions; pass an engine that is not in AUTOCOMMIT mode") from None
+    if drivers.is_autocommit(connection):
+        raise InboxError("the cleaner needs transactions; pass an engine that is not in AUTOCOMMIT mode")
+    driver = drivers.sync(connection)
 
     def begin() -> None:
         connection.rollback()
         connection.begin()
         if driver.dialect != "sqlite":
-            driver.run(drivers.Statement("SET TRANSACTION ISOLATION LEVEL READ COMMITTED", (), rows=False))
+            driver.run(drivers.Statement(drivers.READ_COMMITTED, (), rows=False))
 
     return Owned(driver, begin, connection.commit, connection.rollback)

@@ -23,6 +23,7 @@ __all__ = [
     "outlast_savepoint",
     "pooled",
     "require_supported",
+    "table_connection",
     "unscoped",
 ]
 
@@ -94,6 +95,22 @@ def event_connection(session: Any) -> Any:
     if written:
         raise NotMigrated("no database that this session has changed has litepost tables")
     raise NotMigrated("no database of this session has litepost tables")
+
+
+def table_connection(session: Any, name: str, schema: str | None) -> Any:
+    """The session's connection to its default bind, or else to its only database that has the table."""
+    from sqlalchemy import inspect
+
+    if _default_bind(session) is not None:
+        return session.connection()
+    found: list[Any] = [_connection(session, bind) for bind in {bind.engine: bind for bind in _binds(session)}.values()]
+    if len(found) > 1:
+        found = [connection for connection in found if inspect(connection).has_table(name, schema)]
+    if len(found) != 1:
+        error = LitepostError(f"this session has no default bind, and {len(found)} of its databases have {name!r}")
+        error.hint = "pass session.connection(bind_arguments={'mapper': Model}) for a model that the handler writes"
+        raise error
+    return found[0]
 
 
 def _choose(error: LitepostError) -> LitepostError:

@@ -5,8 +5,8 @@ crate ``litepost-inbox`` (and of sqlalchemy-inbox's three columns), so consumers
 Invariants: nothing here begins, commits or rolls back the caller's transaction; a claim is True only when this very
 transaction has inserted the marker; a key that a database would cut or refuse is refused before any statement.
 
-Drivers: sqlite3, psycopg (sync and async), asyncpg, PyMySQL, aiomysql, SQLAlchemy (Connection, Session,
-AsyncConnection, AsyncSession). None of them is imported here.
+Drivers: sqlite3, aiosqlite, psycopg (sync and async), psycopg2, asyncpg, PyMySQL, aiomysql, Django, SQLAlchemy
+(connections, sessions and scoped sessions, sync and async). None of them is imported here.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ import hashlib
 import re
 import sqlite3
 import time
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from . import _inbox_drivers as drivers
 from . import _inbox_sql as sql
 from ._inbox_cleaner import CleanupResult, InboxCleaner, Retention, RetentionTooShort, ScopeCutoff
 from ._inbox_drivers import Dialect, InboxError, Statement, Steps
+from ._inbox_sqlalchemy import claim_driver
+from ._sqlalchemy import unscoped
 
 __all__ = [
     "Answer",
@@ -93,15 +96,17 @@ def digest_of(payload: bytes) -> bytes:
 def is_retryable(error: BaseException | None) -> bool:
     """Whether the whole transaction may simply be run again: a serialization failure, a deadlock, a lock timeout."""
     while error is not None:
-        state = getattr(error, "sqlstate", None) or getattr(getattr(error, "orig", None), "sqlstate", None)
-        if state in _RETRYABLE or isinstance(error, Contended):
+        if drivers.sqlstate(error) in _RETRYABLE or isinstance(error, Contended):
             return True
         if isinstance(error, sqlite3.OperationalError) and getattr(error, "sqlite_errorcode", 0) & 0xFF in (5, 6):
             return True
         if isinstance(error, sqlite3.OperationalError) and "locked" in str(error):
             return True
         number = next(iter((getattr(error, "orig", None) or error).args), None)
-        if type(error).__module__.partition(".")[0] in ("pymysql", "sqlalchemy") and number in _RETRYABLE_MYSQL:
+        if (
+            type(error).__module__.partition(".")[0] in ("pymysql", "sqlalchemy", "django")
+            and number in _RETRYABLE_MYSQL
+        ):
             return True
         error = error.__cause__
     return False
@@ -193,22 +198,31 @@ class Inbox:
 
     def record(self, conn: Any, scope: str, message_id: str, result: bytes) -> None:
         """Records what duplicates of this message are answered with, in the transaction that claimed it."""
-        driver = drivers.sync(conn)
-        drivers.run(driver, self._translated(driver)._record(driver.dialect, scope, message_id, result))
+        self._run(conn, lambda inbox, dialect: inbox._record(dialect, scope, message_id, result))
 
     async def arecord(self, conn: Any, scope: str, message_id: str, result: bytes) -> None:
         """As ``record``, for asynchronous connections and sessions."""
-        driver = await drivers.asynchronous(conn)
-        await drivers.arun(driver, self._translated(driver)._record(driver.dialect, scope, message_id, result))
+        await self._arun(conn, lambda inbox, dialect: inbox._record(dialect, scope, message_id, result))
 
     def _answer(self, conn: Any, scope: str, message_id: str, digest: bytes | None, *, wants: bool) -> Answer:
-        driver = drivers.sync(conn)
-        return drivers.run(driver, self._translated(driver)._claim(driver.dialect, scope, message_id, digest, wants))
+        return self._run(conn, lambda inbox, dialect: inbox._claim(dialect, scope, message_id, digest, wants))
 
     async def _aanswer(self, conn: Any, scope: str, message_id: str, digest: bytes | None, *, wants: bool) -> Answer:
-        driver = await drivers.asynchronous(conn)
-        steps = self._translated(driver)._claim(driver.dialect, scope, message_id, digest, wants)
-        return await drivers.arun(driver, steps)
+        return await self._arun(conn, lambda inbox, dialect: inbox._claim(dialect, scope, message_id, digest, wants))
+
+    def _run(self, conn: Any, steps: Callable[[Inbox, Dialect], Steps]) -> Any:
+        driver = claim_driver(conn, self._table)
+        return drivers.run(driver, steps(self._translated(driver), driver.dialect))
+
+    async def _arun(self, conn: Any, steps: Callable[[Inbox, Dialect], Steps]) -> Any:
+        conn = unscoped(conn)
+        if drivers.is_sqlalchemy(conn) and hasattr(conn, "run_sync"):
+            return await conn.run_sync(self._run, steps)
+        if drivers.is_aiosqlite(conn):
+            # One call in the connection's thread, so that no other task ends the transaction after it was checked.
+            return await conn._execute(self._run, conn._conn, steps)
+        driver = drivers.asynchronous(conn)
+        return await drivers.arun(driver, steps(self, driver.dialect))
 
     def _translated(self, driver: drivers.Driver) -> Inbox:
         """The same inbox in the schema that the connection's ``schema_translate_map`` selects."""

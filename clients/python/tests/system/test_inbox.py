@@ -6,11 +6,13 @@ import asyncio
 import sqlite3
 import threading
 import time
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 
 import asyncpg
 import psycopg
+import psycopg2
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -76,6 +78,44 @@ def test_a_claim_waits_for_whoever_holds_the_marker(url: str, commit: bool) -> N
     assert found == [not commit]
     holder.close()
     waiter.close()
+
+
+def test_psycopg2_in_each_transaction_mode(url: str) -> None:
+    inbox = Inbox("100%s")
+    cleaner = InboxCleaner(inbox, timedelta(0), redelivery=timedelta(0))
+    with closing(psycopg2.connect(url)) as db:
+        with db:
+            db.cursor().execute(inbox.schema("postgres"))
+        for db.autocommit in (False, True):
+            with pytest.raises(ZeroDivisionError), db:
+                assert inbox.claim(db, "s", "1") is True
+                raise ZeroDivisionError
+            with db:
+                assert [inbox.claim(db, "s", "1") for _ in range(2)] == [True, False]
+            assert cleaner.run(db).deleted_count == 1
+
+
+def test_a_conflict_of_psycopg2_is_retryable(url: str) -> None:
+    engine = sqlalchemy.create_engine(url.replace(":", "+psycopg2:", 1), isolation_level="SERIALIZABLE")
+    with engine.connect() as ours, psycopg.connect(url) as theirs:
+        ours.exec_driver_sql("SELECT count(*) FROM work")
+        assert INBOX.claim(theirs, "s", "1")
+        theirs.commit()
+        with pytest.raises(sqlalchemy.exc.OperationalError) as found:
+            INBOX.claim(ours, "s", "1")
+    engine.dispose()
+    assert is_retryable(found.value)
+    assert is_retryable(found.value.orig)
+
+
+def test_a_transaction_begun_by_hand_on_an_autocommit_engine(url: str) -> None:
+    engine = sqlalchemy.create_engine(url.replace(":", "+psycopg:", 1), isolation_level="AUTOCOMMIT")
+    with engine.connect() as db:
+        db.exec_driver_sql("BEGIN")
+        assert INBOX.claim(db, "s", "1") is True
+        db.exec_driver_sql("ROLLBACK")
+    engine.dispose()
+    assert markers(url) == 0
 
 
 def test_a_conflict_under_serializable_is_retryable_and_then_a_duplicate(url: str) -> None:

@@ -11,13 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import aiomysql
+import aiosqlite
 import asyncpg
 import psycopg
+import psycopg2.extras
 import pymysql
 import pytest
 import sqlalchemy
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from litepost import NoTransaction
 from litepost.inbox import Answer, Dialect, Inbox, KeyRefused, PayloadMismatch, TableRefused, digest_of
@@ -70,7 +72,7 @@ class Peer:
 
 
 class Dbapi(Peer):
-    """sqlite3, psycopg and PyMySQL, each in autocommit: transactions are begun by hand."""
+    """sqlite3, psycopg, psycopg2 and PyMySQL, each in autocommit: transactions are begun by hand."""
 
     def __init__(self, inbox: Inbox, conn: Any) -> None:
         super().__init__(inbox)
@@ -88,6 +90,10 @@ class Asyncpg(Dbapi):
 
 
 class AsyncPsycopg(Asyncpg):
+    pass
+
+
+class Aiosqlite(Asyncpg):
     pass
 
 
@@ -177,6 +183,14 @@ class Place:
             return Dbapi(
                 inbox, sqlite3.connect(self.url[1:], isolation_level=None, check_same_thread=False, timeout=20)
             )
+        if driver == "aiosqlite":
+            conn = await aiosqlite.connect(self.url[1:], isolation_level=None, timeout=20)
+            conn.row_factory = lambda _, row: {"row": row}
+            return Aiosqlite(inbox, conn)
+        if driver == "psycopg2":
+            conn = psycopg2.connect(f"postgresql://{self.url}", cursor_factory=psycopg2.extras.RealDictCursor)
+            conn.autocommit = True
+            return Dbapi(inbox, conn)
         if driver == "psycopg":
             return Dbapi(inbox, psycopg.connect(f"postgresql://{self.url}", autocommit=True))
         if driver == "psycopg async":
@@ -191,26 +205,39 @@ class Place:
             login = self.login()
             return Aiomysql(inbox, await aiomysql.connect(db=login.pop("database"), autocommit=True, **login))
         _, dialect, kind = driver.split()
-        if kind.startswith("Async"):
+        if kind.lower().startswith("async"):
             engine: Any = create_async_engine(f"{dialect}://{self.url}", **engine_options)
-            return await AsyncAlchemy(inbox, engine, AsyncSession if kind == "AsyncSession" else None).opened()
+            return await AsyncAlchemy(inbox, engine, SESSIONS.get(kind)).opened()
         engine = sqlalchemy.create_engine(f"{dialect}://{self.url}", **threads(dialect), **engine_options)
-        return await Alchemy(inbox, engine, Session if kind == "Session" else None).opened()
+        return await Alchemy(inbox, engine, SESSIONS.get(kind)).opened()
 
 
 def threads(dialect: str) -> dict[str, Any]:
     return {"connect_args": {"check_same_thread": False, "timeout": 20}} if "sqlite" in dialect else {}
 
 
+SESSIONS: dict[str, Callable[[Any], Any]] = {
+    "Session": Session,
+    "AsyncSession": AsyncSession,
+    # One scope, because a peer's calls come from several threads and tasks.
+    "scoped_session": lambda engine: scoped_session(sessionmaker(engine), lambda: 0),
+    "async_scoped_session": lambda engine: async_scoped_session(async_sessionmaker(engine), lambda: 0),
+}
+
 DRIVERS = [
     "sqlite3",
+    "aiosqlite",
+    "sqlalchemy sqlite+aiosqlite async_scoped_session",
     "sqlalchemy sqlite+pysqlite Connection",
     "sqlalchemy sqlite+pysqlite Session",
     "sqlalchemy sqlite+aiosqlite AsyncConnection",
     "sqlalchemy sqlite+aiosqlite AsyncSession",
     "psycopg",
     "psycopg async",
+    "psycopg2",
     "asyncpg",
+    "sqlalchemy postgresql+psycopg2 scoped_session",
+    "sqlalchemy postgresql+asyncpg async_scoped_session",
     "sqlalchemy postgresql+psycopg Connection",
     "sqlalchemy postgresql+psycopg Session",
     "sqlalchemy postgresql+psycopg AsyncConnection",
