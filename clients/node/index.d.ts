@@ -109,6 +109,8 @@ export interface InboxSchemaOptions {
   table?: string;
   /** Adds the `digest` column. */
   digests?: boolean;
+  /** The default is `"sqlite"`. */
+  dialect?: "sqlite" | "postgres";
 }
 
 export type ErrorCode =
@@ -166,7 +168,7 @@ export function cancel<Db extends SyncDatabase | LibsqlTransaction | PgClient>(
 export function cancelStatement(event: Cancellation & StatementOptions): InsertStatement;
 
 /** Returns true if this transaction must handle the message, false if it was handled before. Roll back after an error. */
-export function claim<Db extends SyncDatabase | LibsqlTransaction>(
+export function claim<Db extends SyncDatabase | LibsqlTransaction | PgClient>(
   db: Db,
   scope: string,
   messageId: string,

@@ -20,7 +20,8 @@ const { isPostgres } = require("./postgres.js");
  * @returns {T | Promise<T>}
  */
 function run(db, steps) {
-  if (isPostgres(db)) throw new TypeError("this function supports only SQLite; pg has enqueue, cancel and migrate");
+  if (isPostgres(db))
+    throw new TypeError("this function supports only SQLite; pg has enqueue, cancel, claim and migrate");
   if (isLibsql(db)) return runAsync(db, steps);
   if (typeof db?.prepare !== "function" || typeof (db.inTransaction ?? db.isTransaction) !== "boolean") {
     throw new TypeError(

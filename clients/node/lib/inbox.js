@@ -1,18 +1,27 @@
-// The inbox on SQLite, with the table and the rules of the Rust and Python inboxes.
+// The inbox on SQLite and PostgreSQL, with the table and the rules of the Rust and Python inboxes.
 // A claim returns true only if the caller's transaction inserted the marker.
 "use strict";
 
 const { types } = require("node:util");
 const { requireTransaction, run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
+const postgresInbox = require("./inbox-postgres.js");
+const postgres = require("./postgres.js");
+const { target } = require("./statement.js");
 const { checkOptions, text } = require("./values.js");
 
 const KEY_CHARS_MAX = 255;
 const NAME_BYTES_MAX = 50;
 const DIGEST_BYTES = 32;
 const KEY_COLUMNS = ["scope", "message_id"];
+const CHECK_EVERY_MS = 10_000;
+// PostgreSQL's codes for a missing table, a missing or deferrable unique key, and a table with rules.
+const UNUSABLE_TABLE = ["42P01", "42P10", "55000", "0A000"];
 
-/** @typedef {{ schema: string, name: string, prefix: string, quoted: string }} Table */
+/** @typedef {{ schema: string, name: string, prefix: string, quoted: string, index: string }} Table */
+
+/** @type {WeakMap<object, Map<string, number>>} When each pg client last found each table valid. */
+const checked = new WeakMap();
 
 /**
  * @param {string} name
@@ -35,7 +44,8 @@ function parseTable(table) {
     throw new TypeError(`table must be NAME or SCHEMA.NAME, each 1 to ${NAME_BYTES_MAX} bytes without "?"`);
   }
   const [schema, name] = parts.length === 2 ? parts : ["main", table];
-  return { schema, name, prefix: parts.length === 2 ? `${quote(schema)}.` : "", quoted: parts.map(quote).join(".") };
+  const prefix = parts.length === 2 ? `${quote(schema)}.` : "";
+  return { schema, name, prefix, quoted: parts.map(quote).join("."), index: quote(`${name}_processed_at`) };
 }
 
 /**
@@ -43,8 +53,10 @@ function parseTable(table) {
  * @returns {string}
  */
 function inboxSchema(options = {}) {
-  checkOptions(options, ["table", "digests"]);
-  const { name, prefix, quoted } = parseTable(options.table ?? "inbox");
+  checkOptions(options, ["table", "digests", "dialect"]);
+  const table = parseTable(options.table ?? "inbox");
+  if (target({ dialect: options.dialect }, []).isPostgres) return postgresInbox.schema(table, Boolean(options.digests));
+  const { name, prefix, quoted, index } = table;
   const digest = options.digests ? "\n    digest BLOB," : "";
   return `CREATE TABLE IF NOT EXISTS ${quoted} (
     scope TEXT NOT NULL CHECK (length(scope) BETWEEN 1 AND 255),
@@ -52,7 +64,7 @@ function inboxSchema(options = {}) {
     processed_at INTEGER NOT NULL DEFAULT (CAST(round((julianday('now') - 2440587.5) * 86400000.0) AS INTEGER)),${digest}
     PRIMARY KEY (scope, message_id)
 ) WITHOUT ROWID;
-CREATE INDEX IF NOT EXISTS ${prefix}${quote(`${name}_processed_at`)} ON ${quote(name)} (processed_at);
+CREATE INDEX IF NOT EXISTS ${prefix}${index} ON ${quote(name)} (processed_at);
 `;
 }
 
@@ -101,14 +113,29 @@ function* flaw({ schema, name }) {
 }
 
 /**
+ * @param {unknown} db
  * @param {Table} table
  * @returns {import("./drivers.js").Steps<void>}
  */
-function* checkTable(table) {
-  const problem = yield* flaw(table);
+function* checkTable(db, table) {
+  const problem = yield* postgres.isPostgres(db) ? postgresInbox.flaw(table) : flaw(table);
   if (problem === undefined) return;
   const message = `the table ${table.quoted} is not a valid inbox: ${problem}`;
   throw new LitepostError("TableRefused", message, "roll back and create it from inboxSchema()");
+}
+
+/**
+ * On PostgreSQL the check costs several times as much as the claim, so its result is kept for a while.
+ * @param {any} db
+ * @param {Table} table
+ * @returns {import("./drivers.js").Steps<void>}
+ */
+function* checkTableIfDue(db, table) {
+  if (!postgres.isPostgres(db)) return yield* checkTable(db, table);
+  const times = checked.get(db) ?? new Map();
+  if (performance.now() - (times.get(table.quoted) ?? -Infinity) < CHECK_EVERY_MS) return;
+  yield* checkTable(db, table);
+  checked.set(db, times.set(table.quoted, performance.now()));
 }
 
 /**
@@ -126,18 +153,20 @@ function* steps(db, scope, messageId, options) {
   if (digest !== undefined && !(types.isUint8Array(digest) && digest.length === DIGEST_BYTES)) {
     throw new TypeError(`digest must be the ${DIGEST_BYTES} bytes of a SHA-256 hash`);
   }
-  requireTransaction(db, "claim");
+  // PostgreSQL itself refuses a statement of ours outside a transaction.
+  if (!postgres.isPostgres(db)) requireTransaction(db, "claim");
   const row = digest ? "(scope, message_id, digest) VALUES (?, ?, ?)" : "(scope, message_id) VALUES (?, ?)";
   const sql = `INSERT INTO ${table.quoted} ${row} ON CONFLICT (scope, message_id) DO NOTHING RETURNING 1`;
   let inserted;
   try {
     inserted = yield { sql, args: digest ? [...key, Buffer.from(digest)] : key };
   } catch (error) {
-    if (/no such table|ON CONFLICT clause/.test(Object(error).message)) yield* checkTable(table);
+    const { code, message } = Object(error);
+    if (/no such table|ON CONFLICT clause/.test(message) || UNUSABLE_TABLE.includes(code)) yield* checkTable(db, table);
     throw error;
   }
   // After the INSERT: a deferred transaction that reads first cannot wait for the write lock.
-  yield* checkTable(table);
+  yield* checkTableIfDue(db, table);
   if (inserted.length > 0 || digest === undefined) return inserted.length > 0;
   const differs = `SELECT 1 FROM ${table.quoted} WHERE scope = ? AND message_id = ? AND digest <> ?`;
   if ((yield { sql: differs, args: [...key, Buffer.from(digest)] }).length === 0) return false;
@@ -153,7 +182,8 @@ function* steps(db, scope, messageId, options) {
  * @returns {boolean | Promise<boolean>}
  */
 function claim(db, scope, messageId, options = {}) {
-  return run(db, steps(db, scope, messageId, options));
+  const claiming = steps(db, scope, messageId, options);
+  return postgres.isPostgres(db) ? postgres.run(db, "claim", claiming) : run(db, claiming);
 }
 
 module.exports = { claim, inboxSchema };

@@ -167,6 +167,27 @@ async function cancel(client, columns) {
 }
 
 /**
+ * Runs each query of `steps`, which has `?` for its values, in the caller's transaction.
+ * @template T
+ * @param {any} client
+ * @param {string} operation
+ * @param {import("./drivers.js").Steps<T>} steps
+ * @returns {Promise<T>}
+ */
+async function run(client, operation, steps) {
+  let step = steps.next();
+  while (!step.done) {
+    const { sql, args } = /** @type {{ sql: string, args: unknown[] }} */ (step.value);
+    const text = sql.split("?").reduce((head, part, at) => `${head}$${at}${part}`);
+    step = await write(client, operation, () => ({ text, values: args })).then(
+      (rows) => steps.next(rows),
+      (error) => steps.throw(error),
+    );
+  }
+  return step.value;
+}
+
+/**
  * Runs a statement in the caller's transaction, and translates its errors.
  * @param {any} client
  * @param {string} operation
@@ -184,7 +205,7 @@ async function write(client, operation, statement) {
     if (code === NO_ACTIVE_TRANSACTION) {
       throw new LitepostError("NoTransaction", `${operation} needs an open transaction`, hint, { cause });
     }
-    if (["42883", "42P01"].includes(code) && message.includes("litepost_") && operation !== "cancel") {
+    if (["42883", "42P01"].includes(code) && message.includes("litepost_") && operation === "enqueue") {
       const install = "call migrate(db), or run `litepost migrate --database URL`";
       throw new LitepostError("NotMigrated", "no schema in search_path has litepost's tables", install, { cause });
     }
@@ -298,4 +319,4 @@ async function migrate(db) {
   }
 }
 
-module.exports = { cancel, enqueue, insertStatement, isPostgres, migrate };
+module.exports = { cancel, enqueue, insertStatement, isPostgres, migrate, run };

@@ -5,7 +5,7 @@ const fs = require("node:fs");
 const path = require("node:path");
 const { test } = require("node:test");
 const { Client, Pool, types } = require("pg");
-const { cancel, claim, enqueue, migrate } = require("litepost");
+const { cancel, enqueue, migrate } = require("litepost");
 const { readEvents } = require("litepost/testing");
 const { server } = require("./postgres-server.js");
 
@@ -118,7 +118,6 @@ test("one of several processes migrates, and an unusable schema is reported", as
   await client.query("UPDATE litepost_schema SET version = 9 WHERE version = 2");
   await assert.rejects(migrate(pool), { code: "SchemaNewer" });
   assert.throws(() => readEvents(client), /only SQLite/);
-  assert.throws(() => claim(client, "s", "1"), /only SQLite/);
 });
 
 test("a newer schema is refused only if the producer's contract has changed", async (t) => {

@@ -23,6 +23,7 @@ migrate(pool) satisfies Promise<Migrated>;
 enqueue(pg, "t", "x", { version: "next" }) satisfies Promise<{ seq: null; id: string | null }>;
 claim(builtin, "s", "1") satisfies boolean;
 claim(tx, "s", "1") satisfies Promise<boolean>;
+claim(pg, "s", "1") satisfies Promise<boolean>;
 readEvents(better)[0].key satisfies string | null;
 reset(client) satisfies Promise<void>;
 client.batch([insertStatement("t", "x")], "write");
@@ -32,6 +33,8 @@ new LitepostError("OutboxFull", "", "").code satisfies string;
 enqueue(client, "t", "x");
 // @ts-expect-error A pool has no transaction.
 enqueue(pool, "t", "x");
+// @ts-expect-error A pool has no transaction.
+claim(pool, "s", "1");
 // @ts-expect-error The option is dedupKey.
 enqueue(better, "t", "x", { dedup_key: "d" });
 // @ts-expect-error A number is not a payload.
