@@ -8,7 +8,7 @@ use rusqlite::Connection;
 
 pub(crate) use self::pending::free_bytes;
 #[doc(hidden)]
-pub use self::pending::room_below_half;
+pub use self::pending::{refuses_next_event, room_below_half};
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 

@@ -106,7 +106,7 @@ fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Fai
         unchecked = compare(place, location, &mut found.problems)?;
     }
     let hints = found.iter().flat_map(|found| &found.problems).map(Problem::hint).collect();
-    let unimported = unimported::find(location);
+    let unimported: Vec<_> = unimported::find(location).into_iter().filter(Unimported::has_rows).collect();
     let ok = unimported.is_empty() && found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
     Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
 }

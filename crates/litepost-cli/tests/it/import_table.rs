@@ -15,10 +15,10 @@ const TABLE: &str = "CREATE TABLE OutboxEvents (EventID TEXT PRIMARY KEY, Aggreg
     AggregateVersion INTEGER, EventType TEXT DEFAULT 'Changed', Payload TEXT DEFAULT '{}', Status TEXT DEFAULT 'pending', \
     CreatedAt INTEGER DEFAULT 1790000000000, AttemptCount INTEGER DEFAULT 0, PublishedAt INTEGER, LastError TEXT)";
 const INSERT: &str = "INSERT INTO OutboxEvents (AggregateType, EventID, AggregateID, AggregateVersion, Status)";
-const IMPORT: [&str; 3] = ["import", "--from", "app.db"];
+pub(crate) const IMPORT: [&str; 3] = ["import", "--from", "app.db"];
 
 /// An application in `app.db`, whose outbox is to be in `outbox`.
-fn application(outbox: &str, tables: &str) -> (Place, Connection) {
+pub(crate) fn application(outbox: &str, tables: &str) -> (Place, Connection) {
     let place = Place::new();
     let sink = "[app.shop.sink.out]\ntype = 'file'\nconnection = { path = 'out.jsonl' }";
     place.write("litepost.toml", format!("[app.shop]\ndatabase = '{outbox}'\n{sink}"));
@@ -42,12 +42,12 @@ fn enqueue(app: &Connection, id: &str, key: &str) {
     app.execute(sql, [id, key]).unwrap();
 }
 
-fn number(app: &Connection, sql: &str) -> i64 {
+pub(crate) fn number(app: &Connection, sql: &str) -> i64 {
     app.query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
 /// Delivers, verifies, and returns the given fields of every delivered event.
-fn delivered(place: &Place, fields: &[&str]) -> Value {
+pub(crate) fn delivered(place: &Place, fields: &[&str]) -> Value {
     place.good(&["run", "--until-idle"]);
     place.good(&["verify"]);
     let lines = std::fs::read_to_string(place.path("out.jsonl")).unwrap_or_default();
@@ -86,7 +86,8 @@ fn old_and_new_code_write_side_by_side_and_the_old_publisher_gets_nothing() {
     insert(&app, &[("a", "1", 1, "publishing")]);
     place.good(&IMPORT);
     let requeue = "UPDATE OutboxEvents SET Status = 'pending' WHERE EventID = 'a'";
-    assert_eq!(app.execute(requeue, []), Ok(0));
+    app.execute(requeue, []).unwrap();
+    assert_eq!(number(&app, "SELECT count(*) FROM OutboxEvents WHERE Status <> 'published'"), 0);
     insert(&app, &[("b", "1", 2, "pending")]);
     enqueue(&app, "c", "1");
     place.good(&IMPORT);
@@ -185,13 +186,14 @@ fn a_batch_that_reached_another_file_but_was_not_marked_is_not_copied_again() {
     let (place, app) = application("other.db", &format!("{TABLE}; {trap}"));
     insert(&app, &[("a", "1", 1, "pending"), ("b", "2", 1, "failed"), ("c", "1", 2, "pending")]);
     assert_ne!(place.litepost(&IMPORT).code, 0);
-    assert_eq!(delivered(&place, &["id"]), json!([["a"], ["c"]]));
+    let outbox = Connection::open(place.path("other.db")).unwrap();
+    assert_eq!(number(&outbox, "SELECT count(*) FROM litepost_outbox"), 2);
     assert_eq!(app.execute("UPDATE OutboxEvents SET Status = 'publishing' WHERE Status = 'pending'", []), Ok(0));
     app.execute_batch("DROP TRIGGER trap").unwrap();
     insert(&app, &[("d", "1", 3, "pending")]);
     place.good(&IMPORT);
     assert_eq!(delivered(&place, &["id"]), json!([["a"], ["c"], ["d"]]));
-    assert_eq!(number(&Connection::open(place.path("other.db")).unwrap(), "SELECT count(*) FROM litepost_dead"), 1);
+    assert_eq!(number(&outbox, "SELECT count(*) FROM litepost_dead"), 1);
 }
 
 #[test]
@@ -344,13 +346,4 @@ fn a_draft_is_forwarded_when_it_becomes_pending_and_a_new_failed_row_is_reported
     assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
     insert(&app, &[("b", "2", 1, "failed")]);
     assert!(place.litepost(&["verify"]).says("1 row that is not imported"));
-}
-
-#[test]
-fn only_a_future_deliver_after_is_kept() {
-    let (place, app) = application("app.db", &JOBS.replace("headers", "deliver_after"));
-    app.execute_batch("INSERT INTO jobs (payload, deliver_after) VALUES ('a', '2020-01-01'), ('b', '2999-01-01')")
-        .unwrap();
-    place.good(&IMPORT_JOBS);
-    assert_eq!(number(&app, "SELECT sum(seq) FROM litepost_outbox WHERE deliver_after IS NOT NULL"), 2);
 }

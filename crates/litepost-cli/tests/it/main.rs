@@ -24,6 +24,7 @@ mod health;
 mod heartbeat;
 mod held;
 mod hostile;
+mod import_forwarding;
 mod import_table;
 mod in_order;
 mod inbox;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use super::DOING;
+use super::{BYTES_MIN, DOING};
 use crate::error::{Doing as _, StoreError};
 use crate::log::newest;
 
@@ -101,6 +101,25 @@ pub fn room_below_half(connection: &Connection) -> Result<(i64, i64), StoreError
     let events = crate::schema::max_pending(connection)?.map(|limit| limit - limit / 2 - pending);
     let bytes = free_bytes(connection)?.zip(limit(connection)?).map(|(free, limit)| free - limit / 2);
     Ok((events.unwrap_or(i64::MAX), bytes.unwrap_or(i64::MAX)))
+}
+
+/// An SQL condition for triggers that must not fail: the outbox has moved, or may be full after `before` more small events.
+///
+/// It reads the limits from their triggers, so it follows later changes.
+#[must_use]
+pub fn refuses_next_event(before: &str) -> String {
+    let newest = "coalesce((SELECT max(seq) FROM litepost_outbox), 0)";
+    let blocked = "CASE WHEN instr(sql, 'litepost_blocked') \
+        THEN (SELECT coalesce(sum(waiting), 0) FROM litepost_blocked WHERE state <> 'scheduled') ELSE 0 END";
+    let limit = |name: &str| format!("CAST(substr(sql, instr(sql, '{name} is ') + length('{name} is ')) AS INTEGER)");
+    format!(
+        "EXISTS (SELECT 1 FROM sqlite_master WHERE CASE name WHEN 'litepost_moved_events' THEN 1 \
+         WHEN 'litepost_outbox_max_pending' THEN {newest} - {SETTLED} + {blocked} + {before} >= {} \
+         WHEN '{TRIGGER}' THEN {} + {before} * {BYTES_MIN} >= {} END)",
+        limit("max_pending"),
+        pending_up_to(newest),
+        limit("max_pending_bytes")
+    )
 }
 
 fn limit(connection: &Connection) -> Result<Option<i64>, StoreError> {

@@ -3,8 +3,10 @@
 //! Invariant: nothing is changed until every unpublished row has been checked, and no row is deleted.
 
 mod ids;
+mod json;
 mod limits;
 mod mapping;
+mod markable;
 mod plan;
 mod sql;
 mod transfer;
@@ -76,7 +78,7 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
     let mut other = None;
     if real(&path) != real(&command.from) {
         let journal = format!("import:{}:{}", real(&command.from).display(), mapping.table);
-        other = Some(OtherFile { connection: open(&path)?, journal });
+        other = Some(OtherFile { connection: open(&path)?, journal, source: real(&command.from) });
     }
     let was_forwarding = triggers::is_forwarding(&source, &mapping)?;
     if was_forwarding && other.is_some() {
@@ -105,6 +107,12 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
             transfer.catch_up()?;
         }
         (imported, dead) = (transfer.events, transfer.dead);
+    }
+    if let Some(status) = mapping.unknown_default(&source)? {
+        crate::report::say(&format!(
+            "warning: new rows have the unknown status {status:?} by default, and are not forwarded with it; \
+             if it means pending, repeat the import with it in --pending"
+        ));
     }
     let report = Report {
         file: command.from.display().to_string(),

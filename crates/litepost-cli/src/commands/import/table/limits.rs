@@ -8,9 +8,24 @@ use super::REPEAT;
 use super::plan::Plan;
 use crate::failure::Failure;
 
-/// The settings that limit the payload and the headers of one event, with their values.
+/// The settings that limit the payload and the headers of one event, with their defaults.
+const OF_EVENT: [(&str, i64); 2] =
+    [("max_payload_bytes", DEFAULT_MAX_PAYLOAD_BYTES), ("max_header_bytes", DEFAULT_MAX_HEADER_BYTES)];
+
+/// An SQL condition: a payload and its headers are within their limits.
+pub(super) fn event_fits([payload, headers]: [&str; 2]) -> String {
+    let fits = |(value, (name, default)): (&str, (&str, i64))| {
+        format!(
+            "coalesce(length(CAST({value} AS BLOB)), 0) <= \
+             coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = '{name}'), {default})"
+        )
+    };
+    [payload, headers].into_iter().zip(OF_EVENT).map(fits).collect::<Vec<_>>().join(" AND ")
+}
+
+/// The limits of one event, with their values.
 pub(super) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'static str, i64); 2]> {
-    let mut limits = [("max_payload_bytes", DEFAULT_MAX_PAYLOAD_BYTES), ("max_header_bytes", DEFAULT_MAX_HEADER_BYTES)];
+    let mut limits = OF_EVENT;
     let Some(outbox) = outbox else { return Ok(limits) };
     for (name, limit) in &mut limits {
         let sql = "SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = ?1";
@@ -19,7 +34,7 @@ pub(super) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'stat
     Ok(limits)
 }
 
-/// Refuses a backlog that does not fit. Exempting it would fill the outbox, and the application's inserts would fail.
+/// Refuses a backlog that does not fit. Exempting it would fill the outbox, and enqueueing would fail.
 pub(super) fn require_room(outbox: &Connection, plan: &Plan) -> Result<(), Failure> {
     if plan.pending == 0 {
         return Ok(());

@@ -92,12 +92,23 @@ impl Field {
             Self::Headers => &["headers"],
             Self::Version => &["aggregateversion"],
             Self::CreatedAt => &["createdat"],
-            Self::DeliverAfter => &["deliverafter"],
+            Self::DeliverAfter => &[
+                "deliverafter",
+                "scheduledat",
+                "scheduledfor",
+                "notbefore",
+                "dueat",
+                "runat",
+                "availableat",
+                "visibleat",
+                "processafter",
+                "nextattemptat",
+            ],
             Self::Status => &["status", "state"],
             Self::PublishedAt => &["publishedat"],
             Self::FailedAt => &["failedat"],
-            Self::Attempts => &["attemptcount", "attempts"],
-            Self::Error => &["lasterror", "error"],
+            Self::Attempts => &["attemptcount", "attempts", "attempt", "retrycount", "retries", "tries"],
+            Self::Error => &["lasterror", "error", "errormessage"],
         }
     }
 }
@@ -129,6 +140,8 @@ pub(super) struct Mapping {
     pub(super) published_type: String,
     /// A value of `published_at`, as an SQL literal.
     pub(super) published_example: Option<String>,
+    /// Whether the column of the due time was neither named by a flag nor is called `deliver_after`.
+    pub(super) is_due_guessed: bool,
     pub(super) args: MappingArgs,
 }
 
@@ -154,6 +167,8 @@ impl Mapping {
         let mapping = Self {
             published_type: published_at.map(|(_, kind, _)| kind.to_ascii_uppercase()).unwrap_or_default(),
             published_example: published_at.map_or(Ok(None), |(name, ..)| example(source, &table, name))?,
+            is_due_guessed: args.column.iter().all(|(field, _)| *field != Field::DeliverAfter)
+                && columns.get(&Field::DeliverAfter).is_some_and(|name| !is_called(name, "deliverafter")),
             args: args.clone(),
             unused: names.into_iter().filter(|name| !columns.values().any(|used| used == *name)).cloned().collect(),
             topic: args.topic.clone(),
@@ -178,6 +193,24 @@ impl Mapping {
             None => Ok(mapping),
         }
     }
+
+    /// The columns of those fields that have one.
+    pub(super) fn columns_of<'a>(&'a self, fields: &'a [Field]) -> impl Iterator<Item = &'a String> {
+        fields.iter().filter_map(|field| self.columns.get(field))
+    }
+
+    /// The default of the status column, unless the flags list it.
+    pub(super) fn unknown_default(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
+        let sql = "SELECT trim(dflt_value, char(34, 39)) FROM pragma_table_xinfo(?1, 'main') \
+            WHERE name = ?2 AND upper(dflt_value) <> 'NULL'";
+        let status = self.columns.get(&Field::Status);
+        let default: Option<String> = source.query_row(sql, (&self.table, status), |row| row.get(0)).optional()?;
+        Ok(default.filter(|status| [&self.pending, &self.published, &self.failed].iter().all(|s| !s.contains(status))))
+    }
+}
+
+fn is_called(column: &str, usual: &str) -> bool {
+    column.replace('_', "").eq_ignore_ascii_case(usual)
 }
 
 fn example(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Option<String>> {
@@ -222,8 +255,7 @@ fn find_columns(table: &str, names: &[&String], args: &MappingArgs) -> Result<BT
                     .ok_or_else(|| refuse(format!("has no column {given:?}"), "correct --column"))?,
             ),
             None if field == Field::Topic && args.topic.is_some() => None,
-            None => (field.usual_names().iter())
-                .find_map(|usual| names.iter().find(|name| name.replace('_', "").eq_ignore_ascii_case(usual))),
+            None => (field.usual_names().iter()).find_map(|usual| names.iter().find(|name| is_called(name, usual))),
         };
         columns.extend(found.map(|name| (field, (*name).clone())));
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::mapping::{Field, Mapping};
 use super::sql::identifier;
-use super::{Destinations, REPEAT, ids, limits};
+use super::{Destinations, REPEAT, ids, limits, unimported};
 use crate::failure::Failure;
 use crate::output::{self, harmless};
 
@@ -91,6 +91,9 @@ pub(super) fn read(
     sort(&mut rows);
     let (mut ids, mut versions, mut held) = (HashSet::new(), HashMap::new(), HashSet::new());
     let limits = limits::of_event(outbox)?;
+    // Once a table is taken over, newer events can pass a row that was not forwarded. It then gets the next free version.
+    let renumbers =
+        outbox.is_some_and(|outbox| std::ptr::eq(outbox, source)) && unimported::is_remembered(source, mapping)?;
     for row in &rows {
         let mut problem = |text: &str| problems.push(format!("row {:?} {text}", row.id));
         if !ids.insert(&row.id) {
@@ -115,7 +118,7 @@ pub(super) fn read(
         if held.contains(&row.aggregate) {
             problem("must not overtake a failed row under on_dead = \"hold\" (add the failed status to --pending)");
         }
-        let Some(version) = row.version else { continue };
+        let Some(version) = row.version.filter(|version| *version > 0 && !renumbers) else { continue };
         if versions.insert(&row.aggregate, version) == Some(version) {
             problem(&format!("repeats version {version} of its aggregate"));
         } else if let Some(outbox) = outbox
@@ -163,10 +166,10 @@ fn scan(
         format!("CASE WHEN {state} = 'pending' THEN coalesce(length(CAST({value} AS BLOB)), 0) ELSE 0 END")
     });
     let sql = format!(
-        "SELECT {state}, {}, {}, {}, {}, {}, {} FROM main.{}",
+        "SELECT {state}, {}, {}, CAST({} AS INTEGER), {}, {}, {} FROM main.{}",
         value(Field::Topic),
         value(Field::Key),
-        value(Field::Version),
+        mapping.stored("", Field::Version),
         details.join(", "),
         if mapping.has_rowid { "_rowid_" } else { "0" },
         sizes.join(", "),

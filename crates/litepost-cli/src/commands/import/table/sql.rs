@@ -3,6 +3,7 @@
 //! `row` is `NEW.`, `OLD.` or empty. The triggers run in the application's SQLite, so this uses nothing newer than 3.37 and no
 //! JSON function.
 
+use litepost_core::INTERNAL_TOPIC_PREFIX;
 pub(super) use litepost_store::quote::{identifier, literal};
 
 use super::mapping::{Field, Mapping};
@@ -24,6 +25,22 @@ pub(super) const EVENT_FIELDS: [Field; 9] = [
 
 const NOW_MS: &str = "CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)";
 
+/// Statuses that show an earlier attempt, in a table that may not count them.
+const ATTEMPTED: &str = "'publishing', 'processing', 'sending', 'retry', 'retrying', 'failed'";
+
+/// `version`, or the key's next one if that is higher. Old code cannot see the versions of new code.
+pub(super) fn free_version(version: &str, topic: &str, key: &str) -> String {
+    format!(
+        "max({version}, 1 + coalesce((SELECT version FROM litepost_version WHERE topic = {topic} AND key = {key}), 0))"
+    )
+}
+
+/// A status as the table stores it.
+pub(super) fn status_literal(status: &str) -> String {
+    let is_integer = status.parse::<i64>().is_ok_and(|number| number.to_string() == status);
+    if is_integer { status.to_owned() } else { literal(status) }
+}
+
 /// Text, with a binary UUID in its usual form and other bytes in hexadecimal.
 fn text(value: &str) -> String {
     let uuid =
@@ -37,6 +54,10 @@ fn text(value: &str) -> String {
 
 /// Unix milliseconds from a date as text, a Julian day, or Unix time in any unit. NULL if it is none of these.
 fn millis(value: &str) -> String {
+    // Every connection of the application parses the triggers, so a missing column gets no expression.
+    if value == "NULL" {
+        return value.to_owned();
+    }
     format!(
         "CAST(0.5 + CASE WHEN {value} GLOB '*[^0-9.e+]*' OR {value} = '' OR typeof({value}) = 'real' AND {value} BETWEEN 2.4e6 AND 2.5e6 \
            THEN (julianday({value}) - 2440587.5) * 86400000.0 WHEN {value} + 0 < 1e11 THEN {value} * 1000 \
@@ -60,21 +81,56 @@ impl Mapping {
             Field::Payload => {
                 format!("CASE WHEN typeof({stored}) = 'blob' THEN {stored} ELSE CAST({stored} AS TEXT) END")
             }
-            Field::Version => format!("CAST({stored} AS INTEGER)"),
+            // Go and PHP encode an empty map as `null` and `[]`.
+            Field::Headers => format!("nullif(nullif(nullif(CAST({stored} AS TEXT), ''), 'null'), '[]')"),
+            // litepost's versions start at 1.
+            Field::Version => format!("nullif(CAST({stored} AS INTEGER), 0)"),
             Field::Attempts => format!("max(0, coalesce(CAST({stored} AS INTEGER), 0))"),
             Field::CreatedAt | Field::FailedAt => format!("coalesce({}, {NOW_MS})", millis(&stored)),
-            // A time takes the event out of its aggregate's order, so a past one is dropped.
-            Field::DeliverAfter => format!("CASE WHEN {due} > {NOW_MS} THEN {due} END", due = millis(&stored)),
+            Field::DeliverAfter if self.columns.contains_key(&field) => self.due_time(row),
             _ => format!("nullif(CAST({stored} AS TEXT), '')"),
         }
+    }
+
+    /// A due time takes the event out of its aggregate's order, so only a schedule is kept: no past time, and no retry's backoff.
+    fn due_time(&self, row: &str) -> String {
+        let due = millis(&self.stored(row, Field::DeliverAfter));
+        // Such a column often starts as the time of creation, by a clock that may be local.
+        let earliest = if self.is_due_guessed {
+            format!("max({NOW_MS}, {} + 1000)", self.value(row, Field::CreatedAt))
+        } else {
+            NOW_MS.to_owned()
+        };
+        format!("CASE WHEN NOT {} AND {due} > {earliest} THEN {due} END", self.was_attempted(row))
+    }
+
+    fn was_attempted(&self, row: &str) -> String {
+        format!(
+            "({} > 0 OR {} IS NOT NULL OR {} OR {} IS 'failed' OR coalesce(lower({}), '') IN ({ATTEMPTED}))",
+            self.value(row, Field::Attempts),
+            self.value(row, Field::Error),
+            self.is_set(row, Field::FailedAt),
+            self.state(row),
+            self.stored(row, Field::Status)
+        )
+    }
+
+    fn is_set(&self, row: &str, field: Field) -> String {
+        format!("coalesce(CAST({} AS TEXT), '') NOT IN ('', '0', '0.0')", self.stored(row, field))
+    }
+
+    /// Whether the row has the status that imported rows get.
+    pub(super) fn is_marked(&self, row: &str) -> String {
+        if !self.columns.contains_key(&Field::Status) {
+            return format!("({})", self.is_set(row, Field::PublishedAt));
+        }
+        format!("(CAST({} AS TEXT) IS {})", self.stored(row, Field::Status), literal(&self.published[0]))
     }
 
     /// `'pending'`, `'published'`, `'failed'`, or NULL for an unknown status.
     pub(super) fn state(&self, row: &str) -> String {
         if !self.columns.contains_key(&Field::Status) {
-            let is_set =
-                |field| format!("coalesce(CAST({} AS TEXT), '') NOT IN ('', '0', '0.0')", self.stored(row, field));
-            let (published, failed) = (is_set(Field::PublishedAt), is_set(Field::FailedAt));
+            let (published, failed) = (self.is_set(row, Field::PublishedAt), self.is_set(row, Field::FailedAt));
             return format!("CASE WHEN {published} THEN 'published' WHEN {failed} THEN 'failed' ELSE 'pending' END");
         }
         let status = format!("coalesce(CAST({} AS TEXT), '')", self.stored(row, Field::Status));
@@ -93,14 +149,17 @@ impl Mapping {
             [Field::Id, Field::Topic, Field::Key, Field::Version].map(|field| self.value(row, field));
         let [status, payload, stored_version, due] =
             [Field::Status, Field::Payload, Field::Version, Field::DeliverAfter].map(|field| self.stored(row, field));
+        let due = if self.is_due_guessed { "NULL".to_owned() } else { due };
         format!(
             "CASE WHEN {state} IS NULL THEN 'has the unknown status ' || quote({status}) WHEN {id} IS NULL THEN 'has no id' \
              WHEN coalesce({topic}, '') = '' THEN 'has no topic' WHEN {payload} IS NULL THEN 'has no payload' \
-             WHEN {version} < 1 OR CAST({stored_version} AS TEXT) NOT IN (CAST({version} AS TEXT), {version} || '.0') \
-               THEN 'has a version that is not a positive integer' \
+             WHEN instr({topic}, char(0)) OR {topic} GLOB '{INTERNAL_TOPIC_PREFIX}*' THEN 'has a topic that is reserved or contains NUL' \
+             WHEN {number} < 0 OR CAST({stored_version} AS TEXT) NOT IN (CAST({number} AS TEXT), {number} || '.0') \
+               THEN 'has a version that is not 0 or a positive integer' \
              WHEN {version} IS NOT NULL AND {key} IS NULL THEN 'has a version but no key' \
              WHEN {due} <> '' AND {due_ms} IS NULL THEN 'has an unreadable deliver_after' END",
             state = self.state(row),
+            number = format_args!("CAST({stored_version} AS INTEGER)"),
             due_ms = millis(&due),
         )
     }
@@ -136,16 +195,11 @@ impl Mapping {
         }
     }
 
-    /// The statement that marks the row with the given locator as published.
-    pub(super) fn mark(&self, locator: &str) -> String {
+    /// The assignments that mark a row as published.
+    pub(super) fn marks(&self) -> String {
         let mut assignments = Vec::new();
         if let (Some(column), Some(status)) = (self.columns.get(&Field::Status), self.published.first()) {
-            let is_integer = status.parse::<i64>().is_ok_and(|number| number.to_string() == *status);
-            assignments.push(format!(
-                "{} = {}",
-                identifier(column),
-                if is_integer { status.clone() } else { literal(status) }
-            ));
+            assignments.push(format!("{} = {}", identifier(column), status_literal(status)));
         }
         if let Some(column) = self.columns.get(&Field::PublishedAt) {
             let like = self.published_format();
@@ -157,7 +211,11 @@ impl Mapping {
                 identifier(column)
             ));
         }
-        let (table, column) = (identifier(&self.table), identifier(&self.locator));
-        format!("UPDATE {table} SET {} WHERE {column} = {locator}", assignments.join(", "))
+        assignments.join(", ")
+    }
+
+    /// The statement that changes the row with the given locator. `verb` is UPDATE, with or without a conflict clause.
+    pub(super) fn update(&self, verb: &str, assignments: &str, locator: &str) -> String {
+        format!("{verb} {} SET {assignments} WHERE {} = {locator}", identifier(&self.table), identifier(&self.locator))
     }
 }

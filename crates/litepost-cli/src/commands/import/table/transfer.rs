@@ -5,6 +5,7 @@
 //! is held throughout, so imports exclude each other.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 
 use litepost::statements::{DELETE_SETTING, READ_SETTING, SAVE_SETTING};
 use litepost::{EnqueueError, write_lock};
@@ -14,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::mapping::{Field, Mapping};
 use super::plan::{Aggregate, Locator, lossy, refusal};
-use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, identifier};
-use super::{Destinations, REPEAT, ids, triggers, unimported};
+use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier};
+use super::{Destinations, REPEAT, ids, markable, triggers, unimported};
 use crate::clock;
 use crate::failure::Failure;
 
@@ -48,6 +49,8 @@ pub(super) struct OtherFile {
     pub(super) connection: Connection,
     /// The name of the journal in `litepost_meta`.
     pub(super) journal: String,
+    /// The file that has the table.
+    pub(super) source: PathBuf,
 }
 
 impl OtherFile {
@@ -92,18 +95,23 @@ impl<'a> Transfer<'a> {
             identifier(&mapping.locator),
             state = mapping.state(""),
         );
-        Self { source, other, mapping, destinations, select, mark: mapping.mark("?1"), events: 0, dead: 0 }
+        let mark = mapping.update("UPDATE", &mapping.marks(), "?1");
+        Self { source, other, mapping, destinations, select, mark, events: 0, dead: 0 }
     }
 
     /// Stops the old publisher, and starts to keep track of new rows.
     pub(super) fn prepare(&self) -> Result<(), Failure> {
         let outbox = self.other.map_or(self.source, |other| &other.connection);
         let tx = self.lock_source()?;
+        triggers::drop_renamed(&tx, self.mapping)?;
+        markable::require(&tx, self.mapping)?;
         triggers::fence(&tx, self.mapping)?;
         ids::list_rows(&tx, outbox, self.mapping)?;
-        if self.other.is_none() {
+        if let Some(other) = self.other {
+            unimported::remember_file(outbox, &other.source, self.mapping)?;
+        } else {
             unimported::remember(&tx, self.mapping)?;
-            if !triggers::is_forwarding(&tx, self.mapping)? {
+            if !triggers::is_forwarding(&tx, self.mapping)? || triggers::was_full(&tx, self.mapping)? {
                 triggers::start_queue(&tx, self.mapping)?;
             }
         }
@@ -242,7 +250,10 @@ impl<'a> Transfer<'a> {
         }
         let values = |count: usize| (0..count).map(|at| ToSqlOutput::Borrowed(row.get_ref_unwrap(at)));
         if lossy(row, column::STATE)? == "pending" {
-            let sql = format!("INSERT INTO main.litepost_outbox ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)");
+            let version = if self.other.is_none() { free_version("?7", "?2", "?3") } else { "?7".to_owned() };
+            let sql = format!(
+                "INSERT INTO main.litepost_outbox ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, {version}, ?8, ?9)"
+            );
             outbox.prepare_cached(&sql)?.execute(params_from_iter(values(EVENT_FIELDS.len()))).map_err(|error| {
                 let error = EnqueueError::from(error);
                 Failure::user(format!("cannot import row {id:?}: {error}"), format!("{}; {REPEAT}", error.hint()))

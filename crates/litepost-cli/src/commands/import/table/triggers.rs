@@ -3,16 +3,30 @@
 //! The fence stops the old publisher. The forwarding trigger turns the inserts of old code into events, in their own transaction,
 //! so they are ordered with the events of new code. It may only start when no earlier row is left; until then new rows are
 //! queued, which lets the last transaction find them without reading the whole table.
+//!
+//! Invariant: no trigger raises an error. A row that the outbox would refuse stays pending, where `unimported` finds it.
 
-use rusqlite::{Connection, OptionalExtension as _};
+use litepost::statements::{DELETE_SETTING, READ_SETTING};
+use rusqlite::Connection;
 
-use super::ids;
 use super::mapping::{Field, Mapping};
-use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, identifier, literal};
-use crate::failure::Failure;
+use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier, literal};
+use super::{ids, json, limits};
+
+/// The fields that only the application writes. The publisher's retries change the due time too.
+const CONTENT: [Field; 7] =
+    [Field::Id, Field::Topic, Field::Key, Field::Type, Field::Payload, Field::Headers, Field::Version];
+
+/// Parts of the names of columns in which a publisher claims a row without changing its status.
+const CLAIM_WORDS: [&str; 12] =
+    ["lease", "lock", "claim", "reserv", "owner", "worker", "token", "until", "process", "attempt", "retr", "taken"];
 
 pub(super) fn name(mapping: &Mapping, role: &str) -> String {
-    format!("litepost_import_{}_{role}", mapping.table)
+    name_for(&mapping.table, role)
+}
+
+pub(super) fn name_for(table: &str, role: &str) -> String {
+    format!("litepost_import_{table}_{role}")
 }
 
 /// The queue's quoted name. Its column `locator` names the rows in the order of its rowid.
@@ -20,10 +34,23 @@ pub(super) fn queue(mapping: &Mapping) -> String {
     identifier(&name(mapping, "queue"))
 }
 
+/// Whether `table` has the trigger. A migration that renames a table takes its triggers along.
+pub(super) fn is_on(source: &Connection, trigger: &str, table: &str) -> rusqlite::Result<bool> {
+    let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?1 AND tbl_name = ?2 COLLATE NOCASE";
+    source.prepare_cached(sql)?.exists([trigger, table])
+}
+
 pub(super) fn is_forwarding(source: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
-    source
-        .prepare_cached("SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?1")?
-        .exists([name(mapping, "forward")])
+    is_on(source, &name(mapping, "forward"), &mapping.table)
+}
+
+/// The setting that a full outbox leaves. While it exists no row is forwarded, so that none overtakes those that found no room.
+fn full_setting(mapping: &Mapping) -> String {
+    format!("import:full:{}", mapping.table)
+}
+
+pub(super) fn was_full(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+    outbox.prepare(READ_SETTING)?.exists([full_setting(mapping)])
 }
 
 pub(super) fn replace(tx: &Connection, mapping: &Mapping, role: &str, event: &str, body: &str) -> rusqlite::Result<()> {
@@ -31,80 +58,121 @@ pub(super) fn replace(tx: &Connection, mapping: &Mapping, role: &str, event: &st
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; CREATE TRIGGER {trigger} {event} ON {table} {body}"))
 }
 
-/// Ignores claims, retries and anything else that leaves a row unpublished. An acknowledgement, and a correction of the event or
-/// of an unknown status, still take effect.
-pub(super) fn fence(tx: &Connection, mapping: &Mapping) -> Result<(), Failure> {
-    require_markable(tx, mapping)?;
-    let unchanged =
-        EVENT_FIELDS.map(|field| format!("{} IS {}", mapping.stored("NEW.", field), mapping.stored("OLD.", field)));
+/// Drops the triggers that the table has from an import under an earlier name. They follow that import's flags.
+pub(super) fn drop_renamed(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+    let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE \
+        AND name GLOB 'litepost_import_*' AND rtrim(name, 'abcdefghijklmnopqrstuvwxyz') <> ?2";
+    let names: Vec<String> = tx
+        .prepare(sql)?
+        .query_map([&mapping.table, &name(mapping, "")], |row| row.get(0))?
+        .collect::<Result<_, _>>()?;
+    names.iter().try_for_each(|name| tx.execute_batch(&format!("DROP TRIGGER {}", identifier(name))))
+}
+
+/// An SQL condition: the UPDATE changes one of the columns.
+fn changes<'a>(columns: impl IntoIterator<Item = &'a String>) -> String {
+    let changed = columns.into_iter().map(|name| format!("NEW.{name} IS NOT OLD.{name}", name = identifier(name)));
+    format!("({})", changed.chain(["0".to_owned()]).collect::<Vec<_>>().join(" OR "))
+}
+
+/// Ignores claims and retries of unpublished rows. An acknowledgement, and a correction of the event or of an unknown status,
+/// still take effect.
+///
+/// An ORM that saves an imported row writes its stale status back, and fails if no row changes. So that UPDATE succeeds, and the
+/// row is marked again.
+pub(super) fn fence(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
     let (old, new) = (mapping.state("OLD."), mapping.state("NEW."));
-    let body = format!(
-        "WHEN {old} IS NOT NULL AND {new} IS NOT 'published' AND {} BEGIN SELECT RAISE(IGNORE); END",
-        unchanged.join(" AND ")
-    );
-    Ok(replace(tx, mapping, "fence", "BEFORE UPDATE", &body)?)
+    let unpublishes = format!("{new} IS NOT 'published' AND NOT {}", changes(mapping.columns_of(&CONTENT)));
+    let leases = mapping.unused.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
+    let progress = [Field::Status, Field::Attempts, Field::Error, Field::FailedAt];
+    let claims = changes(mapping.columns_of(&progress).chain(leases));
+    let body =
+        format!("WHEN {old} IN ('pending', 'failed') AND {unpublishes} AND {claims} BEGIN SELECT RAISE(IGNORE); END");
+    replace(tx, mapping, "fence", "BEFORE UPDATE", &body)?;
+
+    let marks = mapping.columns_of(&[Field::Status, Field::PublishedAt]);
+    let marks: Vec<String> = marks.map(|name| format!("{name} = OLD.{name}", name = identifier(name))).collect();
+    let restore = mapping.update("UPDATE OR IGNORE", &marks.join(", "), &new_locator(mapping));
+    let body = format!("WHEN {} AND {unpublishes} BEGIN {restore}; END", mapping.is_marked("OLD."));
+    replace(tx, mapping, "keep", "AFTER UPDATE", &body)
 }
 
-/// A status that the table refuses would make every forwarded insert fail.
-fn require_markable(tx: &Connection, mapping: &Mapping) -> Result<(), Failure> {
-    let (table, locator) = (identifier(&mapping.table), identifier(&mapping.locator));
-    tx.execute_batch("SAVEPOINT trial")?;
-    let marked = tx.execute(&mapping.mark(&format!("(SELECT {locator} FROM {table} LIMIT 1)")), []);
-    tx.execute_batch("ROLLBACK TO trial; RELEASE trial")?;
-    let reason = match marked {
-        Err(error) => Some(error.to_string()),
-        // An empty table can only be judged by its definition.
-        Ok(0) if mapping.columns.contains_key(&Field::Status) => {
-            let sql = "SELECT 'its CHECK constraint does not name ' || ?3 FROM main.sqlite_schema WHERE name = ?1 \
-                AND instr(substr(sql, nullif(instr(upper(sql), 'CHECK'), 0)), ?2) AND NOT instr(sql, ?3)";
-            let (pending, published) = (literal(&mapping.pending[0]), literal(&mapping.published[0]));
-            tx.query_row(sql, [&mapping.table, &pending, &published], |row| row.get(0)).optional()?
-        }
-        Ok(_) => None,
-    };
-    reason.map_or(Ok(()), |reason| {
-        let message = format!("cannot mark the rows of {} as published: {reason}", mapping.table);
-        Err(Failure::user(message, "pass the status of published rows with --published"))
-    })
+fn new_locator(mapping: &Mapping) -> String {
+    format!("NEW.{}", identifier(&mapping.locator))
 }
 
+/// Queues new rows instead of forwarding them.
 pub(super) fn start_queue(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
-    let (queue, locator) = (queue(mapping), identifier(&mapping.locator));
-    tx.execute_batch(&format!("CREATE TABLE IF NOT EXISTS {queue} (locator)"))?;
-    let body = format!("BEGIN INSERT INTO {queue} VALUES (coalesce(NEW.{locator}, '')); END");
+    let (queue, forward) = (queue(mapping), identifier(&name(mapping, "forward")));
+    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {forward}; CREATE TABLE IF NOT EXISTS {queue} (locator)"))?;
+    tx.execute(DELETE_SETTING, [full_setting(mapping)])?;
+    let body = format!("BEGIN INSERT INTO {queue} VALUES (coalesce({}, '')); END", new_locator(mapping));
     replace(tx, mapping, "insert", "AFTER INSERT", &body)?;
-    on_ready(tx, mapping, &body)
+    replace(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready(mapping)))
 }
 
-/// Runs `body` for a row that becomes pending after an unknown status, such as that of a draft.
-fn on_ready(tx: &Connection, mapping: &Mapping, body: &str) -> rusqlite::Result<()> {
-    let (old, new) = (mapping.state("OLD."), mapping.state("NEW."));
-    replace(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {old} IS NULL AND {new} = 'pending' {body}"))
+/// An SQL condition: the UPDATE makes a draft pending, or leaves a pending row with other content or another due time.
+fn becomes_ready(mapping: &Mapping) -> String {
+    format!(
+        "{} = 'pending' AND ({} OR NOT {} AND ({} IS NOT 'pending' OR {}))",
+        mapping.state("NEW."),
+        changes(mapping.columns_of(&CONTENT)),
+        mapping.is_marked("OLD."),
+        mapping.state("OLD."),
+        changes(mapping.columns_of(&[Field::DeliverAfter]))
+    )
 }
 
-/// Replaces the queue, which must be empty. Old code cannot see the versions of new code, so a used version becomes the next one.
+fn event_value(mapping: &Mapping, field: Field) -> String {
+    let value = |field| ids::event_value(mapping, "NEW.", field, "0");
+    match field {
+        Field::Version => free_version(&value(field), &value(Field::Topic), &value(Field::Key)),
+        _ => value(field),
+    }
+}
+
+/// An SQL condition: the outbox's insert trigger accepts the new row's event.
+fn is_acceptable(mapping: &Mapping) -> String {
+    let [payload, headers, version] =
+        [Field::Payload, Field::Headers, Field::Version].map(|field| event_value(mapping, field));
+    let mut conditions = vec![
+        format!("{} IS NULL", mapping.defect("NEW.")),
+        // Such an id would corrupt the header that it is copied to.
+        format!("NOT instr({}, char(0))", mapping.value("NEW.", Field::Id)),
+        format!("coalesce({version}, 0) < {}", i64::MAX),
+        limits::event_fits([&payload, &headers]),
+    ];
+    if mapping.columns.contains_key(&Field::Headers) {
+        let given = mapping.value("NEW.", Field::Headers);
+        conditions.push(format!("({given} IS NULL OR {})", json::is_object(&given)));
+    }
+    conditions.join(" AND ")
+}
+
+/// Replaces the queue, which must be empty.
 pub(super) fn start_forwarding(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
     let (queuing, queue) = (identifier(&name(mapping, "insert")), queue(mapping));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {queuing}; DROP TABLE IF EXISTS {queue}"))?;
-    let value = |field| ids::event_value(mapping, "NEW.", field, "0");
-    let values = EVENT_FIELDS.map(|field| match field {
-        Field::Version => format!(
-            "max({}, 1 + coalesce((SELECT version FROM litepost_version WHERE topic = {} AND key = {}), 0))",
-            value(field),
-            value(Field::Topic),
-            value(Field::Key)
-        ),
-        _ => value(field),
-    });
+    let full = literal(&full_setting(mapping));
+    let has_room = format!("NOT EXISTS (SELECT 1 FROM litepost_meta WHERE name = {full})");
+    // The triggers of replicas and change capture write events too, when the row is marked.
+    let other_events = format!(
+        "(SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND tbl_name = {} COLLATE NOCASE \
+           AND name GLOB 'litepost_*' AND name NOT GLOB 'litepost_import_*')",
+        literal(&mapping.table)
+    );
+    // The mark comes first: a constraint may skip it, and a trigger of the application may have caused it already.
     let body = format!(
-        "BEGIN \
-           SELECT RAISE(ABORT, 'litepost: this row lacks an id, topic or payload, or has an invalid version or time') \
-             WHERE {defect} IS NOT NULL; \
-           INSERT INTO litepost_outbox ({EVENT_COLUMNS}) VALUES ({values}); {mark}; END",
-        defect = mapping.defect("NEW."),
-        values = values.join(", "),
-        mark = mapping.mark(&format!("NEW.{}", identifier(&mapping.locator))),
+        "AND {} BEGIN \
+           INSERT INTO litepost_meta (name, value) SELECT {full}, '' WHERE {has_room} AND {}; \
+           {} AND {} = 'pending' AND {has_room}; \
+           INSERT INTO litepost_outbox ({EVENT_COLUMNS}) SELECT {} WHERE changes() > 0; END",
+        is_acceptable(mapping),
+        litepost::limits::refuses_next_event(&other_events),
+        mapping.update("UPDATE OR IGNORE", &mapping.marks(), &new_locator(mapping)),
+        mapping.state(""),
+        EVENT_FIELDS.map(|field| event_value(mapping, field)).join(", "),
     );
     replace(tx, mapping, "forward", "AFTER INSERT", &format!("WHEN {} = 'pending' {body}", mapping.state("NEW.")))?;
-    on_ready(tx, mapping, &body)
+    replace(tx, mapping, "ready", "AFTER UPDATE", &format!("WHEN {} {body}", becomes_ready(mapping)))
 }

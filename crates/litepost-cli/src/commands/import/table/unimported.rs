@@ -1,40 +1,65 @@
-//! Finds rows that nobody delivers: the old publisher is stopped, and they are not in the outbox.
+//! Finds rows that nobody delivers: their table was taken over, and they are not in the outbox.
+//!
+//! Invariant: the outbox's settings say which tables were taken over, because a migration can drop their triggers.
+
+use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, Access};
-use litepost::statements::SAVE_SETTING;
+use litepost::statements::{READ_SETTING, SAVE_SETTING};
 use litepost_relay::stores::Location;
 use rusqlite::Connection;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::mapping::{Mapping, MappingArgs};
+use super::mapping::{Field, Mapping, MappingArgs};
 use super::sql::identifier;
+use super::triggers;
 use crate::failure::Failure;
 use crate::hints::{complete, quoted};
 use crate::output::{self, harmless};
 
+/// Begins the name of the setting for a table in another file.
+const ELSEWHERE: &str = "import:from:";
+
 /// A taken-over table that needs another import.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(crate) struct Unimported {
     database: String,
     table: String,
     /// `None` if the table can no longer be read with the flags of its import.
     rows: Option<i64>,
     command: String,
+    /// One of the rows' statuses that the flags do not list, as an SQL literal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unknown_status: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    triggers_dropped: bool,
 }
 
 impl Unimported {
+    /// False if only the triggers are missing so far.
+    pub(crate) fn has_rows(&self) -> bool {
+        self.rows != Some(0)
+    }
+
     pub(crate) fn found(&self) -> String {
-        let table = harmless(&self.table);
-        match self.rows {
-            Some(rows) => {
-                format!("{table} has {} not imported", output::agreeing(rows, "row that is", "rows that are"))
-            }
-            None => format!("{table} cannot be checked for rows that are not imported"),
+        let mut facts = Vec::new();
+        if self.triggers_dropped {
+            facts.push("has lost the triggers of its import".to_owned());
         }
+        match self.rows {
+            Some(0) => {}
+            Some(rows) => {
+                facts.push(format!("has {} not imported", output::agreeing(rows, "row that is", "rows that are")));
+            }
+            None => facts.push("cannot be checked for rows that are not imported".to_owned()),
+        }
+        let status = self.unknown_status.as_ref().map(|status| format!(" (the status {status} is unknown)"));
+        harmless(&format!("{} {}{}", self.table, facts.join(" and "), status.unwrap_or_default()))
     }
 
     pub(crate) fn hint(&self) -> String {
-        format!("run `{}`", harmless(&self.command))
+        let flags = self.unknown_status.as_ref().map(|_| " with that status in --pending, --published or --failed");
+        format!("run `{}`{}", harmless(&self.command), flags.unwrap_or_default())
     }
 
     pub(crate) fn line(&self) -> String {
@@ -42,36 +67,109 @@ impl Unimported {
     }
 }
 
-/// Stores the flags of an import into the table's own file, under the name of its fence.
-pub(super) fn remember(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
-    let name = format!("import:{}", super::triggers::name(mapping, "fence"));
-    tx.execute(SAVE_SETTING, [name, serde_json::json!(mapping.args).to_string()]).map(drop)
+/// An earlier import.
+#[derive(Serialize, Deserialize)]
+struct Source {
+    /// `None` for the outbox's own file.
+    file: Option<PathBuf>,
+    table: String,
+    args: MappingArgs,
 }
 
-/// The tables in an outbox's file with pending or failed rows. Other checks report a file that is unreadable or no outbox.
+/// The setting that has the flags of an import into the table's own file.
+fn setting(mapping: &Mapping) -> String {
+    format!("import:{}", triggers::name(mapping, "fence"))
+}
+
+pub(super) fn remember(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+    tx.execute(SAVE_SETTING, [setting(mapping), serde_json::json!(mapping.args).to_string()]).map(drop)
+}
+
+pub(super) fn is_remembered(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+    outbox.prepare(READ_SETTING)?.exists([setting(mapping)])
+}
+
+/// Stores the flags of an import from another file.
+pub(super) fn remember_file(outbox: &Connection, file: &Path, mapping: &Mapping) -> rusqlite::Result<()> {
+    let file = file.display().to_string();
+    let name = format!("{ELSEWHERE}{file}:{}", mapping.table);
+    let source = Source { file: Some(file.into()), table: mapping.table.clone(), args: mapping.args.clone() };
+    outbox.execute(SAVE_SETTING, [name, serde_json::json!(source).to_string()]).map(drop)
+}
+
+/// The tables of an outbox that need another import. Other checks report a file that is unreadable or no outbox.
 pub(crate) fn find(location: &Location) -> Vec<Unimported> {
     let Some(path) = location.file() else { return Vec::new() };
     let Ok(outbox) = connection::open(path, Access::ReadOnly) else { return Vec::new() };
-    let database = location.to_string();
-    let check = |(table, flags): (String, String)| {
-        let args = serde_json::from_str::<MappingArgs>(&flags).unwrap_or_default().for_table(&table);
-        let rows = count(&outbox, &args).ok();
-        let command = format!("litepost import --from {} {}", quoted(&database), args.flags());
-        (rows != Some(0)).then(|| Unimported { database: database.clone(), table, rows, command })
+    let mut found = Vec::new();
+    for source in sources(&outbox).unwrap_or_default() {
+        let database = location.to_string();
+        let from = match &source.file {
+            Some(file) if matches!(file.try_exists(), Ok(false)) => continue,
+            Some(file) => format!("{} --database {}", quoted(&file.display().to_string()), quoted(&database)),
+            None => quoted(&database),
+        };
+        let report = |table: &str| Unimported {
+            database: database.clone(),
+            table: table.to_owned(),
+            command: format!("litepost import --from {from} {}", source.args.clone().for_table(table).flags()),
+            ..Unimported::default()
+        };
+        let checked = match &source.file {
+            Some(file) => connection::open(file, Access::ReadOnly)
+                .map_err(Failure::from)
+                .and_then(|other| check(&other, &source, report)),
+            None => check(&outbox, &source, report),
+        };
+        found.extend(checked.unwrap_or_else(|_| vec![report(&source.table)]));
+    }
+    found
+}
+
+fn sources(outbox: &Connection) -> rusqlite::Result<Vec<Source>> {
+    let sql = "SELECT name, value FROM main.litepost_meta WHERE name GLOB 'import:*' ORDER BY name";
+    let settings: Vec<(String, String)> =
+        outbox.prepare(sql)?.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()?;
+    let source = |(name, value): (String, String)| {
+        if name.starts_with(ELSEWHERE) {
+            return serde_json::from_str(&value).ok();
+        }
+        let table = name.strip_prefix("import:litepost_import_")?.strip_suffix("_fence")?.to_owned();
+        Some(Source { file: None, table, args: serde_json::from_str(&value).unwrap_or_default() })
     };
-    taken_over(&outbox).unwrap_or_default().into_iter().filter_map(check).collect()
+    Ok(settings.into_iter().filter_map(source).collect())
 }
 
-/// Each table that has a fence, with the flags of its import.
-fn taken_over(outbox: &Connection) -> rusqlite::Result<Vec<(String, String)>> {
-    let sql = "SELECT fence.tbl_name, meta.value FROM main.sqlite_schema AS fence \
-        JOIN main.litepost_meta AS meta ON meta.name = 'import:' || fence.name WHERE fence.type = 'trigger' ORDER BY 1";
-    outbox.prepare(sql)?.query_map([], |row| row.try_into())?.collect()
+/// Checks the table of that name, and the one that has its triggers after a rename. A dropped table needs nothing.
+fn check(db: &Connection, source: &Source, report: impl Fn(&str) -> Unimported) -> Result<Vec<Unimported>, Failure> {
+    let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'table' AND (name = ?1 COLLATE NOCASE \
+        OR name IN (SELECT tbl_name FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?2)) ORDER BY name";
+    let names = [&source.table, &triggers::name_for(&source.table, "fence")];
+    let tables: Vec<String> = db.prepare(sql)?.query_map(names, |row| row.get(0))?.collect::<Result<_, _>>()?;
+    let mut found = Vec::new();
+    for table in tables {
+        let has = |role| triggers::is_on(db, &triggers::name_for(&source.table, role), &table);
+        let triggers_dropped = !(has("fence")? && (source.file.is_some() || has("forward")? || has("insert")?));
+        let (rows, unknown_status) = count(db, &source.args.clone().for_table(&table)).ok().unzip();
+        if triggers_dropped || rows != Some(0) {
+            found.push(Unimported {
+                rows,
+                unknown_status: unknown_status.flatten(),
+                triggers_dropped,
+                ..report(&table)
+            });
+        }
+    }
+    Ok(found)
 }
 
-fn count(outbox: &Connection, args: &MappingArgs) -> Result<i64, Failure> {
-    let mapping = Mapping::resolve(outbox, args)?;
-    let (table, state) = (identifier(&mapping.table), mapping.state(""));
-    let sql = format!("SELECT count(*) FROM main.{table} WHERE {state} IN ('pending', 'failed')");
-    Ok(outbox.query_row(&sql, [], |row| row.get(0))?)
+/// The unpublished rows, and an unknown status among them.
+fn count(db: &Connection, args: &MappingArgs) -> Result<(i64, Option<String>), Failure> {
+    let mapping = Mapping::resolve(db, args)?;
+    let (table, state, status) = (identifier(&mapping.table), mapping.state(""), mapping.stored("", Field::Status));
+    let sql = format!(
+        "SELECT count(*), min(quote({status})) FILTER (WHERE {state} IS NULL) FROM main.{table} \
+         WHERE {state} IS NOT 'published'"
+    );
+    Ok(db.query_row(&sql, [], |row| row.try_into())?)
 }
