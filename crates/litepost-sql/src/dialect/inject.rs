@@ -20,6 +20,8 @@ pub const ORIGIN_COLUMN: &str = "outbox_origin";
 /// Our own index and nothing else: any other conflict is the statement's own failure.
 const CONFLICT: &str = " ON CONFLICT (outbox_origin, outbox_seq) WHERE outbox_seq != 0 DO NOTHING";
 
+const NOT_LOCATED: &str = "its column and value lists could not be located";
+
 /// What became of a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Injected {
@@ -54,12 +56,25 @@ pub fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) -> Result
         return Err(format!("it has {} columns and {values} values", columns.len()));
     }
     let conflict = if upsert.is_some() && dialect == Dialect::Postgres { "" } else { CONFLICT };
-    let written = splice(sql, params, dialect, conflict).ok_or("its column and value lists could not be located")?;
+    let written = splice(sql, params, dialect, ["VALUES", "(", ")", conflict]).ok_or(NOT_LOCATED)?;
     if is_as_meant(&written, table, columns.len(), !conflict.is_empty()) {
         Ok(Injected::Insert(written))
     } else {
         Err("the two extra columns could not be added".into())
     }
+}
+
+/// As [`inject`], for a SQLite server that accepts no partial index as a conflict target: the row is selected unless the table
+/// has its number.
+pub fn inject_unless_present(sql: &str, params: usize, table: &str) -> Result<Injected, String> {
+    if inject(sql, params, table, Dialect::Sqlite)? == Injected::Other {
+        return Ok(Injected::Other);
+    }
+    let (table, origin, seq) = (Dialect::Sqlite.quote(table).map_err(|e| e.to_string())?, params + 1, params + 2);
+    let absent = format!(
+        " WHERE NOT EXISTS (SELECT 1 FROM {table} WHERE {SEQ_COLUMN} != 0 AND {ORIGIN_COLUMN} = ?{origin} AND {SEQ_COLUMN} = ?{seq})"
+    );
+    Ok(Injected::Insert(splice(sql, params, Dialect::Sqlite, ["SELECT", " ", "", &absent]).ok_or(NOT_LOCATED)?))
 }
 
 /// The only statement of `sql`.
@@ -77,50 +92,44 @@ fn nesting(token: &Token<'_>) -> i64 {
     }
 }
 
-/// Writes the two columns before the `)` of the column list, the two values before that of the row, and the conflict
-/// target behind it.
-fn splice(sql: &str, params: usize, dialect: Dialect, conflict: &str) -> Option<String> {
-    let tokens = lexer::lex(sql, dialect).ok()?;
+/// The offsets of the `)` of the column list, of `VALUES`, and of the row's parentheses.
+fn locate(sql: &str, dialect: Dialect) -> Option<[usize; 4]> {
     let (mut depth, mut at) = (0_i64, 0);
-    let (mut insert, mut columns_end, mut in_row, mut last_close) = (false, None, false, None);
-    for token in &tokens {
+    let (mut insert, mut values, mut row, mut last_close) = (false, None, None, None);
+    for token in &lexer::lex(sql, dialect).ok()? {
         let start = at;
         at += token.text.len();
         if token.is_blank() {
             continue;
         }
         depth += nesting(token);
-        match depth {
-            0 if !insert => insert = token.is("INSERT") || token.is("REPLACE"),
-            0 if in_row => {
-                // The row's own parenthesis.
-                let (columns_end, row_end) = (columns_end?, start);
-                let mut out = String::with_capacity(sql.len() + 128);
-                out.push_str(sql.get(..columns_end)?);
-                for column in [ORIGIN_COLUMN, SEQ_COLUMN] {
-                    out.push_str(", ");
-                    out.push_str(column);
-                }
-                out.push_str(sql.get(columns_end..row_end)?);
-                for index in [params, params + 1] {
-                    out.push_str(", ");
-                    push_parameter(&mut out, dialect, index);
-                }
-                out.push(')');
-                out.push_str(conflict);
-                out.push_str(sql.get(at..)?);
-                return Some(out);
-            }
-            0 if token.is("VALUES") => {
-                columns_end = last_close;
-                in_row = false;
-            }
-            1 if token.text == "(" && columns_end.is_some() => in_row = true,
+        match (depth, values, row) {
+            (0, ..) if !insert => insert = token.is("INSERT") || token.is("REPLACE"),
+            (0, Some((columns_end, keyword)), Some(row)) => return Some([columns_end, keyword, row, start]),
+            (0, ..) if token.is("VALUES") => values = last_close.map(|columns_end| (columns_end, start)),
+            (1, Some(_), None) => row = Some(start),
             _ => {}
         }
         last_close = (depth == 0 && token.text == ")").then_some(start);
     }
     None
+}
+
+/// Adds the two columns and the two values. `keyword`, `open` and `close` replace `VALUES` and the row's parentheses, and
+/// `after` follows the row.
+fn splice(sql: &str, params: usize, dialect: Dialect, [keyword, open, close, after]: [&str; 4]) -> Option<String> {
+    let [columns_end, values, row, row_end] = locate(sql, dialect)?;
+    let values_end = values + "VALUES".len();
+    // An unchanged keyword keeps its case.
+    let keyword = sql.get(values..values_end).filter(|own| own.eq_ignore_ascii_case(keyword)).unwrap_or(keyword);
+    let mut out = format!("{}, {ORIGIN_COLUMN}, {SEQ_COLUMN}", sql.get(..columns_end)?);
+    out.extend([sql.get(columns_end..values)?, keyword, sql.get(values_end..row)?, open, sql.get(row + 1..row_end)?]);
+    for index in [params, params + 1] {
+        out.push_str(", ");
+        push_parameter(&mut out, dialect, index);
+    }
+    out.extend([close, after, sql.get(row_end + 1..)?]);
+    Some(out)
 }
 
 /// Whether the result is what was meant: one row with two more columns, and our index first if it is `targeted`.
@@ -212,6 +221,15 @@ mod tests {
         ] {
             assert_eq!(inject(sql, 0, "stock", Dialect::Postgres), Ok(Injected::Other), "{sql}");
         }
+    }
+
+    #[test]
+    fn without_a_conflict_target_the_row_is_selected_unless_its_number_is_present() {
+        let sql = "INSERT INTO stock (a) VALUES(abs(?1)) ON CONFLICT (a) DO NOTHING";
+        let expected = "INSERT INTO stock (a, outbox_origin, outbox_seq) SELECT abs(?1), ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM \
+            \"stock\" WHERE outbox_seq != 0 AND outbox_origin = ?2 AND outbox_seq = ?3) ON CONFLICT (a) DO NOTHING";
+        assert_eq!(inject_unless_present(sql, 1, "stock"), Ok(Injected::Insert(expected.into())));
+        assert_eq!(inject_unless_present("DELETE FROM stock", 0, "stock"), Ok(Injected::Other));
     }
 
     #[test]

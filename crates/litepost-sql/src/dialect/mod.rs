@@ -29,7 +29,7 @@ mod tests;
 
 pub use assigned::{Assigned, Column};
 pub use grammar::may_compile_later;
-pub use inject::{Injected, ORIGIN_COLUMN, SEQ_COLUMN, inject};
+pub use inject::{Injected, ORIGIN_COLUMN, SEQ_COLUMN, inject, inject_unless_present};
 pub use insert::InsertShape;
 pub use operands::{Class, Operand};
 #[cfg(feature = "postgres")]

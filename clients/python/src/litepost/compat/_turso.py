@@ -9,10 +9,13 @@ import asyncio
 import json
 import math
 import re
+import urllib.error
 import urllib.request
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from typing import Any, cast
+
+from .._sql_tokens import tokenize
 
 __all__ = ["TursoWriter"]
 
@@ -25,14 +28,27 @@ class TursoWriter:
     def __init__(self, db_url: str, db_token: str) -> None:
         self._url = re.sub("^libsql:", "https:", db_url).rstrip("/") + "/v2/pipeline"
         self._token = db_token
+        self._closes = True
 
     async def write_batch(self, stmts: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
         """Returns one result per statement. Raises if the request as a whole fails."""
         requests = [{"type": "execute", "stmt": _statement(sql, args)} for sql, args in stmts]
         if not requests:
             return []
-        results = await asyncio.to_thread(self._post, [*requests, {"type": "close"}])
+        results = await asyncio.to_thread(self._execute, requests)
         return [_result(result) for result in results[: len(stmts)]]
+
+    def _execute(self, requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        if self._closes:
+            try:
+                return self._post([*requests, {"type": "close"}])
+            except urllib.error.HTTPError as error:
+                # tursodb has no streams to close. It has not parsed the request, so nothing was executed.
+                with error:
+                    if b"unknown variant `close`" not in error.read(1024):
+                        raise
+                self._closes = False
+        return self._post(requests)
 
     def _post(self, requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
         if not self._url.startswith(("https://", "http://")):
@@ -46,9 +62,20 @@ class TursoWriter:
 
 def _statement(sql: str, args: Any) -> dict[str, Any]:
     if isinstance(args, Mapping):
-        named = cast("Mapping[str, Any]", args)
-        return {"sql": sql, "named_args": [{"name": name, "value": _encode(value)} for name, value in named.items()]}
+        sql, args = _positional(sql, cast("Mapping[str, Any]", args))
     return {"sql": sql, "args": [_encode(value) for value in args]}
+
+
+def _positional(sql: str, named: Mapping[str, Any]) -> tuple[str, list[Any]]:
+    """Replaces named parameters, to which tursodb would bind NULL."""
+    values = {name.lstrip(":@$"): value for name, value in named.items()}
+    marks = [token for token in tokenize(sql) if re.fullmatch(r"[:@$]\w+", token.word)]
+    names = [sql[mark.start + 1 : mark.end] for mark in marks]
+    if missing := [name for name in names if name not in values]:
+        raise ValueError(f"no value for the parameter {missing[0]}")
+    for mark in reversed(marks):
+        sql = f"{sql[: mark.start]}?{sql[mark.end :]}"
+    return sql, [values[name] for name in names]
 
 
 def _encode(value: Any) -> dict[str, Any]:

@@ -331,6 +331,11 @@ impl Session for HranaSession {
         false
     }
 
+    /// tursodb cannot. It is recognised by the parts of the protocol that it lacks.
+    fn targets_partial_indexes(&self) -> bool {
+        self.client.is_whole()
+    }
+
     fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
         Box::pin(async move {
             // In one transaction: half a ledger would be taken for a whole one.

@@ -62,7 +62,8 @@ pub(crate) async fn open<S: Session + 'static>(
     deadline: Duration,
     timeouts: &Timeouts,
 ) -> Result<Box<dyn Sink>, Unavailable> {
-    let planner = Planner::new(session.dialect());
+    let mut planner = Planner::new(session.dialect());
+    planner.targets_partial_indexes = session.targets_partial_indexes();
     let mut sink = SqlSink {
         rows: options.rows(session.dialect(), context)?,
         session,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use litepost_core::statement::Args;
 use litepost_core::{Rejection, Statement, Value};
 use litepost_sql::dialect::{
-    Arguments, Dialect, Injected, Translated, Writes, inject, own_table, translate_with_writes,
+    Arguments, Dialect, Injected, Translated, Writes, inject, inject_unless_present, own_table, translate_with_writes,
 };
 
 /// Texts remembered before the memory is emptied. Programs have tens; a program that writes values into its SQL has
@@ -35,6 +35,8 @@ type Text = (Arc<Translated>, Arc<Writes>);
 #[derive(Debug)]
 pub(crate) struct Planner {
     dialect: Dialect,
+    /// See [`super::Session::targets_partial_indexes`].
+    pub(crate) targets_partial_indexes: bool,
     texts: HashMap<String, Text>,
     /// Texts that carry a number, by the text without it; with the table, and `None` for what inserts nothing.
     numbered: HashMap<String, (String, Option<Arc<Translated>>)>,
@@ -42,7 +44,7 @@ pub(crate) struct Planner {
 
 impl Planner {
     pub(crate) fn new(dialect: Dialect) -> Self {
-        Self { dialect, texts: HashMap::new(), numbered: HashMap::new() }
+        Self { dialect, targets_partial_indexes: true, texts: HashMap::new(), numbered: HashMap::new() }
     }
 
     /// The statement in the target's dialect, or why it can never be one.
@@ -71,7 +73,12 @@ impl Planner {
         if let Some((_, text)) = self.numbered.get(sql).filter(|(known, _)| known == table) {
             return Ok(text.clone());
         }
-        let injected = inject(sql, planned.values.len(), table, self.dialect).map_err(|why| {
+        let injected = if self.targets_partial_indexes {
+            inject(sql, planned.values.len(), table, self.dialect)
+        } else {
+            inject_unless_present(sql, planned.values.len(), table)
+        };
+        let injected = injected.map_err(|why| {
             let message = format!(
                 "the statement cannot carry outbox_seq: {why}; change it, or set dedupe = \"ledger\" for the table \
                  {table}, which accepts any SQL"

@@ -20,6 +20,11 @@ pub(crate) trait Session: Send {
         true
     }
 
+    /// Whether `ON CONFLICT` can name a partial index.
+    fn targets_partial_indexes(&self) -> bool {
+        true
+    }
+
     /// Runs the DDL of the ledger.
     fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>>;
 
