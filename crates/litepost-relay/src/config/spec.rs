@@ -259,6 +259,7 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
         }
     }
     implied(&mut spec, &path, problems);
+    accept_writer_arguments(&mut spec);
     spec.broken = problems.len() > found_before || entry.node.is_none();
     spec.path = path;
     spec
@@ -282,6 +283,22 @@ fn implied(spec: &mut TargetSpec, path: &str, problems: &mut Vec<Problem>) {
             spec.writer_class = None;
         }
         Some(_) => {}
+    }
+}
+
+/// The arguments of sqloutbox's `TursoWriter` can stay when a built-in type replaces it.
+fn accept_writer_arguments(spec: &mut TargetSpec) {
+    let aliases: &[_] = match spec.kind.as_ref().map(|kind| &*kind.value) {
+        Some("libsql" | "turso") => &[("db_url", "url"), ("db_token", "auth_token")],
+        Some("postgres" | "mysql") => &[("db_url", "url")],
+        _ => &[],
+    };
+    for &(alias, key) in aliases {
+        if spec.connection.iter().all(|entry| entry.key != key)
+            && let Some(entry) = spec.connection.iter_mut().find(|entry| entry.key == alias)
+        {
+            key.clone_into(&mut entry.key);
+        }
     }
 }
 

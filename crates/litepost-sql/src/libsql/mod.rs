@@ -24,9 +24,10 @@ use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Connection {
-    /// Database URL: `libsql://name-org.turso.io` or `https://…`; without TLS, `http://…` or `libsql://…?tls=0`.
+    /// Database URL: `libsql://name-org.turso.io` or `https://…`; without TLS, `http://…` or `libsql://…?tls=0`. Also accepted as
+    /// `db_url`.
     url: SecretUrl,
-    /// Database token. Never logged.
+    /// Database token. Never logged. Also accepted as `db_token`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     auth_token: Option<SecretString>,
