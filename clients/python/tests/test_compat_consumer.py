@@ -49,7 +49,7 @@ class Relay:
     def configure(self, extra=""):
         (self.directory / "litepost.toml").write_text(
             f'[app.a]\ndb_dir = "q"\n{extra}\n[app.a.db.r]\ntype = "sqlite"\ntables = ["t"]\n'
-            'connection = { path = "remote.sqlite" }\n'
+            'inject_outbox_seq = false\nconnection = { path = "remote.sqlite" }\n'
         )
 
     def command(self, *arguments):

@@ -83,6 +83,13 @@ pub struct Table {
     pub(crate) file: Delivery,
 }
 
+impl Table {
+    /// False if `inject_outbox_seq` is false, or a list without this table.
+    pub(crate) fn allows_outbox_seq(&self) -> bool {
+        self.file.inject_outbox_seq.as_ref().is_none_or(|given| given.value.covers(&self.name))
+    }
+}
+
 impl std::fmt::Debug for App {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let destinations: Vec<&str> = self.destinations.iter().map(|d| &*d.name).collect();

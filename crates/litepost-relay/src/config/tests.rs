@@ -224,6 +224,15 @@ fn sqloutbox_minutes_are_a_preset_at_any_level() {
 }
 
 #[test]
+fn a_built_in_type_takes_the_place_of_sqloutbox_s_writer() {
+    let text = "[app.a]\ndb_dir = 'q'\n[app.a.db.main]\ntype = 'turso'\ntables = ['t']\n\
+                connection = { db_url = 'libsql://db.example', db_token = 'secret' }";
+    assert_eq!(load(text).relay().sources[0].destinations[0].pipeline.breaker.cap_ms, 3_000);
+    let both = errors(&text.replace("db_token", "url"));
+    assert!(both[0].contains("unknown key \"db_url\""), "{both:?}");
+}
+
+#[test]
 fn an_app_with_db_dir_finds_the_files_its_sinks_take() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("data")).unwrap();

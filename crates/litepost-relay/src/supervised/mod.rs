@@ -1,13 +1,16 @@
 //! The decisions about a SQL destination that need its outbox file: it does not connect under a new name, it does not
 //! repeat what was applied before a table moved to it or the outbox was restored, and a foreign key violation costs no attempt
-//! while the missing row may still be on its way.
+//! while the missing row may still be on its way. In a `db_dir`, a bad row does not stop its table.
 //!
 //! Put around every SQL destination's factory by the configuration. Invariant: the file is only read.
 
+mod bad_rows;
 mod moved;
+mod parents;
 mod uncertain;
 
 use std::collections::HashSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -18,6 +21,7 @@ use litepost_core::{Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable
 use litepost_store::earlier;
 
 use self::moved::{Found, Moved};
+use self::parents::Parents;
 use self::uncertain::UncertainEvents;
 use crate::inspect::Finding;
 use crate::rename::Detector;
@@ -31,11 +35,19 @@ pub(crate) struct Supervised {
     pub(crate) renames: Detector,
     /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
     pub(crate) others: Option<Arc<[Routing]>>,
+    /// In a `db_dir`, the files of the tables that the destination lists before this one.
+    pub(crate) earlier_files: Arc<[PathBuf]>,
+    /// Whether sqloutbox would have sent this file's INSERTs as `INSERT OR IGNORE`.
+    pub(crate) drops_bad_rows: bool,
 }
 
 impl SinkFactory for Supervised {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(Arc::clone(&self.inner))
+    }
+
+    fn orders_lanes(&self) -> bool {
+        !self.earlier_files.is_empty() || self.inner.orders_lanes()
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -50,6 +62,8 @@ impl SinkFactory for Supervised {
                 inner,
                 moved,
                 uncertain,
+                parents: Parents::new(Arc::clone(&self.earlier_files), Arc::clone(&context.destination)),
+                drops_bad_rows: self.drops_bad_rows,
                 outbox: self.outbox.clone(),
                 context: context.clone(),
             }) as Box<dyn Sink>)
@@ -67,6 +81,8 @@ struct SupervisedSink {
     inner: Box<dyn Sink>,
     moved: Moved,
     uncertain: UncertainEvents,
+    parents: Parents,
+    drops_bad_rows: bool,
     outbox: Location,
     context: SinkContext,
 }
@@ -133,11 +149,21 @@ impl Sink for SupervisedSink {
                 Ok(outcomes) => outcomes,
                 Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
             };
+            for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
+                let Outcome::Rejected(rejection) = outcome else { continue };
+                if self.drops_bad_rows {
+                    bad_rows::reject_for_good(event, rejection);
+                }
+            }
+            if let Some(at) = outcomes.iter().position(is_violation)
+                && self.parents.may_arrive(&batch.events[at]).await
+            {
+                outcomes.iter_mut().filter(|outcome| is_violation(outcome)).for_each(|one| *one = Outcome::Deferred);
+            }
             let mut violations: Vec<(&mut Rejection, (Seq, Line))> = Vec::new();
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
-                if let Outcome::Rejected(rejection) = outcome
-                    && rejection.retry == RetryHint::Policy
-                    && violates_foreign_key(&rejection.code, &rejection.message)
+                if is_violation(outcome)
+                    && let Outcome::Rejected(rejection) = outcome
                 {
                     violations.push((rejection, (event.seq, Line::of(event, self.context.ordering))));
                 }
@@ -164,6 +190,12 @@ impl Sink for SupervisedSink {
 fn dependents(outbox: &Location, context: &SinkContext, events: &[(Seq, Line)]) -> Result<Vec<bool>, StoreError> {
     let (destination, lane) = (&*context.destination, context.lane.index);
     outbox.store().read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, violates_foreign_key))
+}
+
+/// Whether a foreign key violation would cost the event an attempt.
+fn is_violation(outcome: &Outcome) -> bool {
+    let Outcome::Rejected(Rejection { retry, code, message, .. }) = outcome else { return false };
+    *retry == RetryHint::Policy && violates_foreign_key(code, message)
 }
 
 /// By PostgreSQL's SQLSTATE, MySQL's error number, or SQLite's message: sqld has no extended result codes.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use litepost::limits::ByteLimit;
 use litepost::locate::Routing;
-use litepost_core::{PipelineConfig, Split, TopicFilter};
+use litepost_core::{BreakerPolicy, PipelineConfig, Split, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::Declaration;
 
@@ -76,6 +76,9 @@ const REPLICAS_SAVE_MS: i64 = 1_000;
 /// How late a cursor in a SQLite file is saved under load, and after the last delivery. Each commit may fail a transaction of
 /// the application. Together with the wait for readers, a crash repeats at most a second.
 const SHARED_SAVE_MS: (i64, i64) = (750, 250);
+
+/// The longest pause during an outage of a destination that sqloutbox had. It tried every second.
+const SQLOUTBOX_PROBE_MS: i64 = 3_000;
 
 /// Whether something waits for the saved cursor: a producer at a limit, or another of many files for its turn.
 fn needs_prompt_saves(config: &Config, file: &OutboxFile) -> bool {
@@ -155,6 +158,9 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
         rate_limit: policy.rate_limit,
         settings: Some(destination.settings),
     };
+    if destination.kind.name == "python" || (file.table.is_some() && destination.takes_statements()) {
+        configured.pipeline.breaker = BreakerPolicy { cap_ms: SQLOUTBOX_PROBE_MS, ..BreakerPolicy::default() };
+    }
     if destination.is_replica() {
         litepost_replicate::Replication::configure(&mut configured);
     }
@@ -198,7 +204,17 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
         })
         .collect();
     let others = destination.takes_statements().then_some(others);
-    Arc::new(Supervised { inner, outbox: file.location(), renames: Detector::new(config, file, destination), others })
+    let rank = destination.tables.iter().position(|table| file.table.as_ref() == Some(&table.name));
+    // A writer's host keeps the order of the tables itself.
+    let earlier = &destination.tables[..rank.filter(|_| !inner.orders_lanes()).unwrap_or(0)];
+    Arc::new(Supervised {
+        inner,
+        outbox: file.location(),
+        renames: Detector::new(config, file, destination),
+        others,
+        earlier_files: earlier.iter().map(|table| file.path.with_file_name(format!("{}.db", table.name))).collect(),
+        drops_bad_rows: rank.is_some_and(|rank| destination.tables[rank].allows_outbox_seq()),
+    })
 }
 
 fn pace(pace: config::Pace) -> relay::Pace {

@@ -1,0 +1,55 @@
+//! Recognises the rows that sqloutbox's `INSERT OR IGNORE` would have dropped. Retrying one would stop its table for hours.
+
+use litepost_core::{Event, Rejection, RetryHint, Statement};
+use litepost_sql::dialect::{SEQ_COLUMN, lexer};
+
+/// Makes the rejection permanent if a plain INSERT has violated a NOT NULL, CHECK or unique constraint.
+pub(super) fn reject_for_good(event: &Event, rejection: &mut Rejection) {
+    if rejection.retry == RetryHint::Policy && is_ignored_constraint(rejection) && is_plain_insert(event) {
+        rejection.retry = RetryHint::Never;
+    }
+}
+
+fn is_ignored_constraint(Rejection { code, message, .. }: &Rejection) -> bool {
+    const POSTGRES: [&str; 3] = ["23502", "23505", "23514"];
+    const MYSQL: [&str; 6] = ["1048", "1062", "1364", "1586", "3819", "4025"];
+    // sqld and tursodb have no extended result codes.
+    const SQLITE: [&str; 3] = ["NOT NULL constraint failed", "UNIQUE constraint failed", "CHECK constraint failed"];
+    let is_known =
+        POSTGRES.contains(&&**code) || MYSQL.contains(&&**code) || SQLITE.iter().any(|s| message.contains(s));
+    // A conflict of the relay's own numbers is not the row's fault.
+    is_known && !message.contains(SEQ_COLUMN)
+}
+
+fn is_plain_insert(event: &Event) -> bool {
+    let Some(Ok(statement)) = event.payload.as_str().map(Statement::parse) else { return false };
+    matches!(&lexer::scan(&statement.sql)[..], [(_, verb), (_, next), ..] if verb.is("INSERT") && next.is("INTO"))
+}
+
+#[cfg(test)]
+mod tests {
+    use litepost_core::Seq;
+
+    use super::*;
+
+    #[test]
+    fn only_what_insert_or_ignore_hides_is_permanent() {
+        const INSERT: &str = "/* new */ insert into t (v) VALUES (1)";
+        for (sql, code, message, is_permanent) in [
+            (INSERT, "SQLITE_CONSTRAINT_NOTNULL", "NOT NULL constraint failed: t.v", true),
+            (INSERT, "BATCH_STEP_ERROR", "Runtime error: CHECK constraint failed: v > 0 (19)", true),
+            (INSERT, "23505", "duplicate key value violates unique constraint \"t_pkey\"", true),
+            (INSERT, "1048", "Column 'v' cannot be null", true),
+            (INSERT, "23503", "violates foreign key constraint", false),
+            (INSERT, "SQLITE_MISMATCH", "datatype mismatch", false),
+            (INSERT, "SQLITE_CONSTRAINT_UNIQUE", "UNIQUE constraint failed: t.outbox_seq", false),
+            ("UPDATE t SET v = NULL", "23502", "violates not-null constraint", false),
+            ("INSERT OR ABORT INTO t (v) VALUES (NULL)", "SQLITE_CONSTRAINT", "NOT NULL constraint failed", false),
+        ] {
+            let payload = serde_json::json!({ "sql": sql, "args": [] }).to_string();
+            let mut rejection = Rejection::new(code, message);
+            reject_for_good(&Event::new(Seq(1), "id", "t", &payload), &mut rejection);
+            assert_eq!(rejection.retry == RetryHint::Never, is_permanent, "{sql}: {message}");
+        }
+    }
+}
