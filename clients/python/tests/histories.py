@@ -18,12 +18,14 @@ TABLES = ("parent", "child", "item", "log")
 SCHEMA = """
 CREATE TABLE parent (id INTEGER PRIMARY KEY, host, v, n DEFAULT 0, state DEFAULT 'new', at);
 CREATE TABLE child (id INTEGER PRIMARY KEY, host, v, n DEFAULT 0, state DEFAULT 'new', at, parent REFERENCES parent);
-CREATE TABLE item (id INTEGER PRIMARY KEY, host, v, n DEFAULT 0, state DEFAULT 'new', at);
+CREATE TABLE item (id INTEGER PRIMARY KEY, host NOT NULL, v, n DEFAULT 0, state DEFAULT 'new', at);
 CREATE TABLE log (id, host, v, n DEFAULT 0, state DEFAULT 'new', at);
 """
 HABITS = ("continues", "stops", "skips", "rolls back", "raises", "rolls back and raises")
 # The writer reports these, and has not executed the statement.
-REPORTED = ("database is locked", "CHECK constraint failed: later", "try again later")
+REPORTED = ("database is locked", "FOREIGN KEY constraint failed", "try again later")
+# The statement always fails, and becomes a dead letter after some attempts.
+FOR_EVER = "refused by a trigger"
 UNKNOWN = ("lost before", "lost after", "killed before", "killed after")
 
 INSERT = ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?)", "id host v")
@@ -37,6 +39,12 @@ ADDING = [
         "id host v v",
     ),
     ("INSERT INTO {t} (id, host, n) VALUES (?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = n + excluded.n", "id host v"),
+    ("INSERT INTO {t} (id, host, n) VALUES (?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = n + ?", "id host v v"),
+    ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?) ON CONFLICT (id) DO UPDATE SET v = excluded.v", "id host v"),
+    (
+        "INSERT INTO {t} (id, host, v) VALUES (?, ?, ?) ON CONFLICT (id) DO UPDATE SET v = coalesce(excluded.v, v)",
+        "id host maybe",
+    ),
 ]
 UPDATES = [
     ("UPDATE {t} SET v = ? WHERE id = ?", "v id"),
@@ -45,6 +53,9 @@ UPDATES = [
     ("UPDATE {t} SET n = n + ? WHERE id = ?", "v id"),
     ("UPDATE {t} SET state = ?, v = ? WHERE id = ? AND state = ?", "state v id state"),
     ("UPDATE {t} SET v = n + ? WHERE id = ?", "v id"),
+    ("UPDATE {t} SET v = coalesce(?, v) WHERE id = ?", "maybe id"),
+    ("UPDATE {t} SET n = max(n, ?) WHERE id = ?", "v id"),
+    ("UPDATE {t} SET n = n + ?, state = ? WHERE id = ?", "v state id"),
 ]
 UPDATES_OF_MANY = [
     ("UPDATE {t} SET v = ? WHERE host = ? AND state = ?", "v host state"),
@@ -55,11 +66,14 @@ REPLACE = ("INSERT OR REPLACE INTO {t} (id, host, v) VALUES (?, ?, ?)", "id host
 UNNUMBERED = [
     ("DELETE FROM {t} WHERE id = ?", "id"),
     ("DELETE FROM {t} WHERE host = ? AND state = ?", "host state"),
-    ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?), (? + 1, ?, 0)", "id host v id host"),
+    ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?), (? + 1, ?, 0)", "new host v new host"),
     ("INSERT INTO {t} (id, host, v) SELECT ?, ?, count(*) FROM {t} WHERE host = ?", "id host host"),
 ]
 # Nothing shows whether these were executed: increments, and rows with neither a key nor a number.
-UNSAFE = re.compile(r"n = n \+|INSERT INTO \S+ log \(id, host, v\)")
+INCREMENT = re.compile(r"n = n \+")
+UNSAFE = re.compile(rf"{INCREMENT.pattern}|INSERT INTO \S+ log \(id, host, v\)")
+# These rows exist before the first statement.
+PRESENT = "INSERT INTO item (id, host, v) VALUES (100, 1, -1), (200, 2, -1);"
 
 
 @dataclass
@@ -74,12 +88,18 @@ class History:
     pushes: dict[int, list[tuple[str, str, list[Any]]]]
     faults: dict[int, list[str]]
     expected: dict[str, list[Any]]
+    dead: set[int]
+    """The statements that fail in order, and become dead letters."""
+
+    @property
+    def loses_answers(self) -> bool:
+        return any(fault in UNKNOWN for faults in self.faults.values() for fault in faults)
 
     def prepare(self, folder: Path) -> None:
         """Creates the remote database, with the faults that are still to come."""
         folder.mkdir()
         with contextlib.closing(connect(folder)) as remote:
-            remote.executescript(f"PRAGMA journal_mode = WAL; {SCHEMA}")
+            remote.executescript(f"PRAGMA journal_mode = WAL; {SCHEMA} {PRESENT}")
         (folder / "writer.json").write_text(json.dumps([self.habit, self.returns_rows]))
         for tag, faults in self.faults.items():
             (folder / f"fault-{tag}").write_text(json.dumps(faults))
@@ -116,36 +136,54 @@ def generate(seed: int) -> History:
     """Each host has rows of its own, so that the result does not depend on how the hosts interleave."""
     chance = random.Random(seed)
     inject, hosts = chance.random() < 0.6, range(1, chance.choice([2, 2, 3]))
-    item = [*ADDING, REPLACE, REPLACE, *UPDATES, *UPDATES]
+    item = [*ADDING, REPLACE, REPLACE, *UPDATES, UPDATES[3], UPDATES[3]]
     if not inject or chance.random() < 0.3:
-        item += UNNUMBERED + UPDATES_OF_MANY
+        item += UNNUMBERED + UPDATES_OF_MANY + UNNUMBERED[:1] * 2
+    # INSERTs compete for a key if the host cannot see it: in a list of rows, or because the writer returns no rows.
+    returns_rows = chance.random() < 0.8
+    item = [shape for shape in item if returns_rows or "OR IGNORE" not in shape[0]]
     shapes = {
         "parent": [INSERT, INSERT, *UPDATES[:4]],
         "child": [("INSERT INTO {t} (id, host, v, parent) VALUES (?, ?, ?, ?)", "id host v id")] * 2 + UPDATES[:4],
-        "item": chance.sample(item, chance.randint(4, len(item))),
+        "item": chance.sample(item, chance.choice([2, 3, 4, 6, len(item)])),
         "log": [INSERT] * 3 + ([] if inject else [UNNUMBERED[0]]),
     }
     pushes: dict[int, list[tuple[str, str, list[Any]]]] = {host: [] for host in hosts}
     tags: list[int] = []
+    dead: set[int] = set()
+    faults: dict[int, list[str]] = {}
     with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
-        db.executescript(f"PRAGMA foreign_keys = ON; {SCHEMA}")
+        db.executescript(f"PRAGMA foreign_keys = ON; {SCHEMA} {PRESENT}")
         for tag in range(chance.randint(8, 50)):
             host, table = chance.choice(hosts), chance.choice([*TABLES, "item", "item", "item"])
             template, names = chance.choice(shapes[table])
             sql = template.replace("{t}", f"/*{tag}*/ {table}", 1).replace("{t}", table)
-            # No sum of the values equals another, so that a repeat cannot go unnoticed.
-            values = {"id": lambda: host * 100 + chance.randrange(3), "host": lambda: host, "v": lambda: 2**tag}  # noqa: B023
-            args = [values.get(name, lambda: chance.choice(["new", "paid"]))() for name in names.split()]
-            with contextlib.suppress(sqlite3.IntegrityError):
-                db.execute(sql, args)
-                pushes[host].append((table, sql, args))
-                tags.append(tag)
+            args = [value_of(name, host, tag, chance) for name in names.split()]
+            if inject and table == "item" and (template, names) == INSERT and chance.random() < 0.2:
+                args[1] = None
+            if table == "item" and chance.random() < 0.02:
+                faults[tag] = [FOR_EVER] * 1000
+            try:
+                db.execute("SELECT no_such_column" if tag in faults else sql, [] if tag in faults else args)
+            except sqlite3.Error as error:
+                if "FOREIGN KEY" in str(error) or ("UNIQUE" in str(error) and not returns_rows):
+                    continue
+                dead.add(tag)
+            pushes[host].append((table, sql, args))
+            tags += [] if tag in faults else [tag]
         expected = contents(db)
-    kinds = REPORTED if chance.random() < 0.4 else REPORTED + UNKNOWN * 2
-    failing = chance.sample(tags, min(len(tags), chance.randrange(4)))
-    faults = {tag: [chance.choice(kinds) for _ in range(chance.choice([1, 1, 1, 2]))] for tag in failing}
-    habit, returns_rows, batch_size = chance.choice(HABITS), chance.random() < 0.8, chance.choice([500, 500, 4])
-    return History(seed, inject, habit, returns_rows, batch_size, pushes, faults, expected)
+    kinds = REPORTED if chance.random() < 0.6 else REPORTED + UNKNOWN * 2
+    for tag in chance.sample(tags, min(len(tags), chance.randrange(5))):
+        faults[tag] = [chance.choice(kinds) for _ in range(chance.choice([1, 1, 1, 2]))]
+    habit, batch_size = chance.choice([*HABITS, "continues", "continues"]), chance.choice([500, 500, 4])
+    return History(seed, inject, habit, returns_rows, batch_size, pushes, faults, expected, dead)
+
+
+def value_of(name: str, host: int, tag: int, chance: random.Random) -> Any:
+    """No sum of the values of ``v`` equals another, so that a repeat cannot go unnoticed."""
+    choices = {"id": range(host * 100, host * 100 + 3), "host": [host], "v": [2**tag], "maybe": [2**tag, None]}
+    choices["new"] = [1000 + 2 * tag]
+    return chance.choice(choices.get(name, ["new", "paid"]))
 
 
 class Killed(BaseException):
@@ -177,7 +215,7 @@ class Writer:
             for sql, args in stmts:
                 self._interrupt(sql, "before")
                 try:
-                    if fault := self._take_fault(sql, REPORTED):
+                    if fault := self._take_fault(sql, (*REPORTED, FOR_EVER)):
                         raise sqlite3.OperationalError(fault)
                     cursor = db.execute(sql, args)
                     rows = {"rows": cursor.fetchall()} if self._returns_rows else {}

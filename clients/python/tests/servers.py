@@ -44,7 +44,7 @@ def _until(ready: Callable[[], object], process: subprocess.Popen[bytes]) -> Non
     for _ in range(300):
         try:
             ready()
-        except (psycopg.OperationalError, pymysql.err.OperationalError, RedisError):
+        except (psycopg.OperationalError, pymysql.err.OperationalError, RedisError, ConnectionError):
             assert process.poll() is None, "the server has ended"
             time.sleep(0.1)
         else:
@@ -62,6 +62,18 @@ def _running(command: list[str | Path], home: Path, ready: Callable[[], object])
         process.terminate()
         process.wait()
         shutil.rmtree(home, ignore_errors=True)
+
+
+@contextmanager
+def tursodb() -> Iterator[str]:
+    """Its URL."""
+    modules = Path(__file__).parents[3] / "crates/litepost-testkit/tests/node/node_modules"
+    program = next(modules.glob("@tursodatabase/*/tursodb"), None)
+    assert program is not None, "tursodb is missing; `cargo xtask setup` installs it"
+    (home, _), port = _folder("turso", "root"), free_port()
+    command = [program, home / "remote.db", "--sync-server", f"127.0.0.1:{port}"]
+    with _running(command, home, lambda: socket.create_connection(("127.0.0.1", port)).close()):
+        yield f"http://127.0.0.1:{port}"
 
 
 @contextmanager

@@ -98,7 +98,8 @@ def deliver(
         event["headers"]["sqloutbox-unconfirmed"] = hint
     batch = json.dumps({"batch": 1, "parts": [["origin", len(events)]], "events": events}).encode() + b"\n"
     lines = [b"", *[batch] * table.pop("attempts", 1)]
-    options = {"db_dir": str(folder), "tables": {"t": {"dedupe": "outbox_seq" if inject else "none", **table}}}
+    options = {"layout": table.pop("layout", {}), "db_dir": str(folder)}
+    options |= {"tables": {"t": {"dedupe": "outbox_seq" if inject else "none", **table}}}
     answers: list[Any] = []
 
     async def receive() -> bytes:
@@ -194,8 +195,7 @@ def test_without_auto_schema_the_table_is_left_alone(tmp_path, writer):
 def test_conflicts_of_the_row_itself_are_not_hidden(tmp_path, writer, inject):
     keyed = "INSERT INTO t (v, k) VALUES (?, 1)"
     outcomes = deliver(tmp_path, writer, [(keyed, ["a"]), (keyed, ["b"]), None, "c"], inject=inject)
-    assert kinds(outcomes) == ["ok", "dead", "deferred", "ok"]
-    assert kinds(deliver(tmp_path, writer, [None, "c"], first=3, inject=inject)) == ["rejected", "ok"]
+    assert kinds(outcomes) == ["ok", "dead", "dead" if inject else "rejected", "ok"]
 
 
 def test_a_unique_key_recognises_a_repeat_without_outbox_seq(tmp_path, writer):
@@ -265,7 +265,7 @@ def test_a_writer_that_takes_two_statements_a_call_gets_the_rest(tmp_path, write
 
 def test_a_result_that_is_missing_in_the_middle_confirms_no_other_row(tmp_path, writer):
     writer.after = lambda results: [result for result in results if result["ok"]]
-    assert kinds(deliver(tmp_path, writer, [1, None, 3])) == ["ok", "rejected", "ok"]
+    assert kinds(deliver(tmp_path, writer, [1, None, 3])) == ["ok", "dead", "ok"]
 
 
 @pytest.mark.parametrize("inject", [True, False])
@@ -288,8 +288,8 @@ def test_a_transactional_writer_blames_only_the_bad_row(tmp_path, writer, raises
     whole = Transactional(writer.db)
     whole.raises = raises
     batch = [("INSERT INTO t (v, k) VALUES (?, ?)", [n, k]) for n, k in enumerate([1, 2, 3, 1, 5])]
-    assert kinds(deliver(tmp_path, whole, batch, inject=inject)) == ["ok", "ok", "ok", "dead", "deferred"]
-    assert whole.column() == [0, 1, 2]
+    assert kinds(deliver(tmp_path, whole, batch, inject=inject)) == ["ok", "ok", "ok", "dead", "ok"]
+    assert whole.column() == [0, 1, 2, 4]
 
 
 @pytest.mark.parametrize("error", ["connection refused", "database is locked", "Dienst gestört"])
@@ -396,11 +396,12 @@ DELETE = "DELETE FROM t WHERE id = ?"
     [
         ([(KEYED, [1, 0]), (ASSIGN, [5, 1]), (KEYED, [2, 0]), (ASSIGN, [6, 2]), (DELETE, [7])], [5]),
         ([(REPLACE, [1, 0]), (REPLACE, [1, 1]), (ASSIGN, [2, 1])], [3]),
-        ([(UPSERT, [1, 0]), (UPSERT, [2, 0]), (UPSERT, [1, 1])], [2, 1]),
-        ([(IGNORE, [1, 0]), (IGNORE, [2, 0]), (IGNORE, [1, 1])], [2, 1]),
-        ([(KEYED, [1, 0]), (ADD, [1, 1]), (ADD, [1, 1]), (KEYED, [2, 0])], [1, 1, 1, 1]),
+        ([(UPSERT, [1, 0]), (UPSERT, [2, 0]), (UPSERT, [1, 1])], [3]),
+        ([(IGNORE, [1, 0]), (IGNORE, [1, 1]), (IGNORE, [1, 2]), (IGNORE, [2, 0])], [2, 2]),
+        ([(KEYED, [1, 0]), (ADD, [1, 1]), (ADD, [1, 1]), (KEYED, [2, 0])], [4]),
+        ([(ASSIGN, [0, 1]), (ADD, [1, 2]), (ADD, [1, 1])], [2, 1]),
         ([("UPDATE t SET k = ? WHERE id = ?", [1, 1]), (IGNORE, [2, 0]), (ASSIGN, [1, 2])], [1, 2]),
-        ([(DELETE, ["1"]), (KEYED, [1, 0]), (DELETE, [1])], [1, 1, 1]),
+        ([(DELETE, ["1"]), (KEYED, [1, 0]), (DELETE, [1])], [3]),
         ([(ASSIGN, [1, 1]), ("UPDATE t SET v = ? WHERE v = ?", [1, 0])], [1, 1]),
         ([(ASSIGN, [1, 1]), ("UPDATE t SET v = ? WHERE id = 1 OR id = ?", [1, 3]), (KEYED, [1, 0])], [2, 1]),
     ],
@@ -410,56 +411,14 @@ def test_statements_share_a_call_only_if_their_order_can_be_restored(tmp_path, w
     assert sent(writer) == calls
 
 
-@pytest.mark.parametrize("reset", [(ASSIGN, [0, 1]), (REPLACE, [1, 0]), (UPSERT, [1, 0])])
-@pytest.mark.parametrize("inject", [True, False])
-def test_an_interrupted_increment_starts_again_from_the_last_assignment(tmp_path, writer, reset, inject):
-    def kill(_):
-        if writer.column()[:1] == [11]:
-            raise Killed
-
-    batch = [(KEYED, [1, 7]), (KEYED, [2, 0]), reset, (ADD, [1, 1]), (ADD, [5, 2]), (ADD, [10, 1])]
-    writer.after = kill
-    with pytest.raises(Killed):
-        deliver(tmp_path, writer, batch, inject=inject)
-    writer.after = lambda _: None
-    assert deliver(tmp_path, writer, batch, inject=inject) == [OK] * 6
-    assert writer.column() == [11, 5]
-
-
-@pytest.mark.parametrize("error", ["database is locked", "connection reset"])
-def test_rows_are_rebuilt_only_if_that_undoes_no_confirmed_statement(tmp_path, writer, error):
-    class Failing(Writer):
-        def execute(self, sql, args=()):
-            if args == [2] and not self.calls[2:]:
-                raise sqlite3.OperationalError(error)
-            return super().execute(sql, args)
-
-    batch = [("DELETE FROM t", []), 1, 2, 3]
-    assert kinds(deliver(tmp_path, Failing(writer.db), batch, inject=False)) == ["ok", "ok", "unavailable", "ok"]
-    offline(writer, tmp_path, batch[:3], inject=False)
-    assert deliver(tmp_path, writer, batch, inject=False) == [OK] * 4
-    assert sorted(writer.column()) == [1, 2, 3]
-
-
-def test_a_cascade_is_not_repeated_to_rebuild_a_row(tmp_path, writer):
-    writer.db.executescript("PRAGMA foreign_keys = ON; CREATE TABLE child (t REFERENCES t ON DELETE CASCADE)")
-    batch = [(REPLACE, [1, 0]), ("INSERT INTO child VALUES (?)", [1]), (ADD, [1, 1])]
-    writer.before = lambda stmts: stmts[0][0] == ADD and kill()
-    with pytest.raises(Killed):
-        deliver(tmp_path, writer, batch)
-    writer.before = lambda _: None
-    assert deliver(tmp_path, writer, batch) == [OK] * 3
-    assert (writer.column(), writer.execute("SELECT t FROM child")["rows"]) == ([1], [[1]])
-
-
 def test_a_slow_writer_still_finds_the_bad_row(tmp_path, writer, monkeypatch):
     monkeypatch.setattr("litepost._writer.delivery._BATCH_S", 1e-9)
-    assert kinds(deliver(tmp_path, Transactional(writer.db), [None, 1])) == ["rejected", "deferred"]
+    assert kinds(deliver(tmp_path, Transactional(writer.db), [None, 1], inject=False)) == ["rejected", "deferred"]
 
 
 def test_a_slow_batch_is_answered_in_parts(tmp_path, writer, monkeypatch):
     monkeypatch.setattr("litepost._writer.delivery._BATCH_S", 1e-9)
-    assert kinds(deliver(tmp_path, writer, [(KEYED, [1, 0]), (ADD, [1, 1])])) == ["ok", "deferred"]
+    assert kinds(deliver(tmp_path, writer, [(ASSIGN, [0, 1]), (ADD, [1, 1])])) == ["ok", "deferred"]
 
 
 def offline(writer: Writer, *batch: Any, **options: Any) -> None:

@@ -45,6 +45,8 @@ def is_in_order(history: History, folder: Path) -> bool:
     ours = contents(folder)
     if not any(folder.glob("unanswered-*")):
         assert ours == history.expected, str(history)
+    if not history.loses_answers:
+        assert all(ours[table] == history.expected[table] for table in TABLES if table != "log"), str(history)
     for table in TABLES:
         found, wanted = (Counter(row[:2] for row in state[table]) for state in (ours, history.expected))
         assert not wanted - found, f"rows of {table} are lost\n{history}"
@@ -103,7 +105,7 @@ def sqloutbox_ends_in_order(history: History, folder: Path) -> bool:
 
 
 class RelayModel:
-    """Offers each table's pending events to the host, and settles those before the first that is not delivered."""
+    """Offers each table's pending events to the host, and settles those before the first that has to be retried."""
 
     def __init__(self, history: History, folder: Path, host: int) -> None:
         self.history, self.folder, self.db_dir = history, folder, folder / f"q{host}"
@@ -120,6 +122,7 @@ class RelayModel:
                     "PRAGMA synchronous = OFF; CREATE TABLE litepost_audit (at, action, destination, detail)"
                 )
         self.parts: dict[str, list[dict[str, Any]]] = {}
+        self.attempts: Counter[str] = Counter()
         self.batches, self.is_probe, self.is_interrupted = 0, False, False
 
     async def receive(self) -> bytes:
@@ -139,9 +142,19 @@ class RelayModel:
         self.is_probe = False
         for table, events in self.parts.items():
             own = [next(outcomes) for _ in events]
-            assert not any(outcome.get("permanent") for outcome in own), f"{own}\n{self.history}"
-            del self.pending[table][: next((at for at, outcome in enumerate(own) if "ok" not in outcome), len(own))]
+            for event, outcome in zip(events, own, strict=True):
+                self.attempts[event["id"]] += "rejected" in outcome
+                if outcome.get("permanent") or self.attempts[event["id"]] > 3:
+                    self.check_dead_letter(event["payload"]["sql"], outcome)
+                elif "ok" not in outcome:
+                    break
+                del self.pending[table][0]
             self.is_interrupted |= any("unavailable" in outcome for outcome in own)
+
+    def check_dead_letter(self, sql: str, outcome: dict[str, Any]) -> None:
+        # After such a writer has raised, nothing shows whose row an unnumbered INSERT meets.
+        is_unknown = self.history.habit == "raises" and "UNIQUE" in outcome["rejected"]
+        assert is_unknown or histories.tag_of(sql) in self.history.dead, f"{sql}: {outcome}\n{self.history}"
 
     def run(self) -> bool:
         """Runs the host until it is killed or done, or has an outage. True if it is done."""
@@ -162,20 +175,12 @@ def through_the_host(history: History, folder: Path) -> Path:
     return folder
 
 
-def test_the_host_ends_in_order_whenever_sqloutbox_does(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    lucky = []
+def test_the_host_ends_in_order_unless_an_answer_is_lost(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for history in map(histories.generate, seeds(400)):
         caplog.clear()
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
-            # sqloutbox is slow, and its result matters only if litepost's is wrong.
-            if is_in_order(history, through_the_host(history, Path(folder, "litepost"))):
-                continue
-            assert "may be applied twice" in caplog.text, f"a repeat is not reported\n{history}"
-            if sqloutbox_ends_in_order(history, Path(folder, "sqloutbox")):
-                assert not history.inject, str(history)
-                lucky.append(history.seed)
-    # Both repeat an unsafe statement whose answer is lost. sqloutbox's calls are larger, which can undo that by chance.
-    assert len(lucky) <= len(seeds(400)) // 200, lucky
+            if not is_in_order(history, through_the_host(history, Path(folder, "litepost"))):
+                assert "may be applied twice" in caplog.text, f"a repeat is not reported\n{history}"
 
 
 def test_sqloutbox_survives_some_of_these_faults_and_not_others(tmp_path: Path) -> None:
@@ -186,7 +191,7 @@ def test_sqloutbox_survives_some_of_these_faults_and_not_others(tmp_path: Path) 
 def through_daemons(history: History, folder: Path, library: Any, command: list[str]) -> Path:
     """All hosts run at once, and are started again when they are killed."""
     history.prepare(folder)
-    retry = "" if library is sqloutbox else "retry = { first = '20ms', cap = '50ms', max_attempts = 'never' }"
+    retry = "" if library is sqloutbox else "retry = { first = '20ms', cap = '50ms', max_attempts = 6 }"
     kills = "relay too" if library is compat and history.seed % 2 else "writer"
     for host in history.pushes:
         history.push(library, host, folder / f"q{host}")
@@ -234,4 +239,4 @@ def test_the_daemon_ends_in_order_whenever_that_of_sqloutbox_does(tmp_path: Path
     history = histories.generate(seed)
     theirs = contents(through_daemons(history, tmp_path / "sqloutbox", sqloutbox, [sys.executable, "-m", "sqloutbox"]))
     is_right = is_in_order(history, through_daemons(history, tmp_path / "litepost", compat, [program]))
-    assert is_right or theirs != history.expected, str(history)
+    assert is_right or history.loses_answers or theirs != history.expected, str(history)

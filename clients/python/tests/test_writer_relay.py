@@ -669,6 +669,51 @@ def test_going_back_to_a_replaced_destination_repeats_nothing(
     site.run("verify")
 
 
+@both_kinds
+def test_rows_that_sqloutbox_ignored_do_not_stop_their_table(site: Site, kind: str) -> None:
+    site.remote.executescript("DROP TABLE t; CREATE TABLE t (v NOT NULL UNIQUE CHECK (v > 0))")
+    site.configure(kind=kind.replace("dedupe = 'outbox_seq'", ""))
+    site.push([1, None, 1, -1, 2])
+    site.run("run", "--until-idle")
+    assert (site.rows(), dead_letters(site)) == ([1, 2], 3)
+
+
+@both_kinds
+def test_without_injection_a_bad_row_is_retried(site: Site, kind: str) -> None:
+    site.remote.executescript("DROP TABLE t; CREATE TABLE t (v NOT NULL)")
+    site.configure("inject_outbox_seq = false", kind=kind.replace("dedupe = 'outbox_seq'", ""))
+    site.push([None])
+    with site.daemon():
+        until(lambda: compat.health_all(site.folder / "q")[0].head_attempts)
+    assert dead_letters(site) == 0
+
+
+def test_dead_letters_do_not_split_a_batch(site: Site) -> None:
+    site.remote.executescript("DROP TABLE t; CREATE TABLE t (v UNIQUE); INSERT INTO t VALUES (-1)")
+    site.configure()
+    counting = "results = []\n        print(stmts[0][0], file=open('calls', 'a'), flush=True)"
+    (site.folder / "w.py").write_text(WRITER.replace("results = []", counting))
+    site.push(n if n % 2 else -1 for n in range(40))
+    site.run("run", "--until-idle")
+    assert (len(site.rows()), dead_letters(site)) == (21, 20)
+    assert (site.folder / "calls").read_text().count("INSERT") == 2
+
+
+def test_a_built_in_type_lets_a_child_wait_for_its_parent_but_rejects_an_orphan(site: Site) -> None:
+    site.remote.executescript("DROP TABLE t; CREATE TABLE p (v PRIMARY KEY); CREATE TABLE t (v REFERENCES p)")
+    (site.folder / "outbox.toml").write_text(
+        "[app.a]\ndb_dir = 'q'\nmax_attempts = 1\n[app.a.db.r]\ntype = 'sqlite'\n"
+        "tables = [{ name = 'p', batch_size = 1, rate_limit = 10 }, 't']\n"
+        "connection = { path = 'remote.sqlite', foreign_keys = true }\n"
+    )
+    producer = compat.SQLMiddleware()
+    producer._config = compat.OutboxConfig(db_dir=site.folder / "q")
+    producer._push_many("p", [("INSERT INTO p (v) VALUES (?)", [n]) for n in range(15)])
+    site.push([14, 99, 0])
+    site.run("run", "--until-idle")
+    assert (site.rows(), dead_letters(site)) == ([14, 0], 1)
+
+
 def test_a_possible_repeat_is_logged_as_a_warning(site: Site) -> None:
     (site.folder / "lossy.py").write_text(
         "class Writer:\n"

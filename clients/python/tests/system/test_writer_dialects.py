@@ -21,7 +21,7 @@ def test_other_dialects_get_the_column_and_repeat_no_row(tmp_path, request, serv
         for sql in [*setup, "CREATE TEMPORARY TABLE t (id SERIAL, v INTEGER NOT NULL)"]:
             writer.execute(sql)
         kill_after(writer, 2, tmp_path, [1, 2, 3])
-        assert kinds(deliver(tmp_path, writer, [1, 2, 3, 4, None])) == ["ok"] * 4 + ["rejected"]
+        assert kinds(deliver(tmp_path, writer, [1, 2, 3, 4, None])) == ["ok"] * 4 + ["dead"]
         assert deliver(tmp_path / "fresh", writer, [5], old=True) == [OK]
         assert writer.column() == [1, 2, 3, 4, 5]
 

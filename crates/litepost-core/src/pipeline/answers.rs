@@ -115,8 +115,13 @@ impl Pipeline {
                     let line = self.line_of(&event);
                     self.leave_queue(&event);
                     self.pass(event.seq);
+                    let is_permanent = rejection.retry == RetryHint::Never;
                     self.reject_first(&line, event.seq, rejection, now, chance);
                     rejected.push(line.hash());
+                    // A writer executes the statements after a dead letter. They are settled together with it.
+                    if is_permanent && self.config.statements_only && self.blocked.get(&line).is_none() {
+                        failed.remove(&line);
+                    }
                 }
                 Outcome::Unavailable(trouble) => {
                     outage.get_or_insert(trouble);

@@ -3,11 +3,12 @@
 //! Called by `connection.rs`. Invariant: afterwards every table says whether its rows carry `outbox_seq`.
 
 use litepost_core::Ordering;
+use litepost_core::pipeline::OnDead;
 
 use super::build_context::BuildContext;
 use super::keys::Delivery;
 use super::problem::Problem;
-use super::spec::{AppSpec, TargetSpec};
+use super::spec::{AppSpec, TableSpec, TargetSpec};
 use super::words::Dedupe;
 use crate::sink::SinkSettings;
 
@@ -60,7 +61,7 @@ pub(super) fn complete(
         options.insert("max_batch_bytes".into(), bytes.into());
     }
     let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|given| given.value.0).max();
-    let layout = [("order", table_names(target)), ("peers", peers(app, target))];
+    let layout = [("order", table_names(target)), ("peers", peers(app, target)), ("holding", holding(app, target))];
     let layout = layout.into_iter().chain(batch_size.map(|size| ("batch_size", size.into())));
     // Without a journal on disk, only the relay remembers confirmations, and only those that are in order.
     let ordering = levels.iter().find_map(|keys| keys.ordering.as_ref());
@@ -75,6 +76,15 @@ pub(super) fn complete(
 /// The target's tables in their configured order, in which the writer gets them.
 fn table_names(target: &TargetSpec) -> toml::Value {
     target.tables.iter().map(|table| table.name.as_str()).collect::<Vec<_>>().into()
+}
+
+/// The tables whose statements wait behind a dead letter.
+fn holding(app: &AppSpec, target: &TargetSpec) -> toml::Value {
+    let holds = |table: &&TableSpec| {
+        let on_dead = [&table.level, &target.level, &app.level].into_iter().find_map(|l| l.delivery.on_dead.as_ref());
+        on_dead.is_some_and(|given| given.value == OnDead::Hold)
+    };
+    target.tables.iter().filter(holds).map(|table| table.name.as_str()).collect::<Vec<_>>().into()
 }
 
 /// The tables of the app's other SQL destinations. The writer needs them to tell a moved table from a shared one.

@@ -1,8 +1,9 @@
 """Delivers the relay's batches through a writer object (sqloutbox's ``OutboxWriter``).
 
-Used by ``python -m litepost.host`` and by ``OutboxSyncService``. ``server`` speaks the protocol, ``call`` and
-``table_order`` decide what is sent together, ``delivery`` decides the outcome of each statement, ``numbers`` gives rows
-their ``outbox_seq``, and ``journal`` remembers outcomes and numbers across restarts.
+Used by ``python -m litepost.host`` and by ``OutboxSyncService``. ``server`` speaks the protocol, ``call``,
+``relation`` and ``table_order`` decide what is sent together, ``delivery`` decides the outcome of each statement,
+``repair`` what is sent again, ``numbers`` gives rows their ``outbox_seq``, and ``journal`` remembers outcomes and
+numbers across restarts.
 """
 
 from __future__ import annotations

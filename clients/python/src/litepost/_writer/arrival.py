@@ -61,13 +61,17 @@ class Arrivals:
             entry.doubtful = False
         for comparison in different:
             await self._resolve(comparison.entry, name, is_contested)
-        # A statement that changes rows can be skipped only if no earlier one is sent before it.
-        is_first = True
+        # An earlier statement that is sent again may overwrite a row's values, or delete it.
+        is_first, may_be_deleted = True, False
         for entry in call:
+            shape = entry.effect.shape
             entry.checked = entry.checked or (entry.doubtful and entry in found)
-            if entry.checked and entry in found and taken is not None and not (entry.failure or entry.rebuilds):
-                entry.done = is_first or entry.effect.shape.kind in ("insert", "ignore")
+            # What preceded a REPLACE in its lost call may have been sent again since, in a smaller call.
+            is_resent = entry.rebuilds or (shape.kind == "replace" and not entry.inherited)
+            if entry.checked and entry in found and taken is not None and not (entry.failure or is_resent):
+                entry.done = is_first or (not may_be_deleted and (shape.kind == "ignore" or not shape.is_repeatable))
             is_first = is_first and entry.done
+            may_be_deleted = may_be_deleted or (shape.kind == "delete" and shape.name == name.rpartition(".")[2])
 
     async def _resolve(self, entry: Entry, name: str, is_contested: bool) -> None:
         """The row with the entry's number has other values: it is another host's, or it was changed since."""

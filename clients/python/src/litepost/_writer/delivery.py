@@ -1,8 +1,7 @@
 """Delivers one batch of the relay through the writer, and decides each event's outcome.
 
 Invariants: an event is delivered only if the writer confirmed it, or it may have been executed before and the target
-has the row; after a failure, the rest of that part is sent again in order, except for confirmed plain INSERTs; only
-the first failure of a call is believed, because it may have caused the others.
+has the row; a failure is believed only if every earlier one of its call is settled, because those may have caused it.
 """
 
 from __future__ import annotations
@@ -12,17 +11,19 @@ import math
 import re
 import time
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Any
 
 from .._inject import parse_insert
 from .arrival import Arrivals
-from .call import Call, is_reset, rebuilding
-from .effect import Shape, effect_of
+from .call import Call, Context
+from .effect import Shape, effect_with
 from .entry import Entry, read_statement
 from .journal import Journal
 from .numbers import Numbers, lacks_column
+from .relation import frees_keys
+from .repair import Repair
 from .table_order import TableOrder
 from .takeover import Takeover
 from .target import (
@@ -34,6 +35,7 @@ from .target import (
     error_of,
     is_definite,
     is_duplicate,
+    is_invalid_row,
     logger,
     may_be_lost_answer,
     summary,
@@ -46,6 +48,8 @@ _CALL_MAX = 1 << 30
 # The parts of a batch share this time, after which they begin no further call. It is well below the relay's timeout.
 _BATCH_S = 4.0
 _UNBINDABLE = re.compile(r"int too large|surrogates not allowed")
+# sqloutbox made these INSERT OR IGNORE.
+_PLAIN_INSERT = re.compile(r"(\s|--.*\n|/\*(?s:.*?)\*/)*INSERT\s+INTO\b", re.IGNORECASE)
 _UNRECORDED = (
     "; if the relay or the writer was interrupted while this event was pending, the statement may have been applied "
     "then: check the row, and discard this dead letter if it was"
@@ -65,8 +69,12 @@ class Destination:
         self.order = TableOrder(journal.destination, options)
         layout: dict[str, Any] = options.get("layout") or {}
         self.ordering: str | None = layout.get("ordering")
+        self.holding: list[str] = layout.get("holding", [])
+        """The topics with ``on_dead = "hold"``."""
         self.call_size = _CALL_MAX
         """Until a failure is explained, calls start with one statement and double."""
+        self.is_searching = False
+        """Whether the writer has raised for a statement that is not known yet."""
         self._warning = ""
 
     def warn_of_repeats(self, call: list[Entry]) -> None:
@@ -90,7 +98,7 @@ class _Part:
 
     entries: list[Entry]
     start: int = 0
-    """Every entry before this index is done."""
+    """Every entry before this index is settled."""
     seconds: float = 0
     refusal: str = ""
     shapes: set[Shape] = field(default_factory=set[Shape])
@@ -104,7 +112,8 @@ class Delivery:
         self._target, self._journal, self._numbers = destination.target, destination.journal, destination.numbers
         parts = destination.order.begin([list(part) for _, part in groupby(entries, attrgetter("part"))])
         self._parts = {part[0].part: _Part(part) for part in parts}
-        self._unique_keys: dict[str, list[list[str]]] = {}
+        self._context = Context(destination.ordering)
+        self._repair = Repair(self._target, self._context)
 
     async def run(self) -> list[dict[str, Any]]:
         """One outcome per entry."""
@@ -114,16 +123,16 @@ class Delivery:
         is_idle = True
         try:
             await takeover.skip_applied(self._entries)
-            await self._numbers.examine_for(entry for entry in self._entries if not entry.done)
-            for shape in (shape for part in self._parts.values() if part.entries[1:] for shape in part.shapes):
-                if (shape.writes and shape.is_repeatable) or (shape.kind == "ignore" and not shape.reads):
-                    self._unique_keys[shape.name] = await self._target.unique_keys(shape.name)
+            await self._numbers.examine_for(entry for entry in self._entries if not entry.is_settled)
+            await self._examine()
             while (call := self._next_call()).entries:
                 is_idle, order.outage = False, ""
                 await self._make(call)
         except Outage as outage:
             self._numbers.after_outage()
             order.outage = str(outage)
+        if all(entry.is_settled for entry in self._entries):
+            self._destination.is_searching = False
         takeover.reserve_numbers(self._entries)
         order.end([part.entries for part in self._parts.values()])
         outcomes = [_OK if entry.done else entry.failure or self._otherwise(entry) for entry in self._entries]
@@ -143,20 +152,34 @@ class Delivery:
             except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
                 entry.failure = {"rejected": str(error), "code": "malformed", "permanent": True}
                 return
-            entry.effect = effect_of(entry.sql)
+            entry.effect = effect_with(entry.sql, entry.args)
             if entry.effect is not known:
                 known = entry.effect
                 part.shapes.add(known.shape)
             if entry.event["topic"] in numbered:
                 entry.insert = parse_insert(entry.sql)
 
+    async def _examine(self) -> None:
+        """Asks the target for what decides whether the batch's statements can share a call."""
+        context, shapes = self._context, {shape for part in self._parts.values() for shape in part.shapes}
+        if sum(not entry.is_settled for entry in self._entries) < 2:
+            return
+        repeating = _repeating(self._entries)
+        for name in sorted({shape.name for shape in shapes}):
+            kinds = {shape.kind for shape in shapes if shape.name == name} - {"other"}
+            is_mixed = kinds & {"ignore", "replace"} or (kinds & {"insert", "upsert"} and len(kinds) > 1)
+            if is_mixed or (kinds == {"insert"} and (name in self._target.conflicts or name in repeating)):
+                context.keys[name] = await self._target.key_sets(name)
+        context.only_grows = not any(frees_keys(shape, context.keys.get(shape.name, ())) for shape in shapes)
+        context.raises = any(shape.accumulates for shape in shapes) and await self._target.may_raise()
+
     def _next_call(self) -> Call:
         """The next pending statements, in order, as far as they can share a call."""
-        call = Call(self._unique_keys, self._destination.ordering)
+        call = Call(self._context, self._destination.is_searching)
         reached: dict[str, float] = {}
         for part in self._parts.values():
             entries = part.entries
-            while part.start < len(entries) and entries[part.start].done:
+            while part.start < len(entries) and entries[part.start].is_settled:
                 part.start += 1
             topic, last = entries[0].event["topic"], 0
             if part.start < len(entries) and part.seconds < _BATCH_S / len(self._parts):
@@ -164,7 +187,7 @@ class Delivery:
             reached[topic] = entries[-1].event["seq"]
             for at in range(part.start, len(entries)):
                 entry = entries[at]
-                if entry.done:
+                if entry.done or entry.dropped:
                     continue
                 if entry.failure or part.refusal or entry.event["seq"] > last:
                     reached[topic] = math.inf if entry.failure or part.refusal else entry.event["seq"] - 1
@@ -181,39 +204,52 @@ class Delivery:
         if await self._destination.arrivals.check(entries):
             self._journal.record(entries)
             return
+        if repeated := await self._repair.repeated(entries):
+            settled = [self._settle(entry, {"error": error}) for entry, error in repeated]
+            self._journal.record(entry for entry, _ in repeated)
+            if any(settled):
+                return
         await self._send(call)
-        if entries[-1].done:
+        for entry, rival in call.postponed:
+            if error := self._repair.certain_conflict(entry, rival):
+                self._settle(entry, {"error": error})
+        if dropped := [entry for entry, _ in call.postponed if entry.is_settled]:
+            self._journal.record(dropped)
+        if entries[-1].is_settled:
             self._parts[entries[0].part].seconds += time.monotonic() - began
 
     async def _send(self, call: Call) -> None:
-        sent, statements = call.entries, _statements(call.entries)
+        sent, statements, destination = call.entries, _statements(call.entries), self._destination
         self._note_updates(call)
         # The journal describes the state in case the answer never comes.
-        rebuilt = self._rebuilding(sent)
-        for entry in rebuilt:
-            entry.done, entry.doubtful, entry.checked, entry.rebuilds = False, True, False, True
-        self._journal.record([*rebuilt, *sent], sending=True)
+        self._journal.record(sent, sending=True)
         try:
             results = await self._target.write(statements)
         except Raised as error:
             results, is_known = [{"ok": False, "error": str(error), "code": "exception"}] * len(sent), False
+            destination.is_searching |= not may_be_lost_answer(str(error))
+            if is_definite(str(error)):
+                self._target.raises = self._context.raises = True
         else:
             if len(results) >= len(sent) and all(result.get("ok") for result in results):
-                for entry in (*rebuilt, *sent):
+                for entry in sent:
                     entry.done = True
-                self._journal.record([*rebuilt, *sent])
-                self._destination.call_size = min(self._destination.call_size * 2, _CALL_MAX)
+                self._journal.record(sent)
+                self._context.confirmed.extend(call.statements)
+                destination.call_size = min(destination.call_size * 2, _CALL_MAX)
                 return
             is_known = not any(may_be_lost_answer(error_of(result)) for result in results if not result.get("ok"))
-        for part in self._parts.values():
-            part.start = 0
+            self._target.reports_each |= any(
+                not one.get("ok") and following.get("ok") and sql == next_sql
+                for (one, (sql, _)), (following, (next_sql, _)) in pairwise(zip(results, statements, strict=False))
+            )
+        # If this is interrupted, the journal still says that all of them may have been executed.
         try:
             await self._recover(sent, results, is_known)
-        finally:
-            if any(entry.done or entry.failure for entry in sent) or not any(entry.doubtful for entry in sent):
-                for entry in rebuilt:
-                    entry.done = True
-            self._journal.record([*rebuilt, *sent])
+        except Outage:
+            self._journal.record(sent)
+            raise
+        self._journal.record(sent)
 
     def _note_updates(self, call: Call) -> None:
         changed = call.changed_columns()
@@ -222,56 +258,72 @@ class Delivery:
                 counter, entry.updated = self._journal.counter(entry.insert.name), True
                 counter.updated = sorted(changed[entry.effect.shape.name].union(counter.updated))
 
-    def _rebuilding(self, sent: list[Entry]) -> list[Entry]:
-        """The confirmed statements that have to be repeated if these may have been executed."""
-        has_resets = any(is_reset(shape) for part in self._parts.values() for shape in part.shapes)
-        # Rebuilding would undo the statements that overtook one of these.
-        if not has_resets or any(entry.overtaken for entry in sent):
-            return []
-        found: dict[Entry, None] = {}
-        confirmed: dict[int, list[Entry]] = {}
-        for entry in sent:
-            part = self._parts[entry.part]
-            if not _is_harmless_to_repeat(entry):
-                if entry.part not in confirmed:
-                    confirmed[entry.part] = [earlier for earlier in part.entries if earlier.done]
-                found.update(dict.fromkeys(rebuilding(confirmed[entry.part], entry)))
-        return sorted(found, key=lambda entry: (entry.part, entry.event["seq"]))
-
     async def _recover(self, sent: list[Entry], results: list[Result], is_known: bool) -> None:
         """Handles a call that was not confirmed as a whole. ``is_known`` if no failed statement was executed."""
-        first = next((at for at, result in enumerate(results) if not result.get("ok")), None)
-        if first is None:
+        failures = [at for at, result in enumerate(results) if not result.get("ok")]
+        if not failures:
             self._complete(sent, len(results))
             return
-        entry, result, error = sent[first], results[first], error_of(results[first])
-        # A writer that uses one transaction fails every statement, and an exception names none.
-        is_culprit = len(sent) == 1 or any(result.get("ok") for result in results)
-        is_repeat = is_culprit and self._is_repeat(entry, error)
-        _confirm(sent, results)
+
+        def is_culprit(at: int) -> bool:
+            # A writer that uses one transaction fails every statement, and an exception names none.
+            return len(sent) == 1 or (bool(results[at - 1].get("ok")) if at else len(failures) < len(results))
+
+        is_trusted = is_known and self._target.reports_each
+        left = (at for at in failures if not ((is_trusted or is_culprit(at)) and self._settle(sent[at], results[at])))
+        first = next(left, None)
+        await self._repair.confirm(sent, results)
+        if first is not None and (first == failures[0] or is_culprit(first)):
+            await self._blame(sent, first, results[first], is_known, is_culprit(first))
+            return
+        _note_doubts(sent, is_known, error_of(results[first or failures[0]]))
+        if any(entry.dropped for entry in sent):
+            self._destination.call_size, self._destination.is_searching = _CALL_MAX, False
+        if not all(entry.is_settled for entry in sent):
+            await self._repair.note_conflict(error_of(results[failures[0]]))
+
+    async def _blame(self, sent: list[Entry], at: int, result: Result, is_known: bool, is_culprit: bool) -> None:
+        """Handles the first failure that is not settled, or starts a search for the statement that caused it."""
+        entry, error, destination = sent[at], error_of(result), self._destination
         try:
             await self._target.rule_out_outage(error, entry.args, entry.effect.probe)
         except Outage as outage:
-            is_known = is_known and is_definite(error)
+            is_known, destination.is_searching = is_known and is_definite(error), False
             if not isinstance(outage, Refused):
                 raise
             self._parts[entry.part].refusal, is_culprit = str(outage), False
             self._numbers.forget(entry)
         finally:
             is_known = is_known or (len(sent) == 1 and is_definite(error))
-            for pending in sent:
-                pending.checked = False
-                if not (is_known or pending.done or pending.doubtful):
-                    pending.doubtful, pending.batch_error = True, error
-        self._destination.call_size = 1
-        if is_repeat:
-            entry.done = True
-        elif is_culprit and not is_known and not entry.raised:
+            _note_doubts(sent, is_known, error)
+        destination.call_size = 1
+        if is_culprit and not is_known and not entry.raised:
             # One such failure may be chance.
             entry.raised += 1
-        elif is_culprit:
+        elif is_culprit or await self._repair.note_conflict(error):
+            destination.call_size, destination.is_searching = _CALL_MAX, False
+            if is_culprit:
+                self._fail(entry, result)
+
+    def _settle(self, entry: Entry, result: Result) -> bool:
+        """Settles a failed statement if no retry can help, and later ones need not wait. False otherwise."""
+        error = error_of(result)
+        self._target.conflict_in(error)
+        if self._is_repeat(entry, error):
+            entry.done = True
+        elif self._may_drop(entry) and self._is_bad_row(entry, error):
             self._fail(entry, result)
-            self._destination.call_size = _CALL_MAX
+        return entry.is_settled
+
+    def _may_drop(self, entry: Entry) -> bool:
+        return not (self._journal.is_in_memory or entry.event["topic"] in self._destination.holding)
+
+    def _is_bad_row(self, entry: Entry, error: str) -> bool:
+        """Whether sqloutbox would have ignored the row, or counted it as delivered."""
+        if is_duplicate(error, entry.args):
+            return not _collides(entry, error)
+        is_ignoring = self._journal.has_db_dir and entry.event["topic"] in self._numbers.topics
+        return is_ignoring and is_invalid_row(error, entry.args) and bool(_PLAIN_INSERT.match(entry.sql))
 
     def _complete(self, sent: list[Entry], count: int) -> None:
         """Too few results belong to the first statements. The rest is sent again, unless the target has it."""
@@ -303,7 +355,8 @@ class Delivery:
                     other.number = None
             self._numbers.collided(entry)
             return
-        self._numbers.forget(entry)
+        if not (is_bad_row := self._is_bad_row(entry, error)):
+            self._numbers.forget(entry)
         if entry.number is not None and lacks_column(error):
             entry.number = None
             if entry.collisions:
@@ -314,23 +367,27 @@ class Delivery:
         is_conflict = is_duplicate(error, entry.args) and not _collides(entry, error)
         advice = _UNRECORDED if is_conflict and self._journal.is_in_memory else ""
         entry.failure = {"rejected": error + advice, "code": str(result.get("code") or "writer")}
-        # sqloutbox counted a duplicate as delivered. It is kept as a dead letter, and delays nothing either.
-        if is_conflict or _UNBINDABLE.search(error) or result.get("permanent") is True:
-            entry.failure["permanent"] = True
+        if is_bad_row or _UNBINDABLE.search(error) or result.get("permanent") is True:
+            entry.failure["permanent"], entry.dropped = True, self._may_drop(entry)
 
 
-def _confirm(sent: list[Entry], results: list[Result]) -> None:
-    """Marks the confirmed statements as done, except those that overtook a failed one and are to be repeated."""
-    failed: set[int] = set()
-    for entry, result in zip(sent, results, strict=False):
-        if not result.get("ok"):
-            failed.add(entry.part)
-        elif entry.part in failed and entry.effect.shape.is_repeatable:
-            entry.doubtful = True
-        else:
-            entry.done = True
-    for entry in sent if failed and any(entry.done for entry in sent) else ():
-        entry.overtaken = True
+def _repeating(entries: list[Entry]) -> set[str]:
+    """The tables whose INSERTs may repeat a key, because they repeat their first value but not all others."""
+    tables: set[str] = set()
+    seen: dict[tuple[str, Any], Any] = {}
+    for entry in entries:
+        if cells := entry.effect.cells:
+            value, name = cells[0][1].value(entry.args), entry.effect.shape.name
+            if type(value) in (int, str) and seen.setdefault((name, value), entry.args) != entry.args:
+                tables.add(name)
+    return tables
+
+
+def _note_doubts(sent: list[Entry], is_known: bool, error: str) -> None:
+    for entry in sent:
+        entry.checked = False
+        if not (is_known or entry.is_settled or entry.doubtful):
+            entry.doubtful, entry.batch_error = True, error
 
 
 def _statements(entries: list[Entry]) -> list[tuple[str, Any]]:

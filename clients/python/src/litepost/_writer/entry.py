@@ -45,10 +45,8 @@ class Entry:
     """It lost its number to a similar row, which is its own if their unique keys conflict."""
     updated: bool = False
     """A later statement of its call may have changed its row."""
-    overtaken: bool = False
-    """Its call failed in part, so a later statement may be confirmed."""
     rebuilds: bool = False
-    """It is executed again even if its row is there; see ``call.rebuilding``."""
+    """It overtook a statement that failed, and is executed again even if its row is there."""
     inherited: bool = False
     """sqloutbox may have executed it."""
     history: Literal["fresh", "unproven", "attempted"] = "fresh"
@@ -62,6 +60,13 @@ class Entry:
     """The error that made it doubtful."""
     failure: dict[str, Any] | None = None
     """Its outcome, if it is rejected."""
+    dropped: bool = False
+    """It becomes a dead letter at once, and later statements do not wait for that."""
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it will not be sent again."""
+        return self.done or self.dropped
 
     def reject_as_ambiguous(self) -> None:
         """Makes it a dead letter: executing it may repeat a statement, and skipping it may lose one."""

@@ -91,6 +91,11 @@ class Handover:
             return states
         sql = "SELECT max(at) FROM litepost_audit, json_each(?) WHERE action = 'rewind' AND destination = value"
         rewound_at = max(journal.read_outbox(first, sql, (json.dumps([*names, journal.destination]),)), default=0)
+        if any(state.outcome for state in states.values()):
+            # A replay can keep the event's position.
+            sql = "SELECT max(at) FROM litepost_audit WHERE action IN ('replay in order', 'edit')"
+            since = max([rewound_at, *journal.read_outbox(first, sql)])
+            states = {entry: one if one.at > since else one._replace(outcome=None) for entry, one in states.items()}
         return {entry: state.as_of(rewound_at) for entry, state in states.items()}
 
     @staticmethod

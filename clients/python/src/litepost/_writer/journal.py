@@ -33,6 +33,8 @@ CREATE TABLE IF NOT EXISTS record (
   seqs TEXT NOT NULL, ids TEXT NOT NULL, numbers TEXT NOT NULL, flags TEXT NOT NULL,
   UNIQUE (origin, last, first, digest)
 );
+-- The outcomes of the events that have the flag _DROPPED.
+CREATE TABLE IF NOT EXISTS rejection (origin TEXT, seq INTEGER, outcome TEXT NOT NULL, PRIMARY KEY (origin, seq));
 CREATE TABLE IF NOT EXISTS counter (name TEXT PRIMARY KEY, state TEXT NOT NULL) WITHOUT ROWID;
 -- The topics that this destination takes, and those that another one has ever taken at the same time.
 CREATE TABLE IF NOT EXISTS topic (destination TEXT, name TEXT, PRIMARY KEY (destination, name)) WITHOUT ROWID;
@@ -40,7 +42,9 @@ CREATE TABLE IF NOT EXISTS topic (destination TEXT, name TEXT, PRIMARY KEY (dest
 _RECORDS = (
     "SELECT rowid, origin = :origin, at, seqs, ids, numbers, flags FROM record WHERE last >= :first AND first <= :last"
 )
-_DONE, _DOUBTFUL, _INHERITED, _FAILED, _UPDATED, _REBUILDS, _OVERTAKEN = 1, 2, 4, 8, 16, 32, 64
+_REJECTIONS = "SELECT seq, outcome FROM rejection WHERE origin = :origin AND seq BETWEEN :first AND :last"
+# Version 0.1.2 also wrote 64.
+_DONE, _DOUBTFUL, _INHERITED, _FAILED, _UPDATED, _REBUILDS, _DROPPED = 1, 2, 4, 8, 16, 32, 128
 _PART = attrgetter("part")
 _PRUNE_EVERY = 5_000
 # Pruned events that are still remembered: a power cut can undo the relay's last transactions.
@@ -82,6 +86,8 @@ class State(NamedTuple):
     at: int
     number: int | None
     flags: int
+    outcome: str | None = None
+    """The rejection as JSON, if later statements have not waited for it. Executing it now could undo them."""
 
     @classmethod
     def done(cls, at: int) -> State:
@@ -103,12 +109,13 @@ class State(NamedTuple):
         entry.done, entry.doubtful = bool(flags & _DONE), bool(flags & _DOUBTFUL)
         entry.inherited, entry.failed = bool(flags & _INHERITED), bool(flags & _FAILED)
         entry.updated, entry.rebuilds = bool(flags & _UPDATED), bool(flags & _REBUILDS)
-        entry.overtaken = bool(flags & _OVERTAKEN)
+        if self.outcome:
+            entry.dropped, entry.failure = True, json.loads(self.outcome)
 
 
 def _flags(entry: Entry) -> int:
     flags = entry.doubtful * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED
-    return flags + entry.updated * _UPDATED + entry.rebuilds * _REBUILDS + entry.overtaken * _OVERTAKEN
+    return flags + entry.updated * _UPDATED + entry.rebuilds * _REBUILDS + entry.dropped * _DROPPED
 
 
 class Journal:
@@ -211,13 +218,15 @@ class Journal:
     def states(self, entries: list[Entry]) -> dict[Entry, State]:
         """The last record of each entry that has one. The entries are from one outbox."""
         by_seq = {entry.event["seq"]: entry for entry in entries}
-        records = self._db.execute(
-            _RECORDS if self.is_in_memory else f"{_RECORDS} AND origin = :origin",
-            {"origin": entries[0].origin, "first": min(by_seq), "last": max(by_seq)},
-        ).fetchall()
+        scope = {"origin": entries[0].origin, "first": min(by_seq), "last": max(by_seq)}
+        sql = _RECORDS if self.is_in_memory else f"{_RECORDS} AND origin = :origin"
+        records = self._db.execute(sql, scope).fetchall()
+        outcomes: dict[int, str] = dict(self._db.execute(_REJECTIONS, scope))
         # A rewind may have ended an earlier lease. That withdraws its confirmations, but not its doubts.
         return {
-            by_seq[seq]: State(at, number, flags) if is_current or not flags & _DONE else State(at, None, 0)
+            by_seq[seq]: State(at, number, flags, outcomes.get(seq) if flags & _DROPPED else None)
+            if is_current or not flags & _DONE
+            else State(at, None, 0)
             for _, is_current, at, *columns in sorted(records)
             for seq, id_, number, flags in zip(*map(json.loads, columns), strict=True)
             if seq in by_seq and by_seq[seq].event["id"] == id_
@@ -227,6 +236,7 @@ class Journal:
         """Saves the entries and the counters. With ``sending``, the entries are saved as doubtful."""
         now, extra = time.time_ns() // 1_000_000, _DOUBTFUL * sending
         records: list[tuple[Any, ...]] = []
+        rejections: list[tuple[str, int, str]] = []
         for _, group in groupby(entries, _PART):
             part = list(group)
             seqs, ids = [entry.event["seq"] for entry in part], [entry.event["id"] for entry in part]
@@ -234,10 +244,12 @@ class Journal:
             columns = [json.dumps(column) for column in (seqs, ids, [entry.number for entry in part], flags)]
             digest = blake2b(columns[0].encode(), digest_size=16).digest()
             records.append((part[0].origin, max(seqs), min(seqs), digest, now, *columns))
+            rejections += [(one.origin, one.event["seq"], json.dumps(one.failure)) for one in part if one.dropped]
         counters = [(name, json.dumps(vars(counter))) for name, counter in self._counters.items()]
         self._db.execute(f"PRAGMA synchronous = {'FULL' if sending else 'NORMAL'}")
         with self._db:
             self._db.executemany("INSERT OR REPLACE INTO record VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", records)
+            self._db.executemany("INSERT OR REPLACE INTO rejection VALUES (?, ?, ?)", rejections)
             self._db.executemany("INSERT OR REPLACE INTO counter VALUES (?, ?)", counters)
 
     @property
@@ -280,6 +292,7 @@ class Journal:
                 "AND NOT EXISTS (SELECT 1 FROM json_each(?) WHERE value BETWEEN first AND last)",
                 (entry.origin, oldest - _MARGIN, json.dumps(aside)),
             )
+            self._db.execute("DELETE FROM rejection WHERE origin = ? AND seq < ?", (entry.origin, oldest - _MARGIN))
 
 
 def _try_lock(lock: sqlite3.Connection) -> bool:

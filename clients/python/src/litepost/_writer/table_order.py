@@ -20,7 +20,7 @@ from .entry import Entry
 
 __all__ = ["TableOrder"]
 
-# Twice the relay's longest pause after an outage.
+# Well above the relay's longest pause after an outage.
 _ABSENT_AFTER_S = 60.0
 # A file that was written this recently may be written again within the same modification time.
 _MTIME_STEP_S = 2.0
@@ -79,7 +79,7 @@ class TableOrder:
         for part in parts:
             table = part[0].event["topic"]
             if table in self._ranks:
-                first = next((entry.event["seq"] for entry in part if not entry.done), part[-1].event["seq"] + 1)
+                first = next((entry.event["seq"] for entry in part if not entry.is_settled), part[-1].event["seq"] + 1)
                 self._positions[table] = first - 1
 
     def admitted(self, pending: Entry, last: Entry, reached: Mapping[str, float]) -> float:

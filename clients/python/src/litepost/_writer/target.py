@@ -12,9 +12,10 @@ import logging
 import re
 from collections.abc import Iterable
 from difflib import SequenceMatcher
-from typing import Any
+from typing import Any, NamedTuple
 
 __all__ = [
+    "Conflict",
     "Outage",
     "Raised",
     "Refused",
@@ -24,6 +25,7 @@ __all__ = [
     "integers",
     "is_definite",
     "is_duplicate",
+    "is_invalid_row",
     "logger",
     "may_be_lost_answer",
     "summary",
@@ -35,6 +37,11 @@ Result = dict[str, Any]
 Statement = tuple[str, Any]
 
 _DUPLICATE = re.compile(r"unique constraint|duplicate key|duplicate entry|already exists")
+_SQLITE_CONFLICT = re.compile(r"unique constraint failed: ([^\s.]+)\.(\w+(?:, [^\s.]+\.\w+)*)")
+_INVALID_ROW = re.compile(
+    r"(not null|check) constraint failed|violates (not-null|check) constraint|column '[^']*' cannot be null"
+    r"|doesn't have a default value|check constraint '[^']*' is violated|constraint `[^`]*` failed"
+)
 _STATEMENT = re.compile(
     r"\bconstraint\b|foreign key|not null|cannot be null|duplicate entry|\bsyntax\b|no such (table|column|function)"
     r"|no column named|unknown column|(relation|column|table) .* (does not|doesn't) exist|invalid input|too long"
@@ -57,12 +64,21 @@ _UNREACHABLE = re.compile(
 )
 _NETWORK_WORD = re.compile(r"timed?.?out|connect|reset|unavailable|unreachable|network|socket|\beof\b|\b5\d\d\b")
 _NETWORK_ERRORS = (ConnectionError, TimeoutError, asyncio.TimeoutError)
+_FAILING_QUERY = "SELECT 1 FROM litepost_expected_to_be_missing"
 # The columns of each unique key of a SQLite table. An expression has no name.
 _UNIQUE_KEYS = (
     "SELECT group_concat(name) FROM pragma_table_info(?) WHERE pk > 0 UNION ALL "
     "SELECT (SELECT group_concat(coalesce(name, '')) FROM pragma_index_info(l.name)) FROM pragma_index_list(?) AS l "
     'WHERE l."unique" AND NOT l.partial'
 )
+
+
+class Conflict(NamedTuple):
+    """A SQLite error that names a unique key."""
+
+    table: str
+    key: frozenset[str]
+    error: str
 
 
 class Outage(Exception):
@@ -109,6 +125,11 @@ def is_duplicate(error: str, args: Any = ()) -> bool:
     return bool(_DUPLICATE.search(summary(error, args)))
 
 
+def is_invalid_row(error: str, args: Any = ()) -> bool:
+    """Whether a NOT NULL or CHECK constraint refused the row."""
+    return bool(_INVALID_ROW.search(summary(error, args)))
+
+
 def is_definite(error: str) -> bool:
     """Whether the error is the database's own answer, so that the statement was not executed."""
     return is_duplicate(error) or bool(_STATEMENT.search(summary(error)) or _BUSY.search(summary(error)))
@@ -137,6 +158,33 @@ class Target:
         self._keys: dict[str, list[list[str]]] = {}
         self.answers_queries = False
         """Whether a SELECT has ever succeeded."""
+        self.raises: bool | None = None
+        """Whether the writer raises for a bad statement; ``None`` until that is known."""
+        self.reports_each = False
+        """Whether the writer was seen to give each statement its own result, also after a failure."""
+        self.conflicts: dict[str, Conflict] = {}
+        """The last conflict of each table."""
+
+    def conflict_in(self, error: str) -> Conflict | None:
+        """The conflict that an error reports, unless it is about ``outbox_seq``. It is remembered."""
+        found = _SQLITE_CONFLICT.search(summary(error))
+        if not found or "outbox_seq" in found[2]:
+            return None
+        key = frozenset(column.rpartition(".")[2] for column in found[2].split(", "))
+        conflict = self.conflicts[found[1]] = Conflict(found[1], key, error)
+        return conflict
+
+    async def may_raise(self) -> bool:
+        """Whether a bad statement may hide how far its call came. A query that fails shows it."""
+        if self.raises is None:
+            try:
+                (result,) = await self.write([(_FAILING_QUERY, [])])
+            except (Raised, Outage) as error:
+                # Anything else may be an outage, so the next batch asks again.
+                self.raises = bool(_STATEMENT.search(summary(str(error)))) or None
+            else:
+                self.raises = False if result.get("ok") or not _is_outage(error_of(result)) else None
+        return self.raises is not False
 
     async def write(self, statements: list[Statement]) -> list[Result]:
         """The results of the first statements: at least one, and no more than there are statements."""
@@ -195,6 +243,10 @@ class Target:
             raise Outage(error)
         if is_refused:
             raise Refused(error)
+
+    async def key_sets(self, table: str) -> tuple[frozenset[str], ...]:
+        """The ``unique_keys``, each once."""
+        return tuple(dict.fromkeys(map(frozenset, await self.unique_keys(table))))
 
     async def unique_keys(self, table: str) -> list[list[str]]:
         """The columns of each unique key of a table, in lower case. Only SQLite answers; otherwise there are none."""
