@@ -89,6 +89,10 @@ pub enum RetryHint {
 }
 
 impl Rejection {
+    /// The code of a handler's failure to connect. As a [`RetryHint::Hold`], it costs no attempt for three days.
+    #[doc(hidden)]
+    pub const CONNECT_FAILED: &'static str = "connect_failed";
+
     /// A rejection that the retry policy decides about.
     #[must_use]
     pub fn new(code: impl Into<String>, message: impl Into<String>) -> Self {

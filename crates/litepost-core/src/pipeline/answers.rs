@@ -14,6 +14,9 @@ use crate::{
 /// The error code of a handler that has chosen its own delay, which then replaces the backoff.
 const RETRY_REQUESTED: &str = "retry_requested";
 
+/// How long after an event's first failure a handler's failure to connect costs no attempt.
+const FREE_OUTAGE_MS: i64 = 3 * 86_400_000;
+
 /// What a rejection leads to.
 enum Verdict {
     Dead(DeadReason),
@@ -298,7 +301,14 @@ impl Pipeline {
     }
 
     /// A rejection of an event whose line was blocked before.
-    fn reject_again(&mut self, line: &Line, seq: Seq, rejection: Rejection, now: Now, chance: &mut dyn FnMut() -> f64) {
+    fn reject_again(
+        &mut self,
+        line: &Line,
+        seq: Seq,
+        mut rejection: Rejection,
+        now: Now,
+        chance: &mut dyn FnMut() -> f64,
+    ) {
         let Some(entry) = self.blocked.get(line) else {
             return;
         };
@@ -307,8 +317,13 @@ impl Pipeline {
             return;
         }
         let (attempts, holds) = (entry.row.attempts, entry.holds);
-        let fresh = attempts == 0 && holds == 0;
+        // `holds` is not stored, so after a restart only the code shows that an outage has begun.
+        let fresh = attempts == 0 && holds == 0 && entry.row.error_code.as_deref() != Some(Rejection::CONNECT_FAILED);
         let blocked_at = if fresh { now.wall } else { entry.row.blocked_at };
+        let is_outage = rejection.retry == RetryHint::Hold && rejection.code == Rejection::CONNECT_FAILED;
+        if is_outage && now.wall.since(blocked_at) >= FREE_OUTAGE_MS {
+            rejection.retry = RetryHint::Policy;
+        }
         let verdict = self.judge(&rejection, attempts, holds, now.wall.since(blocked_at), chance);
         let longest = self.longest_ms(&rejection);
         let hold_line = self.holds_key(line, &rejection);

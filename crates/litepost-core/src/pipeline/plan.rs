@@ -11,7 +11,7 @@ use super::types::{
     Action, BlockedLine, BlockedState, DeadLetter, Decisions, Delivery, DeliveryId, DeliveryOrder, Finish, SettlementId,
 };
 use super::{Opening, Phase, Pipeline, Saving};
-use crate::{DeadReason, EventRef, Line, Millis, Now, Seq};
+use crate::{DeadReason, EventRef, Line, Millis, Now, Rejection, Seq};
 
 /// A line that is being released may send at least this many of its events at a time, however many lines are due.
 const RELEASE_AT_ONCE: usize = 64;
@@ -317,7 +317,7 @@ impl Pipeline {
         if letter.reason == DeadReason::Skipped
             && let Some(row) = self.blocked.get(line).map(|entry| &entry.row)
             && row.first == letter.seq
-            && row.attempts > 0
+            && (row.attempts > 0 || row.error_code.as_deref() == Some(Rejection::CONNECT_FAILED))
         {
             letter.attempts = row.attempts;
             letter.error.clone_from(&row.error);

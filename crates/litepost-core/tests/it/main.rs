@@ -8,6 +8,7 @@ mod distant;
 mod hint;
 mod kept;
 mod model;
+mod outage;
 mod poison;
 mod repair;
 mod steps;
