@@ -14,6 +14,7 @@ mod quotation;
 mod recheck;
 mod renewal;
 mod routing;
+mod traceback;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, PoisonError};

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{BlockedState, Settlement};
-use litepost_core::{DeadReason, Event, Line, Millis, Seq, split_traceback};
+use litepost_core::{DeadReason, Event, Line, Millis, Rejection, Seq, split_traceback};
 use litepost_store::lanes::{Lease, Settled};
 
 use super::quotation::PayloadWords;
+use super::traceback;
 use crate::clock;
 use crate::out_of_order::Unrecorded;
 use crate::reader::ReaderHandle;
@@ -25,6 +26,8 @@ enum Kind {
     Rejected,
     /// The destination lacks something, such as a table.
     Missing,
+    /// A handler cannot connect to its service.
+    Outage,
     Dead(DeadReason),
 }
 
@@ -123,8 +126,11 @@ impl FailureLog {
         for (line, row) in &settlement.blocked {
             let is_rejected = row.state == BlockedState::Backoff && row.error.is_some();
             if is_rejected && self.reported.insert(line.clone()) && self.rejections.admits(self.lines_max) {
-                let is_missing = row.attempts == 0 && row.error_code.as_deref() != Some("unavailable");
-                let kind = if is_missing { Kind::Missing } else { Kind::Rejected };
+                let kind = match (row.attempts, row.error_code.as_deref()) {
+                    (1.., _) | (0, Some("unavailable")) => Kind::Rejected,
+                    (0, Some(Rejection::CONNECT_FAILED)) => Kind::Outage,
+                    (0, _) => Kind::Missing,
+                };
                 failures.push(Failure {
                     kind,
                     seq: row.first,
@@ -170,9 +176,9 @@ impl Failure {
     /// Completes it with the failed event. If that could not be read, the error cannot be masked and is left out.
     pub(super) fn about(self, event: Option<&Event>) -> Self {
         let words = event.map(|event| PayloadWords::of(event.payload.bytes()));
-        let masked = self.error.as_deref().zip(words).map(|(error, words)| {
-            let (message, traceback) = split_traceback(error);
-            (words.mask(message), traceback.map(|traceback| words.mask(traceback)))
+        let masked = self.error.as_deref().zip(words).map(|(error, words)| match split_traceback(error) {
+            (message, Some(text)) => (traceback::mask(message, &words), Some(traceback::mask(text, &words))),
+            (message, None) => (words.mask(message), None),
         });
         let (error, traceback) = masked.unzip();
         let event = event.map(|event| (event.id.to_string(), Arc::clone(&event.topic)));
@@ -187,6 +193,15 @@ impl Failure {
             Kind::Rejected => {
                 tracing::warn!(destination, event_id, seq, topic, error, traceback, "event rejected; retrying");
             }
+            Kind::Outage => tracing::warn!(
+                destination,
+                event_id,
+                seq,
+                topic,
+                error,
+                traceback,
+                "the handler cannot connect; retrying for three days without counting attempts"
+            ),
             Kind::Missing => tracing::warn!(
                 destination,
                 event_id,

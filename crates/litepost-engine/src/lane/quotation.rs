@@ -19,7 +19,11 @@ const ENCODED_BYTES: usize = 6_144;
 const FIRST_IDEOGRAPH: char = '\u{2e80}';
 
 /// The words of a payload's values.
-pub(super) struct PayloadWords(HashSet<String>);
+pub(super) struct PayloadWords {
+    words: HashSet<String>,
+    /// In lower case.
+    values: Vec<String>,
+}
 
 impl PayloadWords {
     pub(super) fn of(payload: &[u8]) -> Self {
@@ -29,17 +33,23 @@ impl PayloadWords {
         values.extend(pieces(&text).filter(|piece| piece.starts_with(|c: char| c.is_ascii_digit())).map(str::to_owned));
         values.extend(encodings(&payload[..payload.len().min(ENCODED_BYTES)]));
         let mut words = HashSet::new();
-        for value in values {
-            words.extend(pieces(&unescaped(&value)).filter_map(comparable));
+        for value in &values {
+            words.extend(pieces(&unescaped(value)).filter_map(comparable));
         }
-        Self(words)
+        Self { words, values: values.iter().map(|value| value.to_lowercase()).collect() }
+    }
+
+    /// Whether a value contains all of `text`, in any case.
+    pub(super) fn quotes(&self, text: &str) -> bool {
+        let text = text.to_lowercase();
+        self.values.iter().any(|value| value.contains(&text))
     }
 
     /// Replaces each run of these words in `error` with one mask.
     pub(super) fn mask(&self, error: &str) -> String {
         let (mut masked, mut run_end, mut is_changed) = (String::new(), None, false);
         for piece in pieces(&unescaped(error)) {
-            match comparable(piece).map(|word| self.0.contains(&word)) {
+            match comparable(piece).map(|word| self.words.contains(&word)) {
                 Some(true) => {
                     match run_end {
                         Some(end) => masked.truncate(end),
