@@ -184,6 +184,12 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().and_then(|inner| inner.per_event())
     }
 
+    /// Whether a sink is used again after it has reported an outage, until it [is closed](Sink::is_closed).
+    #[doc(hidden)]
+    fn survives_outages(&self) -> bool {
+        self.wrapped_factory().is_some_and(|inner| inner.survives_outages())
+    }
+
     /// How many batches the destination can be given in one delivery, because it need not wait for the answer to one to send
     /// the next.
     fn batches_at_once(&self) -> usize {

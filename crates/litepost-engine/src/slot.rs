@@ -220,7 +220,8 @@ async fn attempt(
             return Answer { slot, connection: None, id, outcomes, reached: None };
         };
         let failed = outcomes.len() != batch.events.len()
-            || outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)));
+            || (outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)))
+                && !factory.survives_outages());
         let reached = sink.confirmed();
         return Answer { slot, connection: (!failed).then_some(sink), id, outcomes, reached };
     }

@@ -102,6 +102,8 @@ pub(crate) fn build(
         let policy = Policy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
         let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(policy.split().lanes);
         settings.options.insert("workers".into(), workers.into());
+        let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
+        settings.options.insert("detect_outages".into(), has_default_retry.into());
     }
     if target.writer_class.is_some() {
         writer::complete(&mut settings, app, target, context, problems)?;

@@ -73,7 +73,7 @@ pub fn reference() -> String {
         &mut page,
         "Keys of `retry`",
         "Set `retry` at any level, for example `retry = { first = \"1s\", cap = \"1m\" }`. Each key is inherited \
-         separately.",
+         separately. With any of them, a handler's [failure to connect](how-to/handlers.md#outages) counts as an attempt.",
         RetryKeys::KEYS,
     );
     heading(

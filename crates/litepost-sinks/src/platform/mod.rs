@@ -18,6 +18,18 @@ pub(crate) fn own_process_group(command: &mut tokio::process::Command) {
     }
 }
 
+/// Asks the processes in the group of `leader` to end, or kills them. Windows has no such signals.
+pub(crate) fn signal_process_group(leader: u32, kill: bool) {
+    #[cfg(unix)]
+    if let Some(group) = i32::try_from(leader).ok().and_then(rustix::process::Pid::from_raw) {
+        use rustix::process::Signal;
+        // It fails if the group is empty.
+        let _ = rustix::process::kill_process_group(group, if kill { Signal::KILL } else { Signal::TERM });
+    }
+    #[cfg(windows)]
+    let _ = (leader, kill);
+}
+
 /// Opens or creates a file to read, append to and truncate. The caller must seek to the end before it writes.
 pub(crate) fn open_event_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
-use litepost_core::{EventRef, InlineStr, Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, InlineStr, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
 use serde::Deserialize;
@@ -32,6 +32,9 @@ pub(crate) const HANDLER: SinkType = SinkType {
 
 /// How long a call waits for its turn to run alone before it is deferred, so that a stop is not delayed.
 const TURN_WITHIN: Duration = Duration::from_secs(1);
+
+/// An outage replaces only a process of this age, because importing an application is expensive.
+const RESTART_AFTER: Duration = Duration::from_secs(30);
 
 /// Starts the program of the application's own `litepost` package.
 const NODE_HOST: &str = "import('litepost/handler').then(host => host.serve(), error => { \
@@ -72,11 +75,14 @@ struct Options {
     environment: BTreeMap<String, SecretString>,
     /// The most calls at once.
     workers: Option<usize>,
+    /// Whether a failure to connect is an outage. It is not if the user has chosen how to retry.
+    #[serde(default)]
+    detect_outages: bool,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Connection { python, node, interpreter, env, cwd, processes } = settings::connection(settings)?;
-    let Options { mut environment, workers } = settings::options(settings)?;
+    let Options { mut environment, workers, detect_outages } = settings::options(settings)?;
     settings::within([("processes", processes.unwrap_or(1) as u64, None)])?;
     let shared = processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
     let (name, key, form, default, host) = match (python, node) {
@@ -110,9 +116,12 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         arguments,
         env: environment,
         folder: cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd)),
-        options: Hidden::new(
-            serde_json::json!({ "handler": name, "revision": wire::HANDLER_REVISION, "concurrent": shared.is_some() }),
-        ),
+        options: Hidden::new(serde_json::json!({
+            "handler": name,
+            "revision": wire::HANDLER_REVISION,
+            "concurrent": shared.is_some(),
+            "detect_outages": detect_outages,
+        })),
         statements: false,
     };
     let shared = (0..shared.unwrap_or(0)).map(|_| tokio::sync::Mutex::default()).collect();
@@ -168,6 +177,10 @@ impl SinkFactory for Factory {
     fn per_event(&self) -> Option<PerEvent> {
         Some(PerEvent { parallel: 1, limits_time: true })
     }
+
+    fn survives_outages(&self) -> bool {
+        true
+    }
 }
 
 struct Handler {
@@ -190,9 +203,14 @@ impl Handler {
 
     async fn call_in(&self, host: &Host, event: &EventRef) -> Outcome {
         match host.call(event, self.attempt, &self.context.origin, self.context.deadline).await {
+            Reply::Outcome(Outcome::Rejected(rejection))
+                if rejection.code == Rejection::CONNECT_FAILED && rejection.retry == RetryHint::Policy =>
+            {
+                Outcome::Rejected(Rejection { retry: RetryHint::Hold, ..rejection })
+            }
             Reply::Outcome(outcome) => {
                 // The handler may connect to its service only when it is imported.
-                if matches!(outcome, Outcome::Unavailable(_)) {
+                if matches!(outcome, Outcome::Unavailable(_)) && host.age() >= RESTART_AFTER {
                     host.retire();
                 }
                 outcome
@@ -211,7 +229,7 @@ impl Handler {
         }
     }
 
-    /// Uses a process of its own, for as long as the event keeps failing.
+    /// Uses a process of its own, for as long as the event is rejected.
     async fn call_alone(&self, event: &EventRef) -> Outcome {
         let Ok(_turn) = tokio::time::timeout(TURN_WITHIN, self.pool.alone.lock()).await else {
             return Outcome::Deferred;
@@ -220,9 +238,9 @@ impl Handler {
         let late = || Err(Unavailable::new(UnavailableKind::Timeout, "the handler's process did not start in time"));
         let outcome = match started.unwrap_or_else(|_| late()) {
             Ok(host) => self.call_in(&host, event).await,
-            Err(trouble) => Outcome::Unavailable(trouble.unsent()),
+            Err(trouble) => return Outcome::Unavailable(trouble.unsent()),
         };
-        if outcome == Outcome::Delivered {
+        if matches!(outcome, Outcome::Delivered | Outcome::Unavailable(_)) {
             self.pool.interrupted().remove(&event.id);
         }
         outcome

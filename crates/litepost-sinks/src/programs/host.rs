@@ -1,12 +1,13 @@
 //! One process that runs a handler, and its calls in flight.
 //!
 //! A task owns the process. Invariants: a call has an outcome only when it has ended or its process is dead, so a retry never
-//! runs beside it; a retired process takes no new call, and ends after those that are still within their time.
+//! runs beside it; a retired process takes no new call, and ends after those that are still within their time. A
+//! process that has had a timeout, or ends during a call, takes its process group with it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use litepost_core::{EventRef, Outcome, Rejection, TRACEBACK_MARK, Unavailable, split_traceback};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -14,6 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::process::Program;
 use super::{Launch, wire};
+use crate::platform::signal_process_group;
 use crate::sink::SinkContext;
 
 /// How long a cancelled call may take to clean up.
@@ -57,6 +59,9 @@ pub(super) struct Host {
     calls: AtomicU64,
     reloads: watch::Receiver<()>,
     is_retired: Arc<AtomicBool>,
+    started: Instant,
+    /// See [`wire::Ready::confirms_late_calls`].
+    confirms_late_calls: bool,
     /// Whether the process knows [`wire::HANDLER_REVISION`].
     pub(super) is_current: bool,
 }
@@ -65,13 +70,30 @@ impl Host {
     pub(super) async fn start(launch: &Launch, context: &SinkContext) -> Result<Self, Unavailable> {
         let reloads = RELOADS.subscribe();
         let mut program = Program::start(launch, &context.destination)?;
-        let is_current = program.hello(&wire::hello(launch, context)).await? >= wire::HANDLER_REVISION;
+        let group = program.id();
+        let wire::Ready { revision, confirms_late_calls, .. } = program.hello(&wire::hello(launch, context)).await?;
+        let (is_current, started) = (revision >= wire::HANDLER_REVISION, crate::clock::instant());
         let (requests, inbox) = mpsc::unbounded_channel();
         let is_retired = Arc::new(AtomicBool::new(false));
-        let owner =
-            Owner { program, calls: HashMap::new(), outgoing: VecDeque::new(), is_retired: Arc::clone(&is_retired) };
+        let owner = Owner {
+            program,
+            group,
+            has_timed_out: false,
+            calls: HashMap::new(),
+            outgoing: VecDeque::new(),
+            is_retired: Arc::clone(&is_retired),
+        };
         let task = tokio::spawn(owner.run(inbox, reloads.clone()));
-        Ok(Self { requests, task, calls: AtomicU64::new(0), reloads, is_retired, is_current })
+        Ok(Self {
+            requests,
+            task,
+            calls: AtomicU64::new(0),
+            reloads,
+            is_retired,
+            started,
+            confirms_late_calls,
+            is_current,
+        })
     }
 
     /// Whether it takes calls.
@@ -81,6 +103,10 @@ impl Host {
 
     pub(super) fn is_outdated(&self) -> bool {
         self.reloads.has_changed().unwrap_or(false)
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        crate::clock::instant().duration_since(self.started)
     }
 
     /// Whether there has been more than one call.
@@ -108,7 +134,8 @@ impl Host {
         reply
     }
 
-    /// The call has failed even if it returns now: it may have swallowed the cancellation without finishing its work.
+    /// Retires the process. The call has failed even if it returns now, unless the process confirms it: it may have swallowed
+    /// the cancellation without finishing its work.
     async fn cancel(&self, number: u64, mut answer: oneshot::Receiver<Reply>, timeout: Duration) -> Outcome {
         let mut ended = None;
         if self.is_current {
@@ -118,16 +145,16 @@ impl Host {
         let how = if ended.is_some() { "cancelled" } else { "killed" };
         let mut message = format!("the handler was {how} after {timeout:?}; raise `timeout` if it needs longer");
         match ended {
+            Some(Ok(Reply::Outcome(Outcome::Delivered))) if self.confirms_late_calls => return Outcome::Delivered,
             Some(Ok(Reply::Outcome(Outcome::Rejected(rejection)))) => {
                 message
                     .extend(split_traceback(&rejection.message).1.into_iter().flat_map(|text| [TRACEBACK_MARK, text]));
             }
             Some(_) => {}
-            None => {
-                self.send(Request::GiveUp(number));
-                let _ = answer.await;
-            }
+            None => self.send(Request::GiveUp(number)),
         }
+        // The call's children may run until the process has ended.
+        self.requests.closed().await;
         Outcome::Rejected(Rejection::new("timeout", message))
     }
 
@@ -159,30 +186,51 @@ struct Call {
 
 struct Owner {
     program: Program,
+    group: Option<u32>,
+    has_timed_out: bool,
     calls: HashMap<u64, Call>,
     outgoing: VecDeque<u8>,
     is_retired: Arc<AtomicBool>,
 }
 
+/// Also runs when the relay stops at once.
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.signal_children(true);
+    }
+}
+
 impl Owner {
-    async fn run(mut self, inbox: mpsc::UnboundedReceiver<Request>, reloads: watch::Receiver<()>) {
-        let fault = self.serve(inbox, reloads).await.err();
+    /// `inbox` stays open until the process has ended.
+    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Request>, reloads: watch::Receiver<()>) {
+        let fault = self.serve(&mut inbox, reloads).await.err();
         self.is_retired.store(true, Ordering::Relaxed);
         if self.calls.is_empty() {
-            return self.program.close().await;
+            // The host ignores this signal. Python would wait for its children before it exits.
+            self.signal_children(false);
+            self.program.close().await;
         }
+        self.signal_children(true);
+        self.group = None;
         self.program.kill().await;
         let only_cause = fault.filter(|_| self.calls.len() == 1);
-        for call in self.calls.into_values() {
+        for (_, call) in self.calls.drain() {
             let reply = only_cause.clone().map_or(Reply::Interrupted, |fault| Reply::Outcome(Outcome::Rejected(fault)));
             let _ = call.reply.send(reply);
+        }
+    }
+
+    /// After an orderly end, children are left alone, like those of any program.
+    fn signal_children(&self, kill: bool) {
+        if let Some(group) = self.group.filter(|_| self.has_timed_out || !self.calls.is_empty()) {
+            signal_process_group(group, kill);
         }
     }
 
     /// Returns when the process is to end, or with its fault.
     async fn serve(
         &mut self,
-        mut inbox: mpsc::UnboundedReceiver<Request>,
+        inbox: &mut mpsc::UnboundedReceiver<Request>,
         mut reloads: watch::Receiver<()>,
     ) -> Result<(), Rejection> {
         let mut line = Vec::new();
@@ -210,7 +258,11 @@ impl Owner {
                 self.outgoing.extend(wire::call(number, attempt, &event, &origin));
                 self.calls.insert(number, Call { reply, is_given_up: false });
             }
-            Request::Cancel(number) => self.outgoing.extend(wire::cancel(number)),
+            Request::Cancel(number) => {
+                self.is_retired.store(true, Ordering::Relaxed);
+                self.has_timed_out = true;
+                self.outgoing.extend(wire::cancel(number));
+            }
             Request::GiveUp(number) => {
                 self.is_retired.store(true, Ordering::Relaxed);
                 self.calls.entry(number).and_modify(|call| call.is_given_up = true);

@@ -66,8 +66,8 @@ impl Program {
         Ok(Self { name, child, stdin: Some(stdin), stdout: BufReader::new(stdout), last_words })
     }
 
-    /// Says hello and waits for the program to be ready. Returns its [`wire::HANDLER_REVISION`].
-    pub(super) async fn hello(&mut self, line: &[u8]) -> Result<u32, Unavailable> {
+    /// Says hello and waits for the program to be ready.
+    pub(super) async fn hello(&mut self, line: &[u8]) -> Result<wire::Ready, Unavailable> {
         let answer = self.ask(line).await?;
         wire::ready(&answer).map_err(|why| Unavailable::new(UnavailableKind::Connect, self.blame(&why)))
     }
@@ -143,6 +143,11 @@ impl Program {
         } else {
             format!("{} {why}; last output on stderr: {words}", self.name)
         }
+    }
+
+    /// The id of the process and of its group, until it has ended.
+    pub(super) fn id(&self) -> Option<u32> {
+        self.child.id()
     }
 
     /// Ends the process at once.

@@ -91,21 +91,25 @@ struct Greeting {
     error: Option<String>,
 }
 
-#[derive(Deserialize)]
-struct Ready {
+/// What a program says about itself.
+#[derive(Debug, Deserialize)]
+pub(super) struct Ready {
     protocol: u32,
+    /// Its [`HANDLER_REVISION`].
     #[serde(default)]
-    revision: u32,
+    pub(super) revision: u32,
+    /// Whether it answers `ok` to a cancelled call only if the cancellation cannot have cut the call short.
+    #[serde(default)]
+    pub(super) confirms_late_calls: bool,
 }
 
-/// Reads the answer to the first line, and returns the program's [`HANDLER_REVISION`]. The error is the program's own, or
-/// what is wrong with its line.
-pub(super) fn ready(line: &[u8]) -> Result<u32, String> {
+/// Reads the answer to the first line. The error is the program's own, or what is wrong with its line.
+pub(super) fn ready(line: &[u8]) -> Result<Ready, String> {
     let greeting: Greeting = serde_json::from_slice(line)
         .map_err(|error| format!("replied to the hello with {}: {}", shown(line), cut(&error.to_string())))?;
     match greeting {
         Greeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
-        Greeting { ready: Some(Ready { protocol: PROTOCOL, revision }), .. } => Ok(revision),
+        Greeting { ready: Some(ready @ Ready { protocol: PROTOCOL, .. }), .. } => Ok(ready),
         Greeting { ready: Some(Ready { protocol, .. }), .. } => {
             Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
         }
@@ -284,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_program_of_another_version_is_not_spoken_to() {
-        assert_eq!(ready(br#"{"ready":{"protocol":1}}"#), Ok(0));
+        assert_eq!(ready(br#"{"ready":{"protocol":1}}"#).unwrap().revision, 0);
         assert!(ready(br#"{"ready":{"protocol":2}}"#).unwrap_err().contains("version 2"));
         assert_eq!(ready(br#"{"error":"no module named x"}"#).unwrap_err(), "cannot start: no module named x");
         assert!(ready(b"usage: deliver [-h]").unwrap_err().contains("\"usage: deliver [-h]\""));
