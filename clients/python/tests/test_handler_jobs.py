@@ -82,8 +82,8 @@ modes = pytest.mark.parametrize(
 )
 
 
-def until(condition):
-    deadline = time.monotonic() + 100
+def until(condition, seconds=100):
+    deadline = time.monotonic() + seconds
     while not (found := condition()):
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -219,7 +219,7 @@ def test_concurrency_limits_the_calls_of_shared_processes(jobs, function):
 
 
 @modes
-def test_a_timeout_cancels_the_call_and_keeps_the_process(jobs, function, processes):
+def test_a_timeout_cancels_the_call_and_retires_the_process(jobs, function, processes):
     jobs.configure("concurrency = 2", "timeout = '4s'", "max_attempts = 1", processes, function=function)
     # A thread cannot be interrupted inside a blocking call.
     jobs.enqueue("a", "wait" if processes and function == "work" else "block")
@@ -228,7 +228,7 @@ def test_a_timeout_cancels_the_call_and_keeps_the_process(jobs, function, proces
     until(lambda: jobs.delivered() == 1)
     assert jobs.dead() == [("a", "timeout", 1)]
     assert (jobs.keys("finally"), jobs.keys("done")) == (["a", "a"], ["a"])
-    assert len({call[1] for call in jobs.calls("begin")}) == 1
+    assert len({call[1] for call in jobs.calls("begin")}) == 2
     assert "jobs.py" in jobs.cli("dead", "show", "1")
 
 

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from ._handler_fork import exit_if_child, handle_sigterm
 from .handler import Event
 
 
@@ -62,7 +63,7 @@ class Function:
         asyncio.set_event_loop(self.loop)
         self._threads = ThreadPoolExecutor(max_workers=sys.maxsize, thread_name_prefix="handler")
         self._in_main_thread: Cancellation | None = None
-        signal.signal(signal.SIGTERM, self._on_signal)
+        handle_sigterm(self._on_signal)
         self._django_db: Any = None
         if os.environ.get("DJANGO_SETTINGS_MODULE"):
             importlib.import_module("django").setup()
@@ -106,6 +107,15 @@ class Function:
         async with own_thread or contextlib.nullcontext():
             await self._await(result, cancellation)
 
+    def _invoke(self, event: Event) -> object:
+        try:
+            result = self._function(event)
+        except BaseException as error:
+            exit_if_child(error)
+            raise
+        exit_if_child(None)
+        return result
+
     def _call_in_main_thread(self, event: Event, cancellation: Cancellation) -> object:
         thread = threading.get_ident()
         self._in_main_thread = cancellation
@@ -115,7 +125,7 @@ class Function:
                 cancellation.allow(lambda: signal.raise_signal(signal.SIGTERM))
             else:
                 cancellation.allow(lambda: signal.pthread_kill(thread, signal.SIGTERM))
-            return self._function(event)
+            return self._invoke(event)
         finally:
             self._in_main_thread = None
             cancellation.forbid()
@@ -133,7 +143,7 @@ class Function:
         try:
             try:
                 cancellation.allow(lambda: _raise_in_thread(thread, Timeout))
-                return self._function(event), None
+                return self._invoke(event), None
             finally:
                 cancellation.forbid()
                 if cancellation.is_requested:

@@ -11,6 +11,7 @@ import base64
 import contextlib
 import dataclasses
 import json
+import logging
 import math
 import os
 import queue
@@ -20,10 +21,12 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from types import TracebackType
 from typing import IO, Any
 
-from . import _handler_output
+from . import _handler_fork, _handler_output
 from ._handler_function import Cancellation, Function
+from ._handler_outage import is_connect_failure
 from ._handler_output import current_event
 from .handler import Event, Permanent, Retry, Unavailable
 
@@ -53,18 +56,34 @@ def _describe(error: BaseException) -> str:
     return text[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
 
 
-def _traceback(error: BaseException) -> str:
-    """The traceback from the handler's first frame on, with its causes. A long one loses its middle."""
+def _handler_frames(error: BaseException) -> TracebackType | None:
+    """The traceback from the handler's first frame on."""
     start = frames = error.__traceback__
     while frames:
         if frames.tb_frame.f_globals.get("__name__") in (__name__, Function.__module__) and frames.tb_next:
             start = frames.tb_next
         frames = frames.tb_next
-    text = "".join(traceback.format_exception(type(error), error, start)).strip()
+    return start
+
+
+def _traceback(error: BaseException) -> str:
+    """The traceback with its causes. A long one loses its middle."""
+    text = "".join(traceback.format_exception(type(error), error, _handler_frames(error))).strip()
     if len(text) > _TRACEBACK_CHARS_MAX:
         half = _TRACEBACK_CHARS_MAX // 2
         text = f"{text[:half]}\n...\n{text[-half:]}"
     return text.encode(errors="replace").decode()
+
+
+def _log(error: BaseException, name: str) -> None:
+    """Gives the exception to the application's error tracking."""
+    level = logging.WARNING if isinstance(error, Retry | Unavailable) else logging.ERROR
+    details = (type(error), error, _handler_frames(error))
+    # A broken logging handler must not change the outcome.
+    with contextlib.suppress(Exception):
+        # Not created earlier, because `dictConfig` disables the loggers that exist.
+        logger = logging.getLogger(_handler_output.FAILURE_LOGGER)
+        logger.log(level, "the handler %s failed", name, exc_info=details, extra={"event_id": current_event.get()})
 
 
 def _read_event(line: bytes) -> Event:
@@ -80,10 +99,13 @@ def _read_event(line: bytes) -> Event:
 
 
 class _Host:
-    def __init__(self, source: IO[bytes], out: IO[bytes], revision: int) -> None:
+    def __init__(self, source: IO[bytes], out: IO[bytes], options: dict[str, Any]) -> None:
         self._source = source
         self._out = out
-        self._output = _handler_output.install() if revision >= _REVISION else None
+        self._options = options
+        # Whether the relay has ended during a call.
+        self._is_abandoned = False
+        self._output = _handler_output.install() if options.get("revision", 0) >= _REVISION else None
         self._open: dict[int, Cancellation] = {}
         # ``None`` follows the last call.
         self._calls: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
@@ -117,6 +139,11 @@ class _Host:
             task.add_done_callback(tasks.discard)
         await asyncio.gather(*tasks)
 
+    def kill_if_abandoned(self) -> None:
+        """The children of an abandoned call must not run beside its repetition."""
+        if self._is_abandoned:
+            _handler_fork.kill_process_group()
+
     async def _run(self, function: Function, call: _Call) -> None:
         try:
             await function.call_concurrently(_read_event(call.line), call.cancellation)
@@ -129,9 +156,12 @@ class _Host:
         self.send({"ready": {"protocol": _PROTOCOL, "revision": _REVISION}})
 
     def _answer(self, call: _Call, error: BaseException | None) -> None:
+        _handler_fork.exit_if_child(error)
         del self._open[call.number]
         if self._output:
             self._output.flush()
+            if error is not None:
+                _log(error, self._options["handler"])
         outcome = {"ok": True} if error is None else self._failure(error)
         current_event.set(None)
         self.send({"batch": call.number, "outcomes": [outcome]})
@@ -143,6 +173,11 @@ class _Host:
         outcome["permanent"] = isinstance(error, Permanent)
         if isinstance(error, Retry):
             outcome.update(code="retry_requested", retry_after_ms=math.ceil(error.after.total_seconds() * 1000))
+        elif self._options.get("detect_outages") and not outcome["permanent"]:
+            # Inspecting an application's exception runs its code.
+            with contextlib.suppress(Exception):
+                if is_connect_failure(error):
+                    outcome["code"] = "connect_failed"
         if self._output:
             outcome["traceback"] = _traceback(error)
         else:
@@ -163,10 +198,12 @@ class _Host:
             self._take(None)
         finally:
             running = self._open.copy()
+            self._is_abandoned = bool(running)
             with contextlib.suppress(Exception):
                 for cancellation in running.values():
                     cancellation.request()
             time.sleep(_CRASH_GRACE_S if running else _GRACE_S)
+            self.kill_if_abandoned()
             os._exit(1)
 
 
@@ -177,17 +214,21 @@ def main() -> int:
     os.dup2(2, 1)
     sys.stdout = sys.stderr
     options = json.loads(source.readline())["hello"]["options"]
-    host = _Host(source, out, options.get("revision", 0))
+    host = _Host(source, out, options)
+    _handler_fork.release_in_children([source.fileno(), out.fileno()])
     try:
         function = Function(options["handler"])
     except Exception as error:
         sys.stderr.write(traceback.format_exc())
         host.send({"error": f"{options['handler']}: {_describe(error)}"})
         return 1
-    if options.get("concurrent"):
-        function.loop.run_until_complete(host.serve_concurrently(function))
-    else:
-        host.serve(function)
+    try:
+        if options.get("concurrent"):
+            function.loop.run_until_complete(host.serve_concurrently(function))
+        else:
+            host.serve(function)
+    finally:
+        host.kill_if_abandoned()
     return 0
 
 

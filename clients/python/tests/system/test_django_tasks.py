@@ -161,6 +161,14 @@ def test_the_page_from_enqueue_to_execution(tmp_path, program, api, database, re
     assert "Survey" not in output
 
 
+def test_the_exception_of_a_task_is_logged_only_with_its_arguments_masked(project):
+    project.append("shop/jobs.py", "@task\ndef bounce(name):\n    raise ValueError(f'no mailbox for {name}')\n")
+    shell(project, "from shop.jobs import *\nbounce.using(queue_name='mail').enqueue('customer4711')")
+    output = drain(project)
+    assert "ValueError: no mailbox for [payload]" in output
+    assert "customer4711" not in output
+
+
 def test_arguments_retries_and_signals(project):
     code = """
 import asyncio
