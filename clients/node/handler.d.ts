@@ -15,7 +15,10 @@ export interface Event<Payload = unknown> {
   createdAt: number;
   /** One more than the number of failed attempts. Always set by the relay, and not enumerable. */
   attempt?: number;
-  /** Aborted when the call exceeds the destination's `timeout`. Always set by the relay, and not enumerable. */
+  /**
+   * Aborted when the call exceeds the destination's `timeout`; a call that has read it has then failed, even if it returns.
+   * Always set by the relay, and not enumerable.
+   */
   signal?: AbortSignal;
 }
 

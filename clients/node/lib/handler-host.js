@@ -6,6 +6,7 @@ const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const util = require("node:util");
 const { load } = require("./handler-loader.js");
+const { isConnectFailure } = require("./handler-outage.js");
 const { currentEvent, tagOutput } = require("./handler-output.js");
 
 const PROTOCOL = 1;
@@ -69,15 +70,15 @@ function traceback(error) {
 /**
  * @param {Record<string, any>} sent
  * @param {number} attempt
- * @param {AbortController} abort
+ * @param {() => AbortSignal} signal
  * @returns {import("../handler.js").Event}
  */
-function toEvent({ payload_base64: bytes, created_at: createdAt, ...fields }, attempt, abort) {
+function toEvent({ payload_base64: bytes, created_at: createdAt, ...fields }, attempt, signal) {
   const payload = bytes === undefined ? fields.payload : Buffer.from(bytes, "base64");
   const { id, seq, topic, type, key = null, headers = {}, version = null, source = null } = fields;
   const event = { id, seq, topic, key, type, payload, headers, version, source, createdAt };
   // Not enumerable: they describe the call, and a handler may pass the event on.
-  return Object.defineProperties(event, { attempt: { value: attempt }, signal: { get: () => abort.signal } });
+  return Object.defineProperties(event, { attempt: { value: attempt }, signal: { get: signal } });
 }
 
 /** Yields the relay's messages. `readline` would also split at U+2028, which JSON strings may contain. */
@@ -108,14 +109,24 @@ function watchProcess() {
   });
 }
 
+/** Kills this process with its children, if it leads their group. */
+function killProcessGroup() {
+  try {
+    process.kill(-process.pid, "SIGKILL");
+  } catch {
+    // A wrapper leads the group, or this is Windows.
+  }
+}
+
 /** @typedef {(error: unknown) => string | undefined} OutcomeOf the outcome that an error asks for */
 
 /**
  * @param {any} error
  * @param {OutcomeOf} outcomeOf
- * @param {boolean} withTraceback
+ * @param {{ revision?: number, detect_outages?: boolean }} options the relay's
  */
-function failure(error, outcomeOf, withTraceback) {
+function failure(error, outcomeOf, { revision = 0, detect_outages: detectsOutages }) {
+  const withTraceback = revision >= REVISION;
   const [why, outcome] = [describe(error), outcomeOf(error)];
   if (outcome === "unavailable") return { unavailable: why };
   const stack = traceback(error);
@@ -125,6 +136,7 @@ function failure(error, outcomeOf, withTraceback) {
     code: error instanceof Error ? String(error.name).toWellFormed() : "Error",
     permanent: outcome === "permanent",
     ...(outcome === "retry" && { code: "retry_requested", retry_after_ms: Math.ceil(error.afterMs) }),
+    ...(detectsOutages && !outcome && isConnectFailure(error) && { code: "connect_failed" }),
     ...(withTraceback && { traceback: stack }),
   };
 }
@@ -138,14 +150,15 @@ async function serve(outcomeOf) {
   const send = (/** @type {object} */ message) => write(`${JSON.stringify(message)}\n`);
   watchProcess();
   const incoming = messages();
-  const { handler: name, revision = 0 } = (await incoming.next()).value.hello.options;
+  const { options } = (await incoming.next()).value.hello;
+  const { handler: name, revision = 0 } = options;
   if (revision >= REVISION) tagOutput();
   const handler = await load(name).catch((error) => {
     console.error(traceback(error));
     console.error(describe(error));
     send({ error: `${name}: ${describe(error)}` });
   });
-  if (handler) send({ ready: { protocol: PROTOCOL, revision: REVISION } });
+  if (handler) send({ ready: { protocol: PROTOCOL, revision: REVISION, confirms_late_calls: true } });
   /** @type {Map<number, AbortController>} */
   const open = new Map();
   for await (const { batch, attempt = 1, events, cancel } of incoming) {
@@ -154,12 +167,19 @@ async function serve(outcomeOf) {
       continue;
     }
     const abort = new AbortController();
+    let hasReadSignal = false;
+    const signal = () => {
+      hasReadSignal = true;
+      return abort.signal;
+    };
     const call = async () => {
       try {
-        await handler(toEvent(events[0], attempt, abort));
+        await handler(toEvent(events[0], attempt, signal));
+        // A function that knows of the abort may have returned without finishing its work.
+        if (hasReadSignal) abort.signal.throwIfAborted();
         return { ok: true };
       } catch (error) {
-        return failure(error, outcomeOf, revision >= REVISION);
+        return failure(error, outcomeOf, options);
       }
     };
     open.set(batch, abort);
@@ -169,7 +189,11 @@ async function serve(outcomeOf) {
     });
   }
   for (const abort of open.values()) abort.abort();
-  if (open.size > 0) await sleep(CRASH_GRACE_MS);
+  if (open.size > 0) {
+    // The children of these calls must not run beside their repetition.
+    process.on("exit", killProcessGroup);
+    await sleep(CRASH_GRACE_MS);
+  }
   // The application may hold connections open.
   process.exit(0);
 }

@@ -3,10 +3,15 @@
 
 const assert = require("node:assert/strict");
 const { spawnSync } = require("node:child_process");
+const { once } = require("node:events");
 const fs = require("node:fs");
+const http = require("node:http");
+const net = require("node:net");
 const os = require("node:os");
 const path = require("node:path");
 const { test } = require("node:test");
+const { inspect } = require("node:util");
+const { isConnectFailure } = require("../lib/handler-outage.js");
 
 const BIN = path.resolve(process.env.LITEPOST_BIN ?? path.join(__dirname, "../../../target/debug/litepost"));
 
@@ -25,6 +30,10 @@ function handle(event) {
     case "retry": if (event.attempt < 2) throw new Retry(0); break;
     case "cause": throw new Error("outer", { cause: (function connect() { return new Error("inner"); })() });
     case "warn": console.warn("careful", event.key); break;
+    case "fork": return new Promise((resolve, reject) => {
+      fs.writeFileSync("child.cjs", "process.send(1, () => process.exit())");
+      child.fork("child.cjs").on("message", resolve).on("error", reject);
+    });
     case "stray": Promise.reject(new Error("stray")); break;
     case "print":
       process.stdout.write("{}");
@@ -36,6 +45,13 @@ async function handleAsync(event) {
   await new Promise((resolve) => setTimeout(resolve, 1));
   handle(event);
 }
+async function late(event) {
+  handle(event);
+  if (event.payload === "reads") event.signal.throwIfAborted();
+  if (event.payload === "child") child.spawn("sh", ["-c", "sleep 5; touch survived"], { stdio: "ignore" });
+  await new Promise((resolve) => setTimeout(resolve, 3500));
+}
+const call = (event) => fetch(event.payload);
 const arrived = [];
 async function meet(event) {
   try {
@@ -50,7 +66,7 @@ async function meet(event) {
 `;
 const MODULES = {
   "work.mjs": `import fs from "node:fs"; import child from "node:child_process";
-    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, meet };`,
+    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, meet, late, call };`,
   "work.cjs": `const fs = require("node:fs"), child = require("node:child_process");
     const { Permanent, Retry, Unavailable } = require("litepost/handler"); ${BODY}
     module.exports = Object.freeze({ handle, handleAsync });`,
@@ -89,6 +105,7 @@ function site(t, handler, events, keys = "", node = process.execPath) {
   return {
     file,
     litepost,
+    sql,
     received,
     calls: () => received().map((event) => event.payload),
     dead: () => sql("SELECT error_code, reason, attempts FROM litepost_dead ORDER BY seq"),
@@ -162,6 +179,75 @@ test("an outage costs no attempt", (t) => {
   for (let run = 0; run < 3; run++) assert.match(app.drain(), /the mail server is \[payload\]/);
   fs.rmSync(app.file("down"));
   assert.match(app.drain(), /1 delivered, 0 dead/);
+});
+
+test("a late call is delivered unless it has read its signal, and its children end", (t) => {
+  const events = ["child", "reads"].map((payload) => [payload, payload]);
+  const app = site(t, "./work.mjs:late", events, 'timeout = "3s"\nconcurrency = 2');
+  app.drain();
+  assert.deepEqual(app.calls().sort(), ["child", "reads", "reads"]);
+  assert.deepEqual(app.dead(), ["timeout|max_attempts|2"]);
+  assert.ok(!fs.existsSync(app.file("survived")));
+});
+
+test("a handler can fork", (t) => {
+  assert.match(site(t, "./work.mjs:handle", [["a", "fork"]]).drain(), /1 delivered, 0 dead/);
+});
+
+/** A server on the loopback address that treats each connection with `onConnection`, and its URL. */
+async function listen(onConnection) {
+  const server = net.createServer(onConnection).listen(0, "127.0.0.1");
+  await once(server, "listening");
+  return [server, `http://127.0.0.1:${server.address().port}/`];
+}
+
+test("only a failure before the connection is an outage", async () => {
+  const clients = [
+    (url) => fetch(url, { signal: AbortSignal.timeout(500) }),
+    (url) => once(http.get(url, { signal: AbortSignal.timeout(500) }), "response"),
+  ];
+  const states = {
+    refusing: undefined,
+    silent: (socket) => socket.on("error", () => {}).unref(),
+    resetting: (socket) => socket.once("data", () => socket.resetAndDestroy()),
+  };
+  for (const [state, onConnection] of Object.entries(states)) {
+    const [server, url] = await listen(onConnection);
+    if (state === "refusing") server.close();
+    const errors = await Promise.all(clients.map((client) => client(url).then(assert.fail, (error) => error)));
+    server.close();
+    for (const error of [...errors, new Error("wrapped", { cause: new AggregateError(errors) })]) {
+      assert.equal(isConnectFailure(error), state === "refusing", `${state}: ${error}`);
+    }
+  }
+  const circular = new Error("circular");
+  circular.cause = circular;
+  for (const [error, isOutage] of [
+    [{ code: "EDNS", syscall: "getaddrinfo" }, true],
+    [{ code: "ETIMEDOUT", syscall: "connect" }, true],
+    [{ code: "ETIMEDOUT", syscall: "read" }, false],
+    [{ code: "ETIMEDOUT", message: "Connection timeout" }, true],
+    [{ code: "ETIMEDOUT", message: "Timeout" }, false],
+    [{ cause: { code: "UND_ERR_CONNECT_TIMEOUT" } }, true],
+    [{ errors: [{ code: "ECONNREFUSED" }, { code: "ECONNRESET" }] }, false],
+    [circular, false],
+  ]) {
+    assert.equal(isConnectFailure(error), isOutage, inspect(error));
+  }
+});
+
+test("a refused connection counts as an attempt only with retry settings", async (t) => {
+  const [server, url] = await listen();
+  server.close();
+  const app = site(t, "./work.mjs:call", [["a", url]]);
+  const config = fs.readFileSync(app.file("litepost.toml"), "utf8");
+  fs.writeFileSync(app.file("litepost.toml"), config.replace(/retry = .*/, ""));
+  app.litepost("run", "--until-idle");
+  assert.deepEqual(app.sql("SELECT error_code, attempts FROM litepost_blocked"), ["connect_failed|0"]);
+  fs.writeFileSync(app.file("litepost.toml"), config);
+  app.litepost("retry", "shop.work");
+  app.drain();
+  assert.deepEqual(app.dead(), ["TypeError|max_attempts|2"]);
 });
 
 test("check --connect reports a bad name or a missing package", (t) => {
