@@ -253,7 +253,6 @@ fn configuration(answers: &Answers) -> String {
          \n\
          retain = \"1d\"                    # how long delivered events stay in the log\n\
          # batch_size = 500               # maximum events per batch\n\
-         # max_attempts = 10              # attempts before a rejected event becomes a dead letter\n\
          \n\
          [app.{app}.sink.{name}]\n\
          type = \"{kind}\"\n\

@@ -11,12 +11,19 @@ const PYTHON_SOURCE: &str = r#"from litepost.handler import Event
 def handle(event: Event) -> None:
     """Runs after the commit, at least once per event. If it raises, the event is retried."""
     print("handling", event.topic, event.key)
+    # A failure to connect uses up no attempts. Report an API's own outage like this:
+    #     from litepost.handler import Unavailable
+    #     if response.status_code == 503:
+    #         raise Unavailable("the API is down")
 "#;
 
 const NODE: &str = "./handlers.mjs:handle";
 const NODE_SOURCE: &str = r#"/** Runs after the commit, at least once per event. If it throws, the event is retried. */
 export async function handle(event) {
   console.log("handling", event.topic, event.key);
+  // A failure to connect uses up no attempts. Report an API's own outage like this:
+  //   import { Unavailable } from "litepost/handler";
+  //   if (response.status === 503) throw new Unavailable("the API is down");
 }
 "#;
 
