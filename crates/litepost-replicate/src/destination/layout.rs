@@ -122,6 +122,11 @@ impl Layout {
         self.stored.as_ref().filter(|_| !self.was_reset).unwrap_or(&self.record).hold(engine, &self.name)
     }
 
+    /// Whether another copy of the source has filled the table.
+    fn has_other_epoch(&self) -> bool {
+        self.recorded.as_ref().is_some_and(|own| !own.cut_over && own.epoch.is_some() && own.epoch != self.record.epoch)
+    }
+
     fn lacks_source_key(&self, engine: &Engine) -> bool {
         self.existing.as_ref().is_some_and(|existing| {
             let is_key = |name: &&str| existing.column(engine, name).is_some_and(|column| column.is_key);
@@ -203,11 +208,8 @@ pub(super) fn read(
     names.extend(gone.iter().map(|(name, _)| name.as_str()));
     let mut existing = existing::read(session, &names)?;
     let previous = |table: &Table, column: &Column| {
-        records
-            .get(&engine.fold_table(engine.shorten(&table.name)))?
-            .types
-            .get(&engine.column_name(&column.name))
-            .cloned()
+        let record = records.get(&engine.fold_table(engine.shorten(&table.name)))?;
+        record.types.get(&engine.column_name(&column.name)).cloned()
     };
     let map = TypeMap { engine: &engine, schema, previous: &previous };
     let (mut layouts, mut holders) = (Layouts::default(), Vec::new());
@@ -229,18 +231,14 @@ pub(super) fn read(
         }
         let mut layout = complete(start(&map, table, name, owner, found, record), &map, &allowed.time_zones)?;
         layout.stored = stored.cloned();
-        // Another copy of the source has written it. Without a position, every table is copied anyway.
-        let is_foreign = |record: &Record| !record.cut_over && record.epoch.is_some_and(|epoch| epoch != owner.epoch);
-        layout.is_stale |= allowed.has_position && layout.recorded.as_ref().is_some_and(is_foreign);
+        // Without a position, every table is copied anyway.
+        layout.is_stale |= allowed.has_position && layout.has_other_epoch();
         freeze(&mut layout, schema.overwrite, allowed);
         layout.may_clear |= schema.overwrite && holder != Holder::Free;
-        for (at, field) in layout.fields.iter_mut().enumerate() {
-            if allowed.rounding {
-                field.codec.allow_rounding();
-            }
-            let present = layout.existing.as_ref().and_then(|existing| existing.column(&engine, &field.name));
-            layouts.refusals.extend(unusable_type(&engine, table, at, field, present));
+        if allowed.rounding {
+            layout.fields.iter_mut().for_each(|field| field.codec.allow_rounding());
         }
+        layouts.refusals.extend((0..layout.fields.len()).filter_map(|at| unusable_type(&engine, &layout, at)));
         layouts.tables.insert(table.name.clone(), layout);
     }
     let (refusals, replaced) = ownership::judge(&holders, schema, allowed.yields);
@@ -397,13 +395,9 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -
     Ok(Field { name, sql_type, codec, is_key, generated: present.is_some_and(|present| present.generated), change })
 }
 
-fn unusable_type(
-    engine: &Engine,
-    table: &Table,
-    at: usize,
-    field: &Field,
-    present: Option<&Present>,
-) -> Option<Refusal> {
+fn unusable_type(engine: &Engine, layout: &Layout, at: usize) -> Option<Refusal> {
+    let (table, field) = (&layout.source, &layout.fields[at]);
+    let present = layout.existing.as_ref().and_then(|existing| existing.column(engine, &field.name));
     let (column, kind) = (format!("{}.{}", table.name, table.columns[at].name), field.codec.kind);
     if kind == Kind::Lossy || (field.is_key && !kind.can_be_key()) {
         let message = format!("the type {} cannot hold {column} exactly", field.sql_type);

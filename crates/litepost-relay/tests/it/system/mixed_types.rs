@@ -136,8 +136,10 @@ async fn in_mysql() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_sessions_have_the_collation_of_a_utf8mb4_database() {
     let target = Target::mysql();
-    let insert =
-        Statement::new("INSERT INTO stock VALUES (?, collation(CAST(1 AS CHAR)))", vec![Value::Text("📮".into())]);
+    let insert = Statement::new(
+        "INSERT INTO stock VALUES (?, collation(CAST(1 AS CHAR)))",
+        vec![Value::Text("\u{1f4ee}".into())],
+    );
     for (database, session) in [
         ("utf8mb4_0900_ai_ci", "utf8mb4_0900_ai_ci"),
         ("utf8mb4_unicode_ci", "utf8mb4_unicode_ci"),
@@ -148,6 +150,6 @@ async fn mysql_sessions_have_the_collation_of_a_utf8mb4_database() {
         ));
         assert_eq!(deliver(connect(&target).await.as_mut(), std::slice::from_ref(&insert)).await, [true]);
         let rows = target.rows("SELECT a, b FROM stock");
-        assert!(rows.starts_with(&format!("📮|{session}")), "{database}: {rows}");
+        assert!(rows.starts_with(&format!("\u{1f4ee}|{session}")), "{database}: {rows}");
     }
 }
