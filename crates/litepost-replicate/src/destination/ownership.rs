@@ -1,6 +1,6 @@
 //! Decides whose a target table is, and whether a replica may fill it.
 //!
-//! Invariant: `--overwrite` is never suggested while it would replace a table that another source fills.
+//! Invariant: `--overwrite` is never suggested for a table that another source fills, unless that has taken it from this one.
 
 use super::existing::Existing;
 use super::layout::Layout;
@@ -113,7 +113,10 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) 
     if schema.overwrite && !(yields && others.is_some()) {
         return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
     }
-    let hint = if others.is_some() {
+    let hint = if others.is_some() && yields {
+        "it has taken the table from this replica; give one of them another database or schema, or stop the other and \
+         start this one again with --overwrite"
+    } else if others.is_some() {
         "use another database or schema, or leave these tables out; drop them only if nothing uses them any more; \
          if this file filled them before a --remove, see \"Remove a replica\" in the manual"
     } else {
