@@ -238,6 +238,16 @@ fn a_schedule_is_kept_and_a_backoff_is_dropped() {
 }
 
 #[test]
+fn a_due_time_is_read_with_any_usual_offset() {
+    let rows = "INSERT INTO outbox (due_at) VALUES ('2999-06-01T09:00:00+02:00'), ('2999-06-01T09:00:00.000000+0200'), \
+        ('2999-06-01 09:00:00+02'), ('2999-06-01 07:00:00 UTC'), ('2999-06-01 04:00:00 -0300 -03 m=+1.5')";
+    let (_place, app) = taken_over(&format!("{}; {rows}", TABLE.replace("deliver_after", "due_at")));
+    app.execute_batch(rows).unwrap();
+    let sql = "SELECT count(*) FROM litepost_outbox WHERE deliver_after = unixepoch('2999-06-01 07:00:00') * 1000";
+    assert_eq!(number(&app, sql), 10);
+}
+
+#[test]
 fn a_guessed_due_time_that_is_unreadable_or_the_creation_time_delays_nothing() {
     let (place, _app) = taken_over(
         "CREATE TABLE outbox (id, topic, payload, status, created_at, run_at); INSERT INTO outbox VALUES \

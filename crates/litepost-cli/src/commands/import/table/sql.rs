@@ -58,9 +58,16 @@ fn millis(value: &str) -> String {
     if value == "NULL" {
         return value.to_owned();
     }
+    // SQLite reads only `+02:00` and `Z`. Libraries also write `+0200`, `+02`, `UTC`, and Go's `+0200 CEST`.
+    let other_offset = format!(
+        "(SELECT julianday(substr({value}, 1, length({value}) - length(litepost_zone)) || CASE \
+           WHEN litepost_zone GLOB '[+-][0-9][0-9][0-9][0-9]*' THEN substr(litepost_zone, 1, 3) || ':' || substr(litepost_zone, 4, 2) \
+           WHEN litepost_zone GLOB '[+-][0-9][0-9]' THEN litepost_zone || ':00' WHEN litepost_zone = 'UTC' THEN 'Z' END) \
+         FROM (SELECT ltrim(substr({value}, 20), '.0123456789 ') AS litepost_zone))"
+    );
     format!(
         "CAST(0.5 + CASE WHEN {value} GLOB '*[^0-9.e+]*' OR {value} = '' OR typeof({value}) = 'real' AND {value} BETWEEN 2.4e6 AND 2.5e6 \
-           THEN (julianday({value}) - 2440587.5) * 86400000.0 WHEN {value} + 0 < 1e11 THEN {value} * 1000 \
+           THEN (coalesce(julianday({value}), {other_offset}) - 2440587.5) * 86400000.0 WHEN {value} + 0 < 1e11 THEN {value} * 1000 \
          WHEN {value} + 0 < 1e14 THEN {value} WHEN {value} + 0 < 1e17 THEN {value} / 1000 ELSE {value} / 1000000 END AS INTEGER)"
     )
 }
