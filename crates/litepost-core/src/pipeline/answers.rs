@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::repair::EarlyRetry;
 use super::slots::InFlight;
-use super::suspect::Blame;
+use super::suspect::{Blame, is_throttled};
 use super::types::{BlockedLine, BlockedState, DeadLetter, DeliveryId, DeliveryOrder, OnDead};
 use super::{Phase, Pipeline};
 use crate::{
@@ -39,6 +39,8 @@ impl Pipeline {
         self.last_activity = now.mono;
         let mut outcomes = checked(outcomes, delivery.events.len(), self.may_defer_all);
         delivery.events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
+        let was_early_probe = self.breaker.is_early_probe(id);
+        let has_own_delay = matches!(&outcomes[..], [Outcome::Unavailable(trouble)] if is_throttled(trouble));
         let blame = self.blame(slot, &delivery, &mut outcomes, now);
         let InFlight { order, events, .. } = delivery;
         let (hash, is_unsent) =
@@ -58,7 +60,9 @@ impl Pipeline {
             }
             DeliveryOrder::OutOfOrder => {
                 let repairs = self.repairs_in(&events, &outcomes);
-                self.out_of_order(slot, events, outcomes, &mut outage, now, chance);
+                // Without jitter, only the delay from `throttle.rs` remains of the retry policy's backoff.
+                let mut jitter = || if has_own_delay { 0.0 } else { chance() };
+                self.out_of_order(slot, events, outcomes, &mut outage, now, &mut jitter);
                 self.slots[slot].due.advance(hash);
                 for error_code in repairs {
                     self.repaired(error_code, now);
@@ -78,9 +82,10 @@ impl Pipeline {
         } else {
             self.breaker.answered(id, outage.as_ref(), now.mono, chance());
         }
+        self.set_throttled_aside(was_early_probe, now);
     }
 
-    fn in_order(
+    pub(super) fn in_order(
         &mut self,
         slot: usize,
         events: Vec<EventRef>,

@@ -3,6 +3,7 @@
 //! Called by the pipeline with every answer of the sink. Invariant: unless it is closed, only probes are
 //! delivered: one at a time, or one a second where a slow call must not delay others.
 
+use super::suspect::is_throttled;
 use super::types::{DeliveryId, Health};
 use crate::{BreakerPolicy, Millis, Unavailable, UnavailableKind};
 
@@ -79,6 +80,10 @@ impl Breaker {
         matches!(self.health, Health::Open { until, .. } if now < until) && self.busy_until(now).is_none()
     }
 
+    pub(super) fn is_probe(&self, id: DeliveryId) -> bool {
+        self.probes.iter().any(|probe| probe.id == id)
+    }
+
     pub(super) fn is_early_probe(&self, id: DeliveryId) -> bool {
         self.probes.iter().any(|probe| probe.id == id && probe.is_early)
     }
@@ -118,14 +123,19 @@ impl Breaker {
         self.failures = self.failures.saturating_add(1);
         self.kind = trouble.kind;
         let pause = self.policy.pause_ms(self.failures, trouble.retry_after_ms, chance);
-        self.health = Health::Open { until: now.plus(pause), kind: trouble.kind, error: trouble.message.clone() };
+        let until = match self.health {
+            // An early probe must not shorten the pause that the destination has asked for.
+            Health::Open { until, .. } if is_throttled(trouble) => until.max(now.plus(pause)),
+            _ => now.plus(pause),
+        };
+        self.health = Health::Open { until, kind: trouble.kind, error: trouble.message.clone() };
     }
 
     /// Called once per answered delivery.
     pub(super) fn answered(&mut self, id: DeliveryId, unavailable: Option<&Unavailable>, now: Millis, chance: f64) {
         let probe = self.take_probe(id);
         match (unavailable, &self.health) {
-            (Some(trouble), _) if probe.is_some() && trouble.retry_after_ms.is_some() => {
+            (Some(trouble), _) if probe.is_some() && (trouble.retry_after_ms.is_some() || is_throttled(trouble)) => {
                 self.open(trouble, now, chance);
             }
             // Several slots run into the same outage: it counts once.

@@ -30,6 +30,7 @@ mod scout;
 mod search;
 mod slots;
 mod suspect;
+mod throttle;
 mod types;
 mod unsaved;
 mod workers;
@@ -103,6 +104,7 @@ pub struct Pipeline {
     saved_at: Millis,
     breaker: Breaker,
     suspects: Suspects,
+    throttle: throttle::Throttle,
     scout: Scout,
     /// Error codes of held lines that went through, until the driver takes them.
     repairs: Vec<String>,
@@ -182,6 +184,7 @@ impl Pipeline {
             saved_at: now.mono,
             breaker: Breaker::new(config.breaker),
             suspects,
+            throttle: throttle::Throttle::default(),
             scout: Scout::default(),
             repairs: Vec::new(),
             probe_from: 0,

@@ -58,7 +58,7 @@ impl Pipeline {
 
     fn may_scout(&self) -> bool {
         self.is_window_full()
-            && self.suspects.is_searching()
+            && (self.suspects.is_searching() || (self.throttle.has_probed && self.suspects.early_probes > 0))
             && *self.breaker.health() != Health::Closed
             && self.scout.sent.is_none()
             && self.acked_above.as_slice().len() <= self.config.ranges_max

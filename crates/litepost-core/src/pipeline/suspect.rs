@@ -26,7 +26,7 @@ const CREDIT_MIN: usize = 8;
 /// The same, however many lines are known to fail.
 const CREDIT_MAX: usize = 256;
 /// The error code of a line that was set aside.
-const UNANSWERED: &str = "unavailable";
+pub(super) const UNANSWERED: &str = "unavailable";
 
 /// What is known about events that made the destination unavailable.
 #[derive(Debug, Default)]
@@ -124,6 +124,17 @@ impl Suspects {
         self.lines.remove(&hash);
     }
 
+    /// The event was throttled alone, so it gets no early probe.
+    pub(super) fn note_throttled(&mut self, hash: u64, seq: Seq) {
+        self.lines.insert(hash, Suspect { seq, answers: self.answers, failures: 1, retry_at: None });
+    }
+
+    /// A delivery was throttled. Only probes count towards a search, so that the first one repeats a throttled event.
+    pub(super) fn throttled(&mut self, is_probe: bool) {
+        (self.failing, self.credit) = (true, 0);
+        self.streak = self.streak.saturating_add(u32::from(is_probe));
+    }
+
     /// Each line known to fail makes it likelier that the next failure is an event's, too. Suspects count only after one
     /// was confirmed, because an outage leaves many.
     fn renew_credit(&mut self) {
@@ -143,6 +154,11 @@ pub(super) fn is_aside(row: &BlockedLine) -> bool {
 /// Whether an event can have caused it.
 fn can_be_its_own(trouble: &Unavailable) -> bool {
     !trouble.unsent && !matches!(trouble.kind, UnavailableKind::Throttled | UnavailableKind::Fenced)
+}
+
+/// Whether the destination itself has throttled a request.
+pub(super) fn is_throttled(trouble: &Unavailable) -> bool {
+    trouble.kind == UnavailableKind::Throttled && !trouble.unsent
 }
 
 fn is_answer(outcome: &Outcome) -> bool {
@@ -170,11 +186,15 @@ impl Pipeline {
         if outcomes.iter().any(is_answer) {
             self.suspects.blamed = self.suspects.blamed.saturating_sub(usize::from(was_aside));
             self.note_answer(events, outcomes);
+            self.throttle.answered();
         }
         let Some(trouble) = troubles(outcomes).next().cloned() else {
             self.slots[slot].widen(order, events);
             return Blame::Destination;
         };
+        if troubles(outcomes).all(is_throttled) {
+            return self.blame_throttled(slot, delivery, outcomes, trouble, now);
+        }
         if !troubles(outcomes).all(can_be_its_own) {
             self.suspects.early_probes = 0;
             self.suspects.credit = 0;

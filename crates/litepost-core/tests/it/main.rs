@@ -12,6 +12,7 @@ mod outage;
 mod poison;
 mod repair;
 mod steps;
+mod throttle;
 mod time;
 mod wishes;
 mod words;

@@ -120,7 +120,8 @@ impl Destination {
             && poison.times > 0
         {
             poison.times -= 1;
-            let Some(retry) = poison.retry else { return unavailable(UnavailableKind::Server) };
+            let kind = if seq % 2 == 0 { UnavailableKind::Server } else { UnavailableKind::Throttled };
+            let Some(retry) = poison.retry else { return unavailable(kind) };
             let mut rejection = Rejection::new("23505", "refused");
             rejection.retry = retry;
             return Outcome::Rejected(rejection);
