@@ -49,6 +49,7 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
 /// What is wrong with a target beside its connection.
 pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) {
     super::events_table::check(target, problems);
+    super::webhook::check_headers(target, problems);
     if target.takes_statements() {
         tables(target, problems);
     } else {

@@ -35,6 +35,7 @@ mod secrets;
 mod spec;
 mod values;
 mod variables;
+mod webhook;
 mod words;
 mod writer;
 

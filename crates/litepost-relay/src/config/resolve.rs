@@ -256,7 +256,8 @@ fn destination(
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let built = connection::build(kind, &name, app, target, context, problems)?;
     let (factory, settings) = super::keyed::apply(built, app, target, problems);
-    let policy = Policy::of(&delivery, &retry, minutes);
+    let mut policy = Policy::of(&delivery, &retry, minutes);
+    super::webhook::extend_timeout(target, &delivery, &mut policy);
     if factory.needs_watermark()
         && policy.concurrency > 1
         && let Some(given) = &delivery.concurrency

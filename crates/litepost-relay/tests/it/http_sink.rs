@@ -216,6 +216,25 @@ async fn a_server_that_hangs_costs_no_attempt_and_is_told() {
     desk.drain_everything().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_may_take_as_long_as_timeout() {
+    // Longer than the ten seconds of earlier releases.
+    let server = Server::start([Reply { after: Duration::from_millis(10_500), ..status(200) }]).await;
+    let mut desk = desk(&server.url(), "timeout = '2m'", "");
+    desk.event("orders", "k", "1");
+    desk.drain_everything().await;
+    assert_eq!(server.seen().len(), 1);
+}
+
+#[test]
+fn the_default_of_timeout_does_not_shorten_timeout_ms() {
+    for (keys, timeout_ms, seconds) in [("", 500, 30), ("", 45_000, 45), ("timeout = '2s'", 45_000, 2)] {
+        let desk = desk("http://127.0.0.1/", keys, &format!("timeout_ms = {timeout_ms}"));
+        let relay = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap().relay();
+        assert_eq!(relay.sources[0].destinations[0].deadline, Duration::from_secs(seconds));
+    }
+}
+
 /// It may be that event at which the server fails: another one is tried.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_is_answered_with_500_each_time_holds_up_no_other_key() {

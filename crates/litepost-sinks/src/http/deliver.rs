@@ -31,6 +31,8 @@ pub(super) struct HttpSink {
     pub(super) shared_client: SharedClient,
     pub(super) mapping: Mapping,
     pub(super) ordering: Ordering,
+    /// How long the only request of a delivery may take.
+    pub(super) timeout_alone: Duration,
     /// How long a request may take beside others.
     pub(super) timeout: Duration,
     /// How long after the beginning of a delivery requests may still be begun.
@@ -121,7 +123,7 @@ impl HttpSink {
         let message = format!("{shown}: {message}");
         Err(Outcome::Unavailable(Unavailable {
             retry_after_ms,
-            ..Unavailable::new(UnavailableKind::Throttled, message)
+            ..Unavailable::new(UnavailableKind::Throttled, message).unsent()
         }))
     }
 
@@ -131,7 +133,7 @@ impl HttpSink {
         // The client sends no length for an empty body, and some servers refuse a POST without one.
         let request =
             if parts.body.is_empty() { request.header("content-length", 0) } else { request.body(parts.body) };
-        let request = if alone { request } else { request.timeout(self.timeout) };
+        let request = request.timeout(if alone { self.timeout_alone } else { self.timeout });
         let outcome = match request.send().await {
             Ok(response) => answer::outcome(&self.endpoint, response).await,
             // Nothing was sent, and no later attempt builds it better.

@@ -52,6 +52,9 @@ pub(crate) const TYPE: SinkType = SinkType {
 /// The word that most people look for.
 pub(crate) const WEBHOOK: SinkType = SinkType { name: "webhook", summary: "alias of `http`", ..TYPE };
 
+/// How long before the end of a delivery its request times out.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
+
 /// `[app.N.sink.S.connection]` of an http destination.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -103,9 +106,10 @@ struct Connection {
     /// Connection timeout in milliseconds.
     #[serde(default = "defaults::number::<3_000>")]
     connect_timeout_ms: u64,
-    /// Request timeout in milliseconds, including connecting. The destination's `timeout` also applies.
-    #[serde(default = "defaults::number::<10_000>")]
-    timeout_ms: u64,
+    /// Request timeout in milliseconds, including connecting. If unset, the destination's `timeout`. If both are set,
+    /// the shorter one applies.
+    #[serde(default)]
+    timeout_ms: Option<u64>,
 }
 
 /// Encoding of a batch in one request body.
@@ -141,7 +145,7 @@ struct Endpoint {
     parallel: usize,
     limits: Limits,
     connect_timeout: Duration,
-    timeout: Duration,
+    timeout: Option<Duration>,
 }
 
 /// The value of a configured header.
@@ -218,7 +222,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ("parallel", given.parallel as u64, None),
         ("host_parallel", given.host_parallel.unwrap_or(1) as u64, None),
         ("host_per_second", given.host_per_second.unwrap_or(1).into(), None),
-        ("timeout_ms", given.timeout_ms, None),
+        ("timeout_ms", given.timeout_ms.unwrap_or(1), None),
         ("connect_timeout_ms", given.connect_timeout_ms, None),
     ])?;
     let payload = matches!(given.format, Body::Raw | Body::CloudeventsBinary);
@@ -261,7 +265,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             parallel: given.parallel,
             limits,
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
-            timeout: Duration::from_millis(given.timeout_ms),
+            timeout: given.timeout_ms.map(Duration::from_millis),
         }),
     }))
 }
@@ -338,8 +342,11 @@ impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let endpoint = &self.endpoint;
+            // A request ends just before its delivery, so that a status still counts if the response's body is slow.
+            let limit = context.deadline.saturating_sub(DEADLINE_MARGIN.min(context.deadline / 20));
+            let timeout_alone = endpoint.timeout.map_or(limit, |timeout| timeout.min(limit));
             // One request must not take the answers of the others with it: beside others it ends before the delivery does.
-            let timeout = endpoint.timeout.min(context.deadline * 3 / 4);
+            let timeout = timeout_alone.min(context.deadline * 3 / 4);
             let client = self.client.get(endpoint)?;
             let mapping = Mapping {
                 body: endpoint.body,
@@ -358,6 +365,7 @@ impl SinkFactory for Factory {
                 shared_client: self.client.clone(),
                 mapping,
                 ordering: context.ordering,
+                timeout_alone,
                 // The last request that is begun may take its whole time and still be answered within the deadline.
                 timeout,
                 patience: context.deadline.saturating_sub(timeout),
@@ -371,8 +379,10 @@ fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuild
     let mut client = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(endpoint.connect_timeout)
-        .timeout(endpoint.timeout)
         .user_agent(concat!("litepost/", env!("CARGO_PKG_VERSION")));
+    if let Some(timeout) = endpoint.timeout {
+        client = client.timeout(timeout);
+    }
     if !endpoint.private {
         // Behind a proxy the proxy resolves names: nothing could be refused here.
         client = client.no_proxy().dns_resolver(addresses::PublicOnly);
