@@ -51,6 +51,9 @@ pub(crate) struct Row {
     #[serde(rename = "problems")]
     pub(crate) findings: Vec<Finding>,
     pub(crate) error: Option<String>,
+    /// When an unavailable destination is tried next, in milliseconds since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next_attempt: Option<Millis>,
     pub(crate) delivered: i64,
     pub(crate) expired: i64,
     pub(crate) skipped: i64,
@@ -86,6 +89,9 @@ impl Row {
 
     pub(crate) fn note(&mut self, problem: Problem) {
         self.condition = self.condition.max(Some(problem.condition()));
+        if let Problem::Waiting { until, .. } = problem {
+            self.next_attempt.get_or_insert(until);
+        }
         problem.merge_into(&mut self.assessed);
     }
 

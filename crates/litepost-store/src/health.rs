@@ -91,6 +91,13 @@ pub enum Problem {
         /// The time until it returns.
         left_ms: i64,
     },
+    /// Nothing is sent to an unavailable destination until its backoff, or the pause that it has asked for, is over.
+    Waiting {
+        /// When it is tried next.
+        until: litepost_core::Millis,
+        /// The time until then.
+        left_ms: i64,
+    },
 }
 
 impl Problem {
@@ -107,6 +114,7 @@ impl Problem {
             | Self::DeadLetters { .. }
             | Self::Overdue { .. }
             | Self::CatchingUp { .. }
+            | Self::Waiting { .. }
             | Self::Asleep { .. } => Condition::Delivering,
         }
     }
@@ -115,7 +123,10 @@ impl Problem {
     pub const fn severity(&self) -> Severity {
         match self {
             Self::Copied | Self::Stopped { .. } | Self::DiskFull | Self::Overdue { .. } => Severity::Error,
-            Self::NoRelay { is_needed: false } | Self::CatchingUp { .. } | Self::Asleep { .. } => Severity::Notice,
+            Self::NoRelay { is_needed: false }
+            | Self::CatchingUp { .. }
+            | Self::Asleep { .. }
+            | Self::Waiting { .. } => Severity::Notice,
             _ => Severity::Warning,
         }
     }
@@ -159,6 +170,7 @@ impl Problem {
             Self::Overdue { .. } => "overdue",
             Self::CatchingUp { .. } => "catching_up",
             Self::Asleep { .. } => "asleep",
+            Self::Waiting { .. } => "waiting",
         }
     }
 }

@@ -302,7 +302,8 @@ fn lane_state(
     for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
         let (state, row) = snapshot.load(destination, lane)?;
         if seq > state.acked && !state.acked_above.contains(seq) {
-            return if_wanted(State::Pending { before_it: seq.0 - state.acked.0 - 1, error: row.state_error });
+            let error = crate::breaker::message(row.state_error.as_deref());
+            return if_wanted(State::Pending { before_it: seq.0 - state.acked.0 - 1, error });
         }
         // From the back, because an event's own row takes precedence.
         let blocked = state

@@ -305,7 +305,7 @@ fn destination(
         held_keys: blocked.held,
         scheduled: blocked.scheduled,
         state: worst.state.clone(),
-        error: worst.state_error.clone(),
+        error: crate::breaker::message(worst.state_error.as_deref()),
         state_since: worst.state_since,
         delivered: sum(|counters| counters.delivered),
         dead_total: sum(|counters| counters.dead),

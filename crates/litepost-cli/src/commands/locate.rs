@@ -205,7 +205,7 @@ pub(crate) fn routing_at(outboxes: &[OutboxFile], location: &Location) -> Vec<Ro
     outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(routing).collect()
 }
 
-pub(super) fn time(ms: i64) -> String {
+pub(crate) fn time(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
 }
 

@@ -6,7 +6,8 @@ use litepost_store::health::{Finding, Problem, Severity};
 use litepost_store::operations::Hold;
 
 use super::Row;
-use crate::{hints, output, replicas};
+use crate::commands::locate;
+use crate::{clock, hints, output, replicas};
 
 /// The findings of a destination, the most urgent first.
 pub(super) fn of(row: &Row) -> Vec<Finding> {
@@ -42,18 +43,26 @@ fn finding(row: &Row, name: &str, problem: &Problem) -> Option<Finding> {
                 next_step,
             ));
         }
-        // The state says it, and there is nothing to do.
-        (Problem::NoRelay { is_needed: false }, ..) => return None,
+        // The state or the outage says it, and there is nothing to do.
+        (Problem::NoRelay { is_needed: false } | Problem::Waiting { .. }, ..) => return None,
         (Problem::Copied, ..) => {
             let file = row.outboxes.iter().find(|file| file.copied)?;
             finding.summary = Finding::copy_summary(&file.database);
         }
+        (Problem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
         (Problem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
         (Problem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
         (Problem::DeadLetters { .. }, ..) if row.too_many_dead => finding.summary.push_str(", more than max_dead"),
         _ => {}
     }
     Some(finding)
+}
+
+/// Until when an unavailable destination waits.
+fn pause(row: &Row, name: &str) -> Option<String> {
+    let until = row.next_attempt?.0;
+    let (time, left) = (locate::time(until), output::age(until - clock::wall_ms()));
+    Some(format!("; delivery waits until {time} (in {left}), or run `litepost retry {name}`"))
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::Health;
 use litepost_core::{EventRef, Millis, Outcome, Unavailable};
-use litepost_store::breaker::BreakerState;
+use litepost_store::breaker::{BreakerState, with_next_attempt};
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
 
@@ -20,6 +20,9 @@ const REMIND_EVERY_MS: i64 = 300_000;
 const CHANGE_EVERY_MS: i64 = 30_000;
 /// An outage has also ended when a new lease was held for this long without an error, because there may be nothing to send.
 const QUIET_MS: i64 = 5_000;
+
+/// The end of a pause is stored, for `litepost status`, if the pause is longer than this.
+const SHORT_PAUSE_MS: i64 = 4_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
@@ -45,6 +48,8 @@ pub(crate) struct Notices {
     outage: Option<Outage>,
     /// The error in the outbox, once this lease has written its state.
     stored: Option<Result<(), String>>,
+    /// The end of the pause that is stored with that error.
+    stored_until: Option<Millis>,
     /// When the destination counts as working again, if the breaker is closed then.
     trusted_from: Millis,
     /// The event that last met an unavailable destination.
@@ -53,7 +58,16 @@ pub(crate) struct Notices {
 
 impl Notices {
     pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle) -> Self {
-        Self { destination, lane, writer, outage: None, stored: None, trusted_from: Millis(0), failed: None }
+        Self {
+            destination,
+            lane,
+            writer,
+            outage: None,
+            stored: None,
+            stored_until: None,
+            trusted_from: Millis(0),
+            failed: None,
+        }
     }
 
     /// A session begins. Its breaker is closed, which proves nothing yet.
@@ -84,11 +98,25 @@ impl Notices {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
             Health::Closed if is_connecting => {}
             Health::Closed => self.working(lease),
-            Health::Open { error, .. } | Health::HalfOpen { error } => self.unavailable(lease, error),
+            Health::Open { error, until, .. } => {
+                self.store_pause(lease, error, *until);
+                self.unavailable(lease, error);
+            }
+            Health::HalfOpen { error } => self.unavailable(lease, error),
             Health::Stalled { expected, found } => {
                 let error = format!("event {expected} is missing from the log; the next event is {found}");
                 self.failing(lease, Cause::Gap, &error);
             }
+        }
+    }
+
+    /// Stores the error with the end of a long pause, once for each pause. A stop lasts until an operator acts.
+    fn store_pause(&mut self, lease: &Lease, error: &str, until: Millis) {
+        let left_ms = until.since(clock::mono());
+        if left_ms > SHORT_PAUSE_MS && self.stored_until != Some(until) && Unavailable::split_stop(error).is_none() {
+            (self.stored, self.stored_until) = (Some(Err(error.to_owned())), Some(until));
+            let error = with_next_attempt(error, clock::wall().plus(left_ms));
+            self.writer.health(lease.clone(), BreakerState::Open, Some(error));
         }
     }
 

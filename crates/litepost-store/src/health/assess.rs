@@ -3,7 +3,7 @@
 use litepost_core::{Millis, Unavailable};
 
 use super::Problem;
-use crate::breaker::BreakerState;
+use crate::breaker::{BreakerState, split_next_attempt};
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::operations::Pause;
 use crate::relays::{Sleep, registered};
@@ -75,6 +75,12 @@ impl Evidence {
     }
 }
 
+/// The pause of the lane that waits longest.
+fn waiting(lanes: &[Cursor], now: Millis) -> Option<Problem> {
+    let until = lanes.iter().filter_map(|lane| split_next_attempt(lane.state_error.as_deref()?).1).max()?;
+    (until > now).then(|| Problem::Waiting { until, left_ms: until.since(now) })
+}
+
 /// The problems of a destination, causes before their consequences.
 pub(crate) fn problems(
     found: &DestinationStatus,
@@ -106,6 +112,7 @@ pub(crate) fn problems(
     } else if !is_paused {
         problems.extend((!is_served).then(|| evidence.absence(found, lanes)));
         problems.extend(is_outage.then_some(Problem::Unavailable { error }));
+        problems.extend(waiting(lanes, evidence.now).filter(|_| is_outage && is_served));
     }
     let is_flowing = problems.is_empty() && !is_paused;
     problems.extend((!pauses.is_empty()).then_some(Problem::Paused(pauses)));

@@ -105,6 +105,10 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
         Problem::CatchingUp { keys } => {
             (format!("{} catching up on a backlog", agreeing(keys, "key is", "keys are")), None, "no action is needed")
         }
+        Problem::Waiting { left_ms, .. } => {
+            let next_step = format!("run `litepost retry {name}` to try it now");
+            return (format!("is tried again in {}", age(*left_ms)), None, next_step);
+        }
         Problem::Asleep { left_ms } => (
             format!("the relay is asleep, and wakes within {}", age(*left_ms)),
             None,

@@ -104,7 +104,7 @@ fn in_log(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError
                 _ => StuckReason::Rejected,
             },
             attempts: row.get(5)?,
-            error: row.get(6)?,
+            error: litepost_store::breaker::message(row.get::<_, Option<String>>(6)?.as_deref()),
         })
     });
     rows.and_then(Iterator::collect).doing(DOING)

@@ -113,7 +113,8 @@ def _stall_of_log(connection: sqlite3.Connection, log: _log.Log, depth: int) -> 
         "ORDER BY state_since"
     ).fetchall():
         error_class = "DETERMINISTIC" if state == "stalled" else "TRANSIENT"
-        return _Stall(error or f"{destination} is unavailable", 0, iso_time(since), error_class)
+        message = error and error.partition(" (next attempt at Unix ms ")[0]
+        return _Stall(message or f"{destination} is unavailable", 0, iso_time(since), error_class)
     if not depth:
         return None
     for (destination,) in log.select("SELECT destination FROM litepost_pause WHERE kind <> 'topic' OR name = ?1"):

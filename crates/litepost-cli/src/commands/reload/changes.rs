@@ -72,5 +72,7 @@ fn state(snapshot: &dyn Snapshot, routing: &Routing) -> Result<State, StoreError
         return Ok(State::Obstructed("it is paused".into()));
     }
     let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == *name);
-    Ok(lanes.find_map(|lane| lane.state_error).map_or(State::Applying, State::Obstructed))
+    Ok(lanes
+        .find_map(|lane| litepost_store::breaker::message(lane.state_error.as_deref()))
+        .map_or(State::Applying, State::Obstructed))
 }
