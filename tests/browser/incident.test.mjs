@@ -61,7 +61,7 @@ test("an operator goes from the overview to a repaired key", async () => {
   await problem.getByRole("link", { name: "View blocked keys" }).click();
 
   const row = page.getByRole("row", { name: /customer-17/ });
-  assert.match(await row.innerText(), /vat_id is not valid.*2 events\s+in \d+/s);
+  assert.match(await row.innerText(), /2 events.*InvoiceIssued.*vat_id is not valid.*attempt 1 of 10\s+in \d+/s);
   place.billing.rejects = false;
   await row.getByRole("button", { name: "Retry now" }).click();
   await page.getByRole("heading", { name: "1 blocked key", exact: true }).waitFor();

@@ -11,6 +11,7 @@ mod clock;
 mod commands;
 mod event_name;
 mod events;
+mod failed_events;
 mod failure;
 mod filesystem;
 mod flags;

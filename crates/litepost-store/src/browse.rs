@@ -3,7 +3,9 @@
 //! Invariants: no payload is loaded; memory does not grow with the size of a table.
 
 mod dead;
+mod preview;
 mod waiting;
 
 pub use dead::{DeadGroup, DeadGroups, DeadSelection};
+pub use preview::Preview;
 pub use waiting::{Page, Position, Unrouted, Wait, Waiting, unrouted, waiting};

@@ -34,3 +34,8 @@ pub fn quoted(text: &str) -> String {
     }
     format!("'{}'", text.replace('\'', "'\\''"))
 }
+
+/// At most the first `chars_max` characters of `text`, with an ellipsis if it is longer.
+pub fn clip(text: &str, chars_max: usize) -> String {
+    text.char_indices().nth(chars_max).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
+}

@@ -4,7 +4,11 @@
 //! the process lives, since pages and scripts name files by it; one that is not delivered from any more keeps its number
 //! and has no destinations.
 
+use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
+
+use litepost_relay::relay::{RelayConfig, SourceConfig};
 
 use crate::state::Source;
 
@@ -16,13 +20,21 @@ pub struct Shown(Arc<RwLock<View>>);
 struct View {
     sources: Arc<[Source]>,
     config: Arc<str>,
+    max_attempts: HashMap<PathBuf, AttemptLimits>,
 }
+
+/// `max_attempts` of the destinations of one outbox that have a limit.
+pub(crate) type AttemptLimits = HashMap<Arc<str>, u32>;
 
 impl Shown {
     /// What is shown from the start.
     #[must_use]
     pub fn new(sources: Vec<Source>, config: &str) -> Self {
-        Self(Arc::new(RwLock::new(View { sources: sources.into(), config: config.into() })))
+        Self(Arc::new(RwLock::new(View {
+            sources: sources.into(),
+            config: config.into(),
+            max_attempts: HashMap::new(),
+        })))
     }
 
     /// What is shown from now on.
@@ -41,7 +53,24 @@ impl Shown {
                 None => kept.push(source),
             }
         }
-        *view = View { sources: kept.into(), config: config.into() };
+        (view.sources, view.config) = (kept.into(), config.into());
+    }
+
+    /// Takes the destinations' `max_attempts` from the relay's configuration.
+    #[doc(hidden)]
+    pub fn set_attempt_limits(&self, relay: &RelayConfig) {
+        let of_source = |source: &SourceConfig| {
+            let all = source.destinations.iter();
+            let limits = all.filter_map(|to| Some((Arc::clone(&to.name), to.pipeline.retry.max_attempts?)));
+            (source.path.clone(), limits.collect())
+        };
+        self.0.write().unwrap_or_else(PoisonError::into_inner).max_attempts =
+            relay.sources.iter().map(of_source).collect();
+    }
+
+    pub(crate) fn attempt_limits(&self, file: usize) -> AttemptLimits {
+        let view = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        view.sources.get(file).and_then(|source| view.max_attempts.get(&source.path)).cloned().unwrap_or_default()
     }
 
     pub(crate) fn sources(&self) -> Arc<[Source]> {

@@ -11,12 +11,14 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use litepost_relay::stores::Location;
 use litepost_store::Value;
+use litepost_store::browse::Preview;
 use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::operations::OperationError;
 use litepost_store::search::with_headers;
 
 use super::locate::time;
 use crate::args::Where;
+use crate::failed_events::{self, AttemptLimits, Listing};
 use crate::failure::Failure;
 use crate::hands::files;
 use crate::output::{self, Out, harmless};
@@ -119,50 +121,40 @@ fn list_all(list: &List) -> Result<(), Failure> {
     list.by.check(&list.place)?;
     let files = files(&list.place)?;
     let several = files.len() > 1;
-    let mut found: Vec<(Location, DeadSummary)> = Vec::new();
-    for location in files {
+    let limits = AttemptLimits::load(&list.place)?;
+    let mut found: Vec<(&Location, DeadSummary, Preview)> = Vec::new();
+    for location in &files {
         let filter = DeadFilter {
             done: if list.done_too { None } else { Some(false) },
             after: list.after,
             limit: list.limit,
             ..list.by.filter()
         };
-        let letters = store::read(&location, |snapshot| snapshot.dead_letters(&filter))?;
-        found.extend(letters.into_iter().map(|letter| (location.clone(), letter)));
+        let letters: Vec<_> = store::read(location, |snapshot| {
+            let with_preview = |letter: DeadSummary| {
+                let preview = Preview::of_dead(snapshot, &letter, limits.of(location, &letter.destination))?;
+                Ok((location, letter, preview))
+            };
+            snapshot.dead_letters(&filter)?.into_iter().map(with_preview).collect()
+        })?;
+        found.extend(letters);
     }
     if list.json {
-        let letters: Vec<serde_json::Value> = found
-            .iter()
-            .map(|(location, letter)| {
-                let mut document = serde_json::json!(letter);
-                document["database"] = location.to_string().into();
-                document
-            })
-            .collect();
-        return output::json(&serde_json::json!({ "dead": letters }));
+        let letters =
+            found.iter().map(|(location, letter, preview)| failed_events::document(letter, preview, location));
+        return output::json(&serde_json::json!({ "dead": letters.collect::<Vec<_>>() }));
     }
-    let mut out = Out::new();
     if found.is_empty() {
-        out.line("no dead letters")?;
-        return out.flush();
+        return output::line("no dead letters");
     }
-    let mut table = output::table(["ID", "DESTINATION", "SEQ", "TOPIC", "KEY", "REASON", "TRIES", "ERROR"]);
-    for (location, letter) in &found {
+    let mut listing = Listing::new(["ID", "DESTINATION", "SEQ", "TOPIC", "KEY", "REASON", "TYPE"]);
+    for (location, letter, preview) in &found {
         let id = if several { format!("{location} {}", letter.dead_id) } else { letter.dead_id.to_string() };
-        let error = letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or("-");
-        table.add_row([
-            id,
-            harmless(&letter.destination),
-            letter.seq.to_string(),
-            harmless(&letter.topic),
-            letter.key.as_deref().map_or_else(|| "-".into(), harmless),
-            letter.reason.clone(),
-            letter.attempts.to_string(),
-            harmless(error),
-        ]);
+        let (seq, key) = (letter.seq.to_string(), letter.key.as_deref().unwrap_or_default());
+        let cells = [&letter.destination, &seq, &letter.topic, key, &letter.reason, &letter.kind];
+        listing.add(&id, &cells, preview, letter.error.as_deref().or(letter.error_code.as_deref()));
     }
-    out.line(output::trimmed(&table))?;
-    out.flush()
+    output::line(listing.text())
 }
 
 fn show_one(show: &Show) -> Result<(), Failure> {

@@ -70,6 +70,7 @@ pub(crate) struct Monitoring {
 impl Monitoring {
     pub(crate) fn update(&self, relay: &RelayConfig, config: &Config) {
         self.shown.replace(sources(relay, config), &config.masked());
+        self.shown.set_attempt_limits(relay);
         self.heartbeat.configure(&config.admin);
     }
 }
@@ -97,6 +98,7 @@ pub(crate) async fn start(
         ));
     }
     let shown = Shown::new(sources(relay, config), &config.masked());
+    shown.set_attempt_limits(relay);
     let monitoring =
         Monitoring { heartbeat: Heartbeat::spawn(shown.clone(), asked.freshness_ms(config)), shown: shown.clone() };
     monitoring.heartbeat.configure(&config.admin);

@@ -2,10 +2,11 @@
 
 use clap::Args;
 use litepost_relay::stores::Location;
-use litepost_store::browse::{self, Position, Wait, Waiting};
+use litepost_store::browse::{self, Position, Preview, Wait, Waiting};
 
 use super::locate::time;
 use crate::args::Where;
+use crate::failed_events::{self, AttemptLimits, Listing};
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
 use crate::{hands, report, store};
@@ -16,7 +17,8 @@ Examples:
   litepost blocked --destination shop.webhook --json
 
 Lists the first event of each key that is failing, held or paused, in log order. EVENTS counts the
-events that wait in that key. Pass SEQ to `where` or `skip`.";
+events that wait in that key. The lines below a row show the start of the payload, and the last
+failed attempt. Pass SEQ to `where` or `skip`.";
 
 pub(crate) const SCHEDULED: &str = "\
 Examples:
@@ -47,23 +49,23 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     let destination = command.destination.as_deref();
     let files =
         destination.map_or_else(|| hands::files(&command.place), |name| hands::files_of(&command.place, name))?;
-    let (mut rows, mut total) = (Vec::new(), 0);
+    let limits = AttemptLimits::load(&command.place)?;
+    let (mut rows, mut total) = (Vec::<Row<'_>>::new(), 0);
     for location in &files {
-        let first = Position::default();
-        let page =
-            store::read(location, |snapshot| browse::waiting(snapshot, wait, destination, &first, command.limit))?;
-        total += page.total;
-        rows.extend(page.rows.into_iter().map(|row| (location, row)));
+        let (found, count) = store::read(location, |snapshot| {
+            let page = browse::waiting(snapshot, wait, destination, &Position::default(), command.limit)?;
+            let with_preview = |row: Waiting| {
+                Preview::of_waiting(snapshot, &row, limits.of(location, &row.destination))
+                    .map(|preview| (location, row, preview))
+            };
+            Ok((page.rows.into_iter().map(with_preview).collect::<Result<Vec<_>, _>>()?, page.total))
+        })?;
+        rows.extend(found);
+        total += count;
     }
     if command.json {
-        let document = |(location, row): &(&Location, Waiting)| {
-            let mut document = serde_json::json!(row);
-            document["database"] = location.to_string().into();
-            document
-        };
-        return output::json(
-            &serde_json::json!({ "events": rows.iter().map(document).collect::<Vec<_>>(), "total": total }),
-        );
+        let events = rows.iter().map(|(location, row, preview)| failed_events::document(row, preview, location));
+        return output::json(&serde_json::json!({ "events": events.collect::<Vec<_>>(), "total": total }));
     }
     let mut out = Out::new();
     if rows.is_empty() {
@@ -73,7 +75,8 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
             "no scheduled events that a relay has read"
         })?;
     } else {
-        out.line(table(&rows, wait, files.len() > 1))?;
+        let table = if wait == Wait::Blocked { blocked } else { scheduled };
+        out.line(table(&rows, files.len() > 1))?;
     }
     out.flush()?;
     if usize::try_from(total).is_ok_and(|total| total > rows.len()) {
@@ -82,21 +85,30 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     Ok(())
 }
 
-fn table(rows: &[(&Location, Waiting)], wait: Wait, names_outbox: bool) -> String {
-    let mut table = match wait {
-        Wait::Blocked => output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TRIES", "ERROR"]),
-        Wait::Scheduled => output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "DUE"]),
-    };
-    let optional = |text: Option<&str>| text.map_or_else(|| "-".into(), harmless);
-    for (location, row) in rows {
-        let seq = if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() };
-        let mut cells = vec![seq, harmless(&row.destination), harmless(&row.topic), optional(row.key.as_deref())];
-        if wait == Wait::Blocked {
-            let error = optional(row.error.as_deref().or(row.error_code.as_deref()));
-            cells.extend([row.state.clone(), row.events.to_string(), row.attempts.to_string(), error]);
-        } else {
-            cells.extend(row.next_attempt.map(|due| time(due.0)));
-        }
+type Row<'a> = (&'a Location, Waiting, Preview);
+
+fn position(location: &Location, row: &Waiting, names_outbox: bool) -> String {
+    if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
+}
+
+fn blocked(rows: &[Row<'_>], names_outbox: bool) -> String {
+    let mut listing = Listing::new(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TYPE"]);
+    for (location, row, preview) in rows {
+        let (key, events) = (row.key.as_deref().unwrap_or_default(), row.events.to_string());
+        let cells = [&row.destination, &row.topic, key, &row.state, &events, &row.kind];
+        let error = row.error.as_deref().or(row.error_code.as_deref());
+        listing.add(&position(location, row, names_outbox), &cells, preview, error);
+    }
+    listing.text()
+}
+
+fn scheduled(rows: &[Row<'_>], names_outbox: bool) -> String {
+    let mut table = output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "DUE"]);
+    for (location, row, _) in rows {
+        let key = row.key.as_deref().map_or_else(|| "-".into(), harmless);
+        let mut cells =
+            vec![position(location, row, names_outbox), harmless(&row.destination), harmless(&row.topic), key];
+        cells.extend(row.next_attempt.map(|due| time(due.0)));
         table.add_row(cells);
     }
     output::trimmed(&table)

@@ -79,6 +79,9 @@ pub struct Waiting {
     pub topic: String,
     /// Its key.
     pub key: Option<String>,
+    /// Its type, which is the name of a Django task.
+    #[serde(rename = "type")]
+    pub kind: String,
     /// What waits with it: the later events of its `key`, those of its `topic`, or only this `event`.
     pub blocks: String,
     /// The number of waiting events, including this one.
@@ -144,6 +147,7 @@ fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<Waiting, StoreEr
     Ok(Waiting {
         destination: key.destination,
         seq: key.first,
+        kind: found.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
         id: found.map(|event| event.id).unwrap_or_default(),
         topic: event.as_ref().map(|event| event.topic.to_string()).unwrap_or_default(),
         key: event.and_then(|event| event.key.as_deref().map(str::to_owned)),

@@ -9,13 +9,13 @@ use axum::extract::{Query as Asked, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use litepost_store::Snapshot;
-use litepost_store::browse::{DeadGroup, DeadGroups, DeadSelection};
+use litepost_store::browse::{DeadGroup, DeadGroups, DeadSelection, Preview};
 use litepost_store::dead::{DeadFilter, DeadSummary};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::dead_letter::is_done;
-use super::parts::{Table, badge, count, link, notices, number, optional, pager, relative};
+use super::parts::{Table, badge, count, event_summary, link, notices, number, optional, pager, relative};
 use super::{Trouble, destinations, field, files, operation_form, page};
 use crate::auth::csrf;
 use crate::error::Refusal;
@@ -37,7 +37,7 @@ const GROUPS: Table<5> = Table(
 );
 const LETTERS: Table<6> = Table(
     "Dead letters",
-    [("Number", ""), ("Destination", ""), ("Key", "text"), ("Error", "wide"), ("Attempts", "number"), ("When", "")],
+    [("Number", ""), ("Destination", ""), ("Key", "text"), ("Event", "wide"), ("Error", "wide"), ("When", "")],
 );
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
@@ -112,8 +112,15 @@ impl Query {
 async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
     let selection = DeadSelection { filter: query.filter()?, same_error_as: query.same_error_as };
     let before = query.before.unwrap_or(i64::MAX);
-    let read = move |snapshot: &dyn Snapshot| Ok((selection.groups(snapshot)?, selection.newest(snapshot, before)?));
-    let (found, letters) = admin.read(query.file, read).await?;
+    let limits = admin.shown.attempt_limits(query.file);
+    let read = move |snapshot: &dyn Snapshot| {
+        let letters = selection.newest(snapshot, before)?;
+        let preview =
+            |letter: &DeadSummary| Preview::of_dead(snapshot, letter, limits.get(&*letter.destination).copied());
+        let previews = letters.iter().map(preview).collect::<Result<Vec<_>, _>>()?;
+        Ok((selection.groups(snapshot)?, letters, previews))
+    };
+    let (found, letters, previews) = admin.read(query.file, read).await?;
     let warnings = Filter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
     let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
     let next = last.map(|last| query.link(query.same_error_as, Some(last.dead_id)));
@@ -133,7 +140,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
         }
         (notices(&warnings))
         @if found.total > 0 && query.before.is_none() { (groups(&query, &found)) }
-        @if letters.is_empty() { p { "No dead letter matches." } } @else { (table(&query, &letters)) }
+        @if letters.is_empty() { p { "No dead letter matches." } } @else { (table(&query, &letters, &previews)) }
         (pager(query.before.map(|_| query.link(query.same_error_as, None)), next))
     };
     Ok(page("/dead", "Dead letters", &body))
@@ -182,8 +189,8 @@ fn search(admin: &Admin, query: &Query) -> Markup {
     }
 }
 
-fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
-    let cells = |letter: &DeadSummary| {
+fn table(query: &Query, letters: &[DeadSummary], previews: &[Preview]) -> Markup {
+    let cells = |(letter, preview): (&DeadSummary, &Preview)| {
         let id = letter.dead_id;
         LETTERS.cells([
             html! {
@@ -194,8 +201,11 @@ fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
             },
             html! { (letter.destination) },
             html! { (optional(letter.key.as_deref())) small { (optional(Some(&letter.topic))) } },
-            optional(letter.error.as_deref().or(letter.error_code.as_deref()).or(Some(&letter.reason))),
-            html! { (number(letter.attempts)) },
+            event_summary(&letter.kind, preview),
+            html! {
+                (optional(letter.error.as_deref().or(letter.error_code.as_deref()).or(Some(&letter.reason))))
+                small { (preview.attempt()) }
+            },
             relative(letter.dead_at.0),
         ])
     };
@@ -208,7 +218,7 @@ fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
                 button type="submit" { "Replay selected…" }
                 button type="submit" formaction="/act/dead/discard" { "Discard selected…" }
             }
-            (LETTERS.render(&html! { @for letter in letters { tr { (cells(letter)) } } }))
+            (LETTERS.render(&html! { @for letter in letters.iter().zip(previews) { tr { (cells(letter)) } } }))
         }
     }
 }

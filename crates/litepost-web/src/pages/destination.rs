@@ -38,6 +38,7 @@ async fn destination(
     let found = status.destinations.iter().find(|found| found.destination == name).ok_or_else(missing)?;
     let query = WaitingQuery { file, destination: name.clone(), limit: Some(BLOCKED_MAX), ..WaitingQuery::default() };
     let blocked = query.read(&admin, Wait::Blocked).await?;
+    let table = blocked_table(&admin, &query, &blocked.rows).await?;
     let rows: Vec<(&str, String)> = vec![
         ("Outbox", looked.database.clone()),
         ("Skipped", number(found.skipped)),
@@ -58,7 +59,7 @@ async fn destination(
         }
         (replicas::section(looked.replicas.iter().filter(|found| found.progress.destination == name).map(|found| (file, found))))
         div id="blocked" data-live {
-            @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (blocked_table(&query, &blocked.rows)) }
+            @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (table) }
         }
         h2 { "Last hour" }
         div id="charts" data-live { (charts(&history.points(Some(&name)))) }

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use litepost_store::browse::Preview;
 use litepost_store::clock::wall;
 use litepost_store::health::Severity;
 use litepost_store::status::{Condition, DestinationStatus};
@@ -121,6 +122,11 @@ pub(crate) fn clip(text: &str) -> Cow<'_, str> {
 /// A cell that may be absent.
 pub(super) fn optional(text: Option<&str>) -> Markup {
     html! { (clip(text.filter(|text| !text.is_empty()).unwrap_or("-"))) }
+}
+
+/// An event's type and the start of its payload.
+pub(super) fn event_summary(kind: &str, preview: &Preview) -> Markup {
+    html! { (optional(Some(kind))) small { (preview.payload_start) } }
 }
 
 /// "5 min ago" or "in 5 min", with the exact time as a tooltip.

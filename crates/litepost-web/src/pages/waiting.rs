@@ -7,22 +7,24 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::routing::get;
-use litepost_store::browse::{Page, Position, Wait, Waiting};
+use litepost_store::Snapshot;
+use litepost_store::browse::{Page, Position, Preview, Wait, Waiting};
 use maud::{Markup, html};
 
-use super::parts::{Table, badge, clip, count, destination_link, event_link, link, number, optional, pager, relative};
+use super::parts::{
+    Table, badge, clip, count, destination_link, event_link, event_summary, link, optional, pager, relative,
+};
 use super::{Trouble, destinations, files, operation_form, page, when};
 use crate::lists::WaitingQuery;
 use crate::state::Admin;
 
-const BLOCKED: Table<7> = Table(
+const BLOCKED: Table<6> = Table(
     "Blocked keys",
     [
         ("Key", "text"),
         ("Destination", ""),
+        ("Event", "wide"),
         ("Error", "wide"),
-        ("Attempts", "number"),
-        ("Waiting", "number"),
         ("Next attempt", ""),
         ("Actions", "actions"),
     ],
@@ -38,6 +40,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 
 async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
     let found = query.read(&admin, Wait::Blocked).await?;
+    let table = blocked_table(&admin, &query, &found.rows).await?;
     let file = query.file.to_string();
     let mut retriable: Vec<&str> =
         found.rows.iter().filter(|row| row.state == "backoff").map(|row| row.destination.as_str()).collect();
@@ -55,35 +58,44 @@ async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQue
                     (operation_form("destinations/retry", &fields, &html! {}, &format!("Retry all of {name} now")))
                 }
             }
-            (blocked_table(&query, &found.rows))
+            (table)
             (pages("/blocked", &query, &found))
         }
     };
     Ok(page("/blocked", "Blocked keys", &body))
 }
 
-pub(super) fn blocked_table(query: &WaitingQuery, rows: &[Waiting]) -> Markup {
-    let cells = |row: &Waiting| {
+pub(super) async fn blocked_table(admin: &Admin, query: &WaitingQuery, rows: &[Waiting]) -> Result<Markup, Trouble> {
+    let (limits, listed) = (admin.shown.attempt_limits(query.file), rows.to_vec());
+    let read = move |snapshot: &dyn Snapshot| {
+        listed.iter().map(|row| Preview::of_waiting(snapshot, row, limits.get(&*row.destination).copied())).collect()
+    };
+    let previews: Vec<Preview> = admin.read(query.file, read).await?;
+    let cells = |(row, preview): (&Waiting, &Preview)| {
         let name = match (row.blocks.as_str(), &row.key) {
             ("topic", _) | (_, None) => format!("topic {}", clip(&row.topic)),
             (_, Some(key)) => clip(key).into_owned(),
         };
         BLOCKED.cells([
-            html! { (name) small { "event " (event_link(query.file, row.seq)) ", " (relative(row.since.0)) } },
+            html! {
+                (name) small { "event " (event_link(query.file, row.seq)) ", " (relative(row.since.0)) }
+                small { (count(row.events, "event")) " waiting" }
+            },
             html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
+            event_summary(&row.kind, preview),
             html! {
                 (optional(row.error.as_deref().or(row.error_code.as_deref())))
+                small { (preview.attempt()) }
                 @if let Some(traceback) = &row.traceback {
                     details { summary { "Traceback" } pre tabindex="0" { (traceback) } }
                 }
             },
-            html! { (number(row.attempts)) },
-            html! { (count(row.events, "event")) },
             row.next_attempt.map_or_else(|| badge("warn", &row.state), |at| relative(at.0)),
             actions(query, row),
         ])
     };
-    html! { @if !rows.is_empty() { (BLOCKED.render(&html! { @for row in rows { tr { (cells(row)) } } })) } }
+    let body = html! { @for row in rows.iter().zip(&previews) { tr { (cells(row)) } } };
+    Ok(html! { @if !rows.is_empty() { (BLOCKED.render(&body)) } })
 }
 
 fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {

@@ -1,0 +1,76 @@
+//! What `litepost blocked` and `litepost dead list` share: a row for each event, followed by its payload and its error.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use comfy_table::{ContentArrangement, Table};
+use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
+use litepost_store::browse::Preview;
+use litepost_store::text::clip;
+
+use crate::args::Where;
+use crate::failure::Failure;
+use crate::output::{self, harmless};
+
+/// Characters of a topic, key or type in a row. One long key would widen every row.
+const CELL_CHARS_MAX: usize = 100;
+
+/// `max_attempts` by outbox and destination. It is empty without a configuration.
+pub(crate) struct AttemptLimits(HashMap<PathBuf, HashMap<Arc<str>, u32>>);
+
+impl AttemptLimits {
+    pub(crate) fn load(place: &Where) -> Result<Self, Failure> {
+        let outboxes = place.load(Purpose::Look)?.outboxes().into_iter().map(|outbox| {
+            let routes = outbox.routes.iter();
+            let limits = routes.filter_map(|(to, policy)| Some((Arc::clone(&to.name), policy.retry.max_attempts?)));
+            let limits = limits.collect();
+            (outbox.path, limits)
+        });
+        Ok(Self(outboxes.collect()))
+    }
+
+    pub(crate) fn of(&self, location: &Location, destination: &str) -> Option<u32> {
+        self.0.get(location.name())?.get(destination).copied()
+    }
+}
+
+/// A table whose rows are not wrapped, so that lines can follow each.
+pub(crate) struct Listing {
+    table: Table,
+    details: Vec<String>,
+}
+
+impl Listing {
+    pub(crate) fn new<const N: usize>(head: [&str; N]) -> Self {
+        let mut table = output::table(head);
+        table.set_content_arrangement(ContentArrangement::Disabled);
+        Self { table, details: Vec::new() }
+    }
+
+    /// Adds an event. An empty cell is shown as `-`.
+    pub(crate) fn add(&mut self, name: &str, cells: &[&str], preview: &Preview, error: Option<&str>) {
+        let cell = |text: &&str| if text.is_empty() { "-".into() } else { harmless(&clip(text, CELL_CHARS_MAX)) };
+        self.table.add_row(std::iter::once(harmless(name)).chain(cells.iter().map(cell)).collect::<Vec<_>>());
+        let error = error.map(|error| format!(": {}", harmless(error))).unwrap_or_default();
+        self.details.push(format!("  payload: {}\n  {}{error}", harmless(&preview.payload_start), preview.attempt()));
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let table = output::trimmed(&self.table);
+        let mut rows = table.lines();
+        let head = rows.next();
+        let events = rows.zip(&self.details).flat_map(|(row, details)| [row, details]);
+        head.into_iter().chain(events).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// The JSON of a row, with its preview and its outbox.
+pub(crate) fn document(row: &impl serde::Serialize, preview: &Preview, location: &Location) -> serde_json::Value {
+    let mut document = serde_json::json!(row);
+    document["payload_start"] = preview.payload_start.as_str().into();
+    document["max_attempts"] = preview.max_attempts.into();
+    document["database"] = location.to_string().into();
+    document
+}
