@@ -3,6 +3,7 @@
 //! Programs build those structs with literals, so a new field would break them. A destination's factory carries these instead.
 
 use std::any::Any;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -18,6 +19,8 @@ pub struct ExtraSettings {
     pub tenant: Option<Arc<str>>,
     /// `ordering = "keyed"`: events without a key are not ordered.
     pub is_keyed: bool,
+    /// The directories that hold a handler's code.
+    pub code: Arc<[PathBuf]>,
     /// Settings of the whole outbox. Their type belongs to the relay.
     pub outbox: Option<Arc<dyn Any + Send + Sync>>,
 }

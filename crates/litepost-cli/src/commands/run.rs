@@ -10,6 +10,7 @@ mod supervised;
 #[cfg(unix)]
 mod supervisor;
 pub(super) mod systemd;
+mod watch;
 mod writers;
 
 use std::collections::BTreeSet;
@@ -40,6 +41,7 @@ const EXAMPLES: &str = "\
 Examples:
   litepost run                             deliver until stopped, using litepost.toml or outbox.toml
   litepost reload                          reload the configuration (or send SIGHUP)
+  litepost run --watch                     reload when the configuration or a handler's code changes
   litepost run --config litepost.toml --until-idle
                                            deliver pending events, then exit (for cron)
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
@@ -63,6 +65,9 @@ pub(crate) struct Run {
     /// Deliver pending events, then exit
     #[arg(long)]
     until_idle: bool,
+    /// Reload when the configuration or a handler's code changes, for development
+    #[arg(long)]
+    watch: bool,
     #[command(flatten)]
     admin: Admin,
     /// Allow a network file system, where SQLite's locks are unreliable; safe only if no other machine opens the file
@@ -115,6 +120,10 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     if command.supervised {
         supervised::ignore_stop_signals();
     }
+    // The drain of `run -- COMMAND` gets both flags.
+    if command.watch && command.until_idle && !command.supervised {
+        return Err(Failure::user("--watch cannot be used with --until-idle", "give only one of them"));
+    }
     let config = places::config(command.config.as_deref(), Purpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let relay = config.relay();
@@ -147,7 +156,8 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
         let any_file_system = command.any_file_system;
         let monitoring = listening.monitoring();
         let unrouted = relay.unrouted_retention();
-        let asked = again::Asked { path, any_file_system, config, monitoring, unrouted, registrar };
+        let watch = watch::Watch::new(&config, command.watch)?;
+        let asked = again::Asked { path, any_file_system, config, monitoring, unrouted, registrar, watch };
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
     let stop = async {

@@ -69,3 +69,5 @@ mod top;
 mod two_relays;
 mod variables;
 mod verify;
+mod watch;
+mod webhook;

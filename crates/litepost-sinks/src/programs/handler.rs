@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
 use litepost_core::{EventRef, InlineStr, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
+use litepost_engine::extra::ExtraSettings;
 use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
 use serde::Deserialize;
@@ -124,9 +125,10 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         })),
         statements: false,
     };
+    let code = super::code::directories(&launch, key == "python", &name);
     let shared = (0..shared.unwrap_or(0)).map(|_| tokio::sync::Mutex::default()).collect();
     let pool = Pool { launch, shared, interrupted: Mutex::default(), alone: tokio::sync::Mutex::default() };
-    Ok(Arc::new(Factory(Arc::new(pool))))
+    Ok(ExtraSettings::attach(Arc::new(Factory(Arc::new(pool))), |extra| extra.code = code.into()))
 }
 
 /// The processes of a destination.

@@ -5,6 +5,7 @@
 //! anything but one outcome per event has delivered nothing as far as the relay is concerned: the destination is
 //! unavailable, the reason is exact, and the program is started anew.
 
+mod code;
 mod handler;
 mod host;
 mod process;

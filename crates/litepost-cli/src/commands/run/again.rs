@@ -50,14 +50,16 @@ pub(super) struct Asked {
     pub(super) monitoring: run_admin::Monitoring,
     pub(super) unrouted: litepost_relay::relay::UnroutedRetention,
     pub(super) registrar: Registrar,
+    pub(super) watch: super::watch::Watch,
 }
 
-/// Reads the file again whenever the process gets a SIGHUP.
+/// Reads the file again whenever the process gets a SIGHUP, or a watched file has changed.
 pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked, reloader: Reloader, files: Files) {
     let (mut looked, mut matched) = (Vec::new(), Vec::new());
     loop {
         tokio::select! {
             asked = asked.recv() => if asked.is_none() { return },
+            () = asked_for.watch.changed() => {}
             () = tokio::time::sleep(LOOK_FOR_FILES) => {
                 let changed = asked_for.matches_changed(&mut matched);
                 if (asked_for.has_newcomers(&files, &mut looked) || changed)
@@ -76,6 +78,7 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
         let mut detail = match loaded {
             Ok((relay, config)) => {
                 asked_for.listener_stays(&config);
+                asked_for.watch.follow(&config);
                 asked_for.config = config;
                 let broken_handlers = super::handlers::reload(&asked_for.config).await;
                 let Some(reloaded) = asked_for.carry_out(relay, &reloader, &files).await else { return };
