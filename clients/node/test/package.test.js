@@ -1,9 +1,10 @@
 "use strict";
 
 const assert = require("node:assert/strict");
+const fs = require("node:fs");
 const path = require("node:path");
 const { test } = require("node:test");
-const { project } = require("./support.js");
+const { ROOT, project } = require("./support.js");
 
 const PROGRAM = `const db = new Database("shop.db");
 migrate(db);
@@ -46,4 +47,30 @@ test("the packed package installs alone and works from ESM, CommonJS and TypeScr
   app.write("esm.mts", typed);
   app.write("common.cts", typed);
   await app.run("tsc", "--strict", "--noEmit", "--module", "nodenext", "esm.mts", "common.cts");
+});
+
+test("an install from a git URL gives the client, and nothing else", async (t) => {
+  const app = project(t);
+  for (const name of ["package.json", "package-lock.json", ".gitignore", "Cargo.toml", "clients/node"]) {
+    fs.cpSync(path.join(ROOT, name), app.file(`repository/${name}`), { recursive: true });
+  }
+  const git = (...args) => app.run("git", "-C", "repository", "-c", "user.name=t", "-c", "user.email=t@t", ...args);
+  for (const args of [["init"], ["add", "."], ["commit", "-m", "all"]]) await git(...args);
+  app.write("package.json", '{ "private": true }');
+  // With an empty cache, any attempt to install the development tools fails.
+  const offline = ["--offline", "--cache", app.file("cache"), "--no-audit", "--no-fund"];
+  await app.run("npm", "install", ...offline, `git+file://${app.file("repository")}`);
+  const client = require("../package.json");
+  const installed = JSON.parse(app.read("node_modules/litepost/package.json"));
+  assert.deepEqual([installed.version, installed.engines], [client.version, client.engines]);
+  assert.equal(JSON.stringify(installed.exports).replaceAll("/clients/node", ""), JSON.stringify(client.exports));
+  assert.deepEqual(fs.readdirSync(app.file("node_modules/litepost")).sort(), ["clients", "package.json"]);
+  app.write(
+    "main.mjs",
+    `import { insertStatement } from "litepost";
+    import { deliver } from "litepost/testing";
+    import { Permanent } from "litepost/handler";
+    console.log(insertStatement("t", {}).args.length > 0, deliver.name, Permanent.name);`,
+  );
+  assert.equal(await app.run("node", "main.mjs"), "true deliver Permanent\n");
 });
