@@ -125,6 +125,7 @@ export type ErrorCode =
   | "KeyRefused"
   | "TableRefused"
   | "PayloadMismatch"
+  | "DeliverRefused"
   | "ResetRefused";
 
 /** Invalid arguments throw `TypeError` instead, and errors such as a lock timeout remain the driver's own. */

@@ -1,3 +1,4 @@
+import type { Event } from "./handler.js";
 import type { Database, Result } from "./index.js";
 
 /** An event as it is stored in the log. */
@@ -21,6 +22,19 @@ export interface StoredEvent {
 
 /** Returns the events in the log, oldest first. */
 export function readEvents<Db extends Database>(db: Db, filter?: { topic?: string }): Result<Db, StoredEvent[]>;
+
+/**
+ * Calls `handler` once for each pending event whose topic matches `topic`, in which `*` matches any characters. That includes
+ * the events which the handler enqueues, and scheduled ones that are due by `now`. Resolves to these events.
+ *
+ * An error is thrown to the caller, and leaves its event pending unless it is `Permanent`. Throws `DeliverRefused` for a
+ * database that a relay has used.
+ */
+export function deliver<Payload = unknown>(
+  db: Database,
+  handler: (event: Event<Payload>) => unknown,
+  options?: { topic?: string; now?: Date | number },
+): Promise<StoredEvent[]>;
 
 /** Deletes all events and key versions. Throws `ResetRefused` for a database that a relay has used. */
 export function reset<Db extends Database>(db: Db): Result<Db, void>;

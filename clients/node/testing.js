@@ -1,5 +1,6 @@
 "use strict";
 
+const { deliver } = require("./lib/deliver.js");
 const { readEvents, reset } = require("./lib/testing.js");
 
-module.exports = { readEvents, reset };
+module.exports = { deliver, readEvents, reset };

@@ -12,8 +12,9 @@ use crate::summary::Summary;
 use crate::{blocks, setup};
 
 /// The tests that run once per driver.
-const DRIVER_TESTS: [&str; 4] = [
+const DRIVER_TESTS: [&str; 5] = [
     "clients/node/test/cancel.test.js",
+    "clients/node/test/deliver.test.js",
     "clients/node/test/inbox.test.js",
     "clients/node/test/migrate.test.js",
     "clients/node/test/outbox.test.js",

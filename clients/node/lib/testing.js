@@ -80,6 +80,7 @@ function reset(db) {
         "DROP TRIGGER IF EXISTS main.litepost_outbox_delete",
         "DELETE FROM main.litepost_outbox",
         "DELETE FROM main.litepost_version",
+        "DELETE FROM main.litepost_meta WHERE name GLOB 'tested:*'",
         ...marks.map(() => "DELETE FROM main.litepost_relay_cancelled"),
         ...guards.map((guard) => guard.sql),
       ],

@@ -1,4 +1,4 @@
-"""Helpers for an application's tests: read events, assert on them, and reset the outbox.
+"""Helpers for an application's tests: read events, assert on them, run them through a handler, and reset the outbox.
 
 ``database`` is anything that ``litepost.migrate`` takes. A connection or session also sees its uncommitted events.
 For the fixtures, put ``pytest_plugins = ["litepost.testing"]`` in ``conftest.py``.
@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import suppress
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from . import _migration
+from . import _delivery, _migration
 from ._compatibility import require_known
 from ._database import Database, Source, opened
 from ._postgres import schema as postgres_schema
@@ -22,10 +25,14 @@ from ._postgres import testing as postgres
 from ._postgres.source import apply, is_postgres
 from .errors import NotMigrated, not_a_test_database
 from .event import Event, Key, Payload
+from .handler import Event as HandlerEvent
+from .handler import Permanent
 
-__all__ = ["OutboxFixture", "StoredEvent", "assert_enqueued", "events", "reset"]
+__all__ = ["OutboxFixture", "StoredEvent", "assert_enqueued", "deliver", "events", "reset"]
 
 _KEPT_SETTINGS = "'dedup_window_ms', 'max_pending'"
+# How often a handler's own events are followed. A task that always schedules itself again has no end.
+_ROUNDS_MAX = 1000
 # Outboxes that this process has emptied: all their events come from its tests.
 _own_origins: set[str] = set()
 
@@ -55,13 +62,20 @@ def events(
     database: Source, topic: str | None = None, *, key: Key | None = None, type: str | None = None
 ) -> list[StoredEvent]:
     """The events that match every given argument, oldest first. Delivered events remain until a relay prunes them."""
-    rows = apply(database, postgres.events()) if is_postgres(database) else _sqlite_events(database)
     wanted = {"topic": topic, "key": Event("", "", key).row()[2], "type": type}
     return [
-        StoredEvent(**{**row, "payload": _decoded(row["payload"]), "headers": json.loads(row["headers"] or "{}")})
-        for row in rows
+        _stored(row)
+        for row in _rows(database)
         if all(value is None or row[name] == value for name, value in wanted.items())
     ]
+
+
+def _rows(database: Source) -> list[dict[str, Any]]:
+    return apply(database, postgres.events()) if is_postgres(database) else _sqlite_events(database)
+
+
+def _stored(row: dict[str, Any]) -> StoredEvent:
+    return StoredEvent(**{**row, "payload": _decoded(row["payload"]), "headers": json.loads(row["headers"] or "{}")})
 
 
 def _sqlite_events(database: Source) -> list[dict[str, Any]]:
@@ -94,6 +108,50 @@ def assert_enqueued(
             f"found {len(found)}; the outbox holds:{stored or ' nothing'}"
         )
     return found
+
+
+def deliver(
+    database: Source, handler: Callable[[HandlerEvent], object], topic: str = "*", *, now: datetime | None = None
+) -> list[StoredEvent]:
+    """Calls ``handler`` once for each pending event whose topic matches, and returns these events.
+
+    That includes the events which the handler enqueues, and scheduled ones that are due by ``now``. An exception is
+    raised to the caller, and leaves its event pending unless it is ``Permanent``. For Django's tasks, pass
+    ``litepost.django.tasks.run`` and ``"tasks.*"``.
+    """
+    delivered: list[StoredEvent] = []
+    with closing(_delivery.Caller(handler)) as caller:
+        rows = _pending(database, topic, now)
+        for _ in range(len(rows) + _ROUNDS_MAX):
+            if not rows:
+                return delivered
+            for row in rows:
+                # An earlier call may have cancelled a scheduled event, or enqueued one that precedes it.
+                if row is not rows[0] and (row["deliver_after"] or 0) > time.time() * 1000:
+                    break
+                try:
+                    caller.call(_delivery.handler_event(row))
+                except Permanent:
+                    _delivery.mark_done(database, row["seq"])
+                    raise
+                _delivery.mark_done(database, row["seq"])
+                delivered.append(_stored(row))
+            rows = _pending(database, topic, now)
+    raise RuntimeError("the handler keeps enqueuing events; pass a topic, or an earlier `now`")
+
+
+def _pending(database: Source, topic: str, now: datetime | None) -> list[dict[str, Any]]:
+    """The events that a relay would deliver by ``now``, scheduled ones last."""
+    # Rounded up, as a stored `deliver_after` may be.
+    present = time.time() * 1000 + 1
+    until = max(present, now.timestamp() * 1000 + 1) if now else present
+
+    def sent_at(row: dict[str, Any]) -> float:
+        return max(present, row["deliver_after"] or 0)
+
+    rows = [row for row in _delivery.unhandled(database, _rows(database)) if _delivery.matches(topic, row["topic"])]
+    due = [row for row in rows if sent_at(row) <= until]
+    return sorted((row for row in due if row["expires_at"] is None or row["expires_at"] > sent_at(row)), key=sent_at)
 
 
 def reset(database: Source, *, force: bool = False) -> None:
@@ -184,6 +242,12 @@ class OutboxFixture:
         """See :func:`assert_enqueued`."""
         __tracebackhide__ = True
         return assert_enqueued(self.database, topic, payload, key=key, type=type, count=count)
+
+    def deliver(
+        self, handler: Callable[[HandlerEvent], object], topic: str = "*", *, now: datetime | None = None
+    ) -> list[StoredEvent]:
+        """See :func:`deliver`."""
+        return deliver(self.database, handler, topic, now=now)
 
     def reset(self) -> None:
         """See :func:`reset`."""

@@ -313,3 +313,21 @@ Backend("default", {})
     assert ran.stdout == "discovered\n", ran.stderr
     assert "ImproperlyConfigured" in ran.stderr
     assert "pip install django-tasks" in ran.stderr
+
+
+ASYNC_TEST = """
+
+class AsyncTests(TestCase):
+    def test_an_async_task_sees_the_tests_transaction(self):
+        from shop.jobs import count
+
+        checkout("Ada", 10)
+        count.enqueue(False)
+        self.assertEqual([event.type for event in deliver(connection, run, "tasks.default")], ["shop.jobs.count"])
+"""
+
+
+def test_the_page_runs_tasks_in_a_test_without_a_relay(project):
+    (project.directory / "shop/tests.py").write_text(block("shop/tests.py") + ASYNC_TEST)
+    project.manage("test")
+    assert lines(project, "calls") == [[1, 1, True]]

@@ -19,6 +19,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 import litepost
 import servers
 from litepost import Event, aio, testing
+from test_deliver import check_due_events_run_once
 
 ORDER = "INSERT INTO orders VALUES (1)"
 
@@ -322,3 +323,9 @@ def test_a_session_with_several_binds_uses_the_one_it_changed(url, path):
         session.execute(orders.insert().values(id=1))
         litepost.enqueue(session, "t", "x")
     assert (payloads(url), payloads(path)) == (["x"], [])
+
+
+def test_deliver_runs_each_due_event_once(url):
+    with psycopg.connect(url) as conn:
+        conn.execute("SELECT 1")
+        check_due_events_run_once(conn)

@@ -1,0 +1,133 @@
+"""Calls a handler as a relay would, and records in a test database which events are done.
+
+Invariant: the records are rows of ``litepost_meta``, so a rollback or a reset removes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import inspect
+import json
+import re
+import sys
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from . import _migration
+from ._database import Source, opened
+from ._postgres import schema as postgres_schema
+from ._postgres.source import apply, is_postgres
+from ._postgres.steps import Steps, query
+from .errors import LitepostError
+from .handler import Event
+
+Row = dict[str, Any]
+
+_HAS_RELAY = "SELECT 1 FROM litepost_cursor LIMIT 1"
+_DONE = "SELECT value FROM litepost_meta WHERE substr(name, 1, 7) = 'tested:'"
+_CANCELLED_IN_POSTGRES = (
+    "SELECT id, created_at, deliver_after FROM litepost_relay_scheduled JOIN litepost_relay_cancelled USING (arrival)"
+)
+
+
+def unhandled(database: Source, rows: list[Row]) -> list[Row]:
+    """The rows that are neither done nor cancelled. Refuses a database that a relay has used."""
+    if is_postgres(database):
+        has_relay, done = apply(database, _postgres_state(rows))
+    else:
+        with opened(database) as db:
+            has_relay, done = bool(db.run(_HAS_RELAY)), {int(seq) for seq in db.column(_DONE)}
+            if "litepost_relay_cancelled" in _migration.tables(_migration.installed(db) or 1):
+                done.update(db.column("SELECT seq FROM main.litepost_relay_cancelled"))
+    if has_relay:
+        error = LitepostError("a relay has used this database, so its events may have been delivered")
+        error.hint = "if this is a test database, call litepost.testing.reset(database) before the test enqueues"
+        raise error
+    return [row for row in rows if row["seq"] not in done]
+
+
+def _postgres_state(rows: list[Row]) -> Steps[tuple[bool, set[int]]]:
+    done = {int(row[0]) for row in (yield from query(_DONE))}
+    if (yield from postgres_schema.require_installed()) > 1:
+        cancelled = {tuple(row) for row in (yield from query(_CANCELLED_IN_POSTGRES))}
+        done.update(row["seq"] for row in rows if (row["id"], row["created_at"], row["deliver_after"]) in cancelled)
+    return bool((yield from query(_HAS_RELAY))), done
+
+
+def mark_done(database: Source, seq: int) -> None:
+    """Records an event, in the caller's transaction if one is open."""
+    values = (f"tested:{seq}", str(seq))
+    if is_postgres(database):
+        apply(database, query("INSERT INTO litepost_meta (name, value) VALUES ($1::text, $2::text)", *values))
+        return
+    with opened(database) as db, db.atomic():
+        db.run("INSERT INTO main.litepost_meta (name, value) VALUES (?, ?)", values)
+
+
+def matches(pattern: str, topic: str) -> bool:
+    """Whether a destination with this entry in ``topics`` takes the topic."""
+    expression = ".*".join(map(re.escape, pattern.split("*")))
+    return not topic.startswith("$litepost.") and re.fullmatch(expression, topic, re.DOTALL) is not None
+
+
+def handler_event(row: Row) -> Event:
+    """The argument that a relay would pass."""
+    plain = {name: row[name] for name in ("id", "seq", "topic", "key", "type", "version", "source", "created_at")}
+    return Event(payload=_payload(row["payload"]), headers=json.loads(row["headers"] or "{}"), **plain)
+
+
+def _payload(stored: str | bytes) -> Any:
+    def refuse(constant: str) -> None:
+        raise ValueError(f"{constant} is not JSON")
+
+    try:
+        return json.loads(stored, parse_constant=refuse) if isinstance(stored, str) else stored
+    except ValueError:
+        return stored
+
+
+class Caller:
+    """Calls a handler to its end. The calls of an async handler share one event loop."""
+
+    def __init__(self, handler: Callable[[Event], object]) -> None:
+        if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+            raise TypeError("a generator cannot be a handler")
+        self._handler = handler
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def call(self, event: Event) -> None:
+        """Raises what the handler raises."""
+        result = self._handler(event)
+        if inspect.isawaitable(result):
+            self._wait(result)
+
+    def close(self) -> None:
+        """Closes the event loop."""
+        if self._loop:
+            self._loop.close()
+
+    def _wait(self, result: Awaitable[object]) -> None:
+        async def wait() -> None:
+            await result
+
+        is_in_loop = _has_running_loop()
+        if "django.db" in sys.modules and not is_in_loop:
+            # The async ORM then runs in this thread, whose connection has the test's transaction.
+            importlib.import_module("asgiref.sync").async_to_sync(wait)()
+            return
+        self._loop = self._loop or asyncio.new_event_loop()
+        if is_in_loop:
+            with ThreadPoolExecutor(max_workers=1) as thread:
+                thread.submit(self._loop.run_until_complete, wait()).result()
+        else:
+            self._loop.run_until_complete(wait())
+
+
+def _has_running_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
