@@ -10,7 +10,7 @@ use crate::summary::Summary;
 /// Options of `cargo xtask model`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// How many random plans to run. A tenth as many restore plans follow, because they take longer
+    /// How many random plans to run. A tenth as many restore plans follow, and as many edit plans
     #[arg(long, default_value_t = 2_000)]
     seeds: u64,
     /// The first seed; a failure prints its seed and its shortest plan
@@ -33,14 +33,17 @@ enum Plans {
     Random,
     /// One SQL destination that is often restored from its backup
     Restore,
+    /// Sinks with one receiver that are renamed, split and rolled back
+    Edit,
 }
 
 /// Runs one search after the other.
 pub fn run(args: &Args) -> Result<()> {
     let searches = match args.plans {
-        None => vec![("random", args.seeds), ("restore", args.seeds.div_ceil(10))],
+        None => vec![("random", args.seeds), ("restore", args.seeds.div_ceil(10)), ("edit", args.seeds.div_ceil(10))],
         Some(Plans::Random) => vec![("random", args.seeds)],
         Some(Plans::Restore) => vec![("restore", args.seeds)],
+        Some(Plans::Edit) => vec![("edit", args.seeds)],
     };
     let store = if args.postgres { "postgres" } else { "sqlite" };
     let mut summary = Summary::default();

@@ -20,6 +20,7 @@ mod help;
 mod hints;
 mod listing;
 mod logging;
+mod older;
 mod outdated;
 mod output;
 mod places;

@@ -41,11 +41,15 @@ impl DestinationConfig {
     /// destination, because nothing shows whether the factory has changed.
     pub fn set_factory(&mut self, factory: Arc<dyn SinkFactory>) {
         self.pipeline.names_upcoming = factory.reads_ahead();
-        self.factory = ExtraSettings::attach(factory, |extra| *extra = self.factory.extra_settings());
+        self.factory = ExtraSettings::attach(factory, |extra| {
+            *extra = self.factory.extra_settings();
+            // The configured address no longer says where events go.
+            extra.receiver = None;
+        });
         self.settings = None;
     }
 
-    /// Whether the two deliver the same way. `start` only matters where a destination is new.
+    /// Whether the two deliver the same way. `start` only matters where a destination is new, and as part of its receiver.
     #[doc(hidden)]
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
@@ -53,7 +57,8 @@ impl DestinationConfig {
             Arc::ptr_eq(&self.factory, &other.factory) || (self.settings.is_some() && self.settings == other.settings);
         let rest =
             |d: &Self| format!("{:?}", (&d.name, &d.pipeline, d.lanes, d.deadline, d.lease_ms, d.pace, d.rate_limit));
-        same_factory && rest(self) == rest(other)
+        let receiver = |d: &Self| d.factory.extra_settings().receiver;
+        same_factory && rest(self) == rest(other) && receiver(self) == receiver(other)
     }
 }
 

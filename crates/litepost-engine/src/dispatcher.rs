@@ -3,6 +3,7 @@
 //! Invariant: a destination whose settings change settles what is in flight and releases its lanes before it starts again; one
 //! whose settings stay is not touched.
 
+mod renames;
 mod tasks;
 
 use std::sync::Arc;
@@ -12,12 +13,13 @@ use litepost_core::{Lane, Millis};
 use litepost_store::LaneWrite;
 use litepost_store::lanes::{HolderInfo, LeaseClaim};
 use litepost_store::lease::holder_with_handover;
-use litepost_store::routing::{Configured, LanePosition};
+use litepost_store::routing::{Configured, Differences, LanePosition};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::renames::{Renames, Waiting};
 pub use self::tasks::failed_lanes;
-use self::tasks::{Running, Tasks};
+use self::tasks::{Running, Tasks, unstarted_lanes};
 use crate::destination::{DestinationConfig, pipeline_of, split_of};
 use crate::lane::{LaneTask, Shared, filters_of, stop_within_ms};
 use crate::meter::Meter;
@@ -25,7 +27,7 @@ use crate::orders::{Order, Orders};
 use crate::outbox::OpenOutbox;
 use crate::pace::Pace;
 use crate::pulse::Pulse;
-use crate::report::LaneReport;
+use crate::report::{Drained, LaneReport};
 use crate::writer::WriterHandle;
 
 /// Between two attempts to register a destination that the file does not know.
@@ -45,6 +47,8 @@ pub struct Settings {
     pub stop: CancellationToken,
     /// Whether lanes end when they have nothing to deliver.
     pub until_idle: bool,
+    /// The timeout of the drain that ends `run -- COMMAND`, if this is one. It skips the lanes that another relay serves.
+    pub final_drain: Option<Duration>,
     /// The outbox's limit on pending events.
     pub max_pending: Option<i64>,
     /// Whether the outbox is the file of one table in a `db_dir`.
@@ -60,6 +64,9 @@ pub struct Dispatcher<'a> {
     tasks: Tasks,
     /// Registered and not started yet.
     ready: Vec<DestinationConfig>,
+    /// The sinks that are not registered, because their old names cannot be renamed yet.
+    waiting: Vec<Waiting>,
+    renames: Renames,
     /// The filters of `destinations`, for the lanes.
     configured: watch::Sender<Arc<[Configured]>>,
 }
@@ -74,8 +81,17 @@ impl<'a> Dispatcher<'a> {
         settings: Settings,
     ) -> Result<Self, String> {
         let configured = watch::Sender::new(filters_of(destinations, settings.is_table_file));
-        let mut this =
-            Self { open, destinations, orders, settings, tasks: Tasks::default(), ready: Vec::new(), configured };
+        let mut this = Self {
+            open,
+            destinations,
+            orders,
+            settings,
+            tasks: Tasks::default(),
+            ready: Vec::new(),
+            waiting: Vec::new(),
+            renames: Renames::default(),
+            configured,
+        };
         let mut tries = 0;
         loop {
             this.ready = this.register_missing().await;
@@ -97,12 +113,12 @@ impl<'a> Dispatcher<'a> {
         let ready = std::mem::take(&mut self.ready);
         self.launch(ready);
         loop {
-            let can_start = self.orders.inbox.is_some() || self.tasks.is_changing();
+            let can_start = self.orders.inbox.is_some() || self.tasks.is_changing() || !self.waiting.is_empty();
             let (idle, stopping) = (self.tasks.running.is_empty(), self.is_stopping());
             if idle && (!can_start || stopping) {
                 return;
             }
-            let unregistered = !self.tasks.unknown.is_empty();
+            let unregistered = !stopping && !(self.tasks.unknown.is_empty() && self.waiting.is_empty());
             tokio::select! {
                 () = self.tasks.changed() => {}
                 order = self.orders.next(), if !stopping => self.apply(order),
@@ -123,6 +139,12 @@ impl<'a> Dispatcher<'a> {
         }
         let ready = std::mem::take(&mut self.ready);
         self.launch(ready);
+        while self.waiting.iter().any(|waiting| waiting.may_expire)
+            && self.settings.stop.run_until_cancelled(tokio::time::sleep(REGISTER_AGAIN)).await.is_some()
+        {
+            let ready = self.register_missing().await;
+            self.launch(ready);
+        }
         self.tasks.all_ended().await;
     }
 
@@ -144,6 +166,7 @@ impl<'a> Dispatcher<'a> {
     pub fn finish(self) -> Vec<LaneReport> {
         let mut reports = self.tasks.reports;
         reports.extend(self.tasks.unknown.iter().flat_map(|(destination, error)| failed_lanes(destination, error)));
+        reports.extend(self.waiting.iter().flat_map(|waiting| unstarted_lanes(&waiting.destination, &waiting.reason)));
         let order = |name: &str| self.destinations.iter().position(|destination| *destination.name == *name);
         reports.sort_by_key(|report| (order(&report.destination), report.lane));
         reports
@@ -194,12 +217,18 @@ impl<'a> Dispatcher<'a> {
     async fn register_missing(&mut self) -> Vec<DestinationConfig> {
         let (mut ready, writer) = (Vec::new(), self.open.writer.handle());
         let before = std::mem::take(&mut self.tasks.unknown);
+        let compared = self.follow_configuration().await;
         for destination in &*self.destinations {
             let name = &destination.name;
-            if !self.tasks.misses(name) {
+            if !self.tasks.misses(name) || self.waiting.iter().any(|waiting| waiting.destination.name == *name) {
                 continue;
             }
-            match Self::register_one(&writer, destination).await {
+            let registered = match &compared {
+                // It may be a renamed one.
+                Err(error) if !Self::is_known(&writer, destination).await => Err(error.clone()),
+                _ => Self::register_one(&writer, destination).await,
+            };
+            match registered {
                 Ok(true) => ready.push(destination.clone()),
                 Ok(false) => self.tasks.change_lanes(&self.open.outbox, destination, None, &self.settings.stop),
                 Err(error) if Self::is_known(&writer, destination).await => {
@@ -215,6 +244,41 @@ impl<'a> Dispatcher<'a> {
             }
         }
         ready
+    }
+
+    /// Makes the renames that the configuration implies, and lists those that must wait.
+    async fn follow_configuration(&mut self) -> Result<(), String> {
+        let (before, wanted) = (std::mem::take(&mut self.waiting), Arc::clone(&self.configured.borrow()));
+        let missing = || self.destinations.iter().filter(|destination| self.tasks.misses(&destination.name));
+        if missing().next().is_none() {
+            return Ok(());
+        }
+        let all = Arc::clone(&wanted);
+        let Differences { renames, mut changed } =
+            self.open.writer.handle().call(move |store| store.compare(&all)).await?;
+        for rename in &renames {
+            let Some(destination) = missing().find(|destination| *destination.name == *rename.to) else { continue };
+            if self.tasks.is_active(&rename.from) {
+                self.waiting.push(Waiting {
+                    destination: destination.clone(),
+                    reason: Drained::Stopped,
+                    may_expire: true,
+                });
+                continue;
+            }
+            let followed = self.renames.follow((self.open, &self.settings), destination, (rename, Arc::clone(&wanted)));
+            let Some(waiting) = followed.await else { continue };
+            if !before.iter().any(|old| old.destination.name == destination.name && old.reason == waiting.reason) {
+                waiting.log(&rename.from);
+            }
+            self.waiting.push(waiting);
+        }
+        changed
+            .retain(|name| missing().any(|own| *own.name == **name) && renames.iter().all(|rename| rename.to != *name));
+        if !changed.is_empty() {
+            renames::log_older_events(self.open, wanted, changed).await;
+        }
+        Ok(())
     }
 
     /// Creates the destination's lanes. False if it has other ones, or a change of them is unfinished.
@@ -256,6 +320,7 @@ impl<'a> Dispatcher<'a> {
             coverage: self.open.coverage.clone(),
             stop,
             until_idle: self.settings.until_idle,
+            final_drain: self.settings.final_drain,
             meter: Meter::new(&destination.name, lane),
             beat: self.settings.pulse.lane(&destination.name),
         }

@@ -21,6 +21,8 @@ pub struct ExtraSettings {
     pub is_keyed: bool,
     /// The directories that hold a handler's code.
     pub code: Arc<[PathBuf]>,
+    /// For a sink without a ledger, a stable hash of its type, `start` and address.
+    pub receiver: Option<String>,
     /// Settings of the whole outbox. Their type belongs to the relay.
     pub outbox: Option<Arc<dyn Any + Send + Sync>>,
 }

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::lease_session::LeaseSession;
 use self::notices::Notices;
-pub(crate) use self::routing::filters_of;
+pub use self::routing::filters_of;
 use crate::coverage::Coverage;
 use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
 use crate::meter::Meter;
@@ -126,6 +126,8 @@ pub(crate) struct LaneTask {
     pub(crate) coverage: Coverage,
     pub(crate) stop: CancellationToken,
     pub(crate) until_idle: bool,
+    /// See [`crate::Settings::final_drain`].
+    pub(crate) final_drain: Option<Duration>,
     pub(crate) meter: Meter,
     pub(crate) beat: Beat,
 }
@@ -281,6 +283,9 @@ impl LaneTask {
             let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().cloned());
             let pause = match asked {
                 Ok(Asked::Granted(lease)) => return Ok(lease),
+                Ok(Asked::Held { by, .. }) if watch.is_served(self.final_drain) => {
+                    return Err(Drained::HeldElsewhere { by });
+                }
                 Ok(Asked::Held { by, for_at_least, look_after }) => {
                     if !told {
                         tracing::info!(destination = %self.destination, lane = self.lane.index, holder = %by, "standing by: another relay holds the lane");
@@ -303,6 +308,7 @@ impl LaneTask {
                 }
                 Ok(Asked::Wanted) => WISH_EVERY,
                 Err(error) if self.until_idle => return Err(Drained::Failed { error }),
+                Err(_) if self.has_lost_name().await => return Err(Drained::Stopped),
                 // A destination that was forgotten fails in the same way until the relay stops.
                 Err(_) if earlier_error == last_error => AGAIN_AFTER,
                 Err(error) => {

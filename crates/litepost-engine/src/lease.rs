@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use litepost_store::StoreError;
-use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Wish, holder_is_gone};
+use litepost_store::lanes::{Acquire, Beat, HolderInfo, Lease, LeaseClaim, Wish, holder_is_gone};
 use litepost_store::lease::Silence;
 
 use crate::clock;
@@ -48,6 +48,15 @@ impl Watch {
     /// Whether the holder's heartbeat has changed since it was first seen.
     pub(crate) fn has_seen_renewal(&self) -> bool {
         self.seen.as_ref().map(|(_, silence)| silence.since()) > self.first_seen
+    }
+
+    /// Whether a final drain with this timeout leaves the lane to its holder: that is alive, or its lease outlasts the drain.
+    pub(crate) fn is_served(&self, final_drain: Option<Duration>) -> bool {
+        let Some(((beat, _), timeout)) = self.seen.as_ref().zip(final_drain) else { return false };
+        let holder = beat.holder.as_deref().unwrap_or_default();
+        let outlasts = Duration::from_millis(beat.lease_ms.unsigned_abs()) >= timeout;
+        !holder_is_gone(holder)
+            && (outlasts || self.has_seen_renewal() || HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()))
     }
 
     /// Asks for the lane once; with `share`, asks a living holder for it that has more lanes than we have.

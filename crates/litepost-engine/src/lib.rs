@@ -42,6 +42,8 @@ pub use coverage::Coverage;
 pub use destination::{DestinationConfig, pipeline_of};
 pub use dispatcher::{Dispatcher, Settings, failed_lanes};
 pub use housekeeping::Housekeeping;
+#[doc(hidden)]
+pub use lane::filters_of;
 pub use orders::{Order, Orders};
 pub use outbox::{Hint, LaneConnection, OpenOutbox, Outbox, Subscription};
 pub use pace::Pace;

@@ -183,6 +183,10 @@ impl LaneWrite for Lanes {
         Lineage::read(&self.db, destination)
     }
 
+    fn compare(&mut self, configured: &[Configured]) -> Result<routing::Differences, StoreError> {
+        routing::compare(&self.db, configured)
+    }
+
     fn set_routing(
         &mut self,
         lease: &Lease,

@@ -13,7 +13,7 @@ use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retentio
 use crate::lineage::Lineage;
 use crate::loss::LossReport;
 use crate::out_of_order;
-use crate::routing::{Configured, LanePosition, Routed};
+use crate::routing::{Configured, Differences, LanePosition, Routed};
 
 /// The answer to [`LaneWrite::load_until`].
 #[derive(Debug)]
@@ -85,6 +85,10 @@ pub trait LaneWrite: Send {
 
     /// Every lane, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError>;
+
+    /// Stores the configured profiles of the registered destinations, and returns what else differs. Takes the write lock only
+    /// if a profile has changed.
+    fn compare(&mut self, configured: &[Configured]) -> Result<Differences, StoreError>;
 
     /// Records whether the destination keeps a ledger.
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError>;

@@ -17,8 +17,10 @@ mod group;
 mod lane;
 mod ledger;
 mod moved;
+mod older;
 mod queue;
 mod ranges;
+mod receivers;
 mod replicas;
 mod routes;
 mod state;
@@ -43,7 +45,10 @@ pub use self::ending::{
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
 pub use self::moved::{Predecessor, is_taking_over, predecessors};
+pub use self::older::{OlderEvents, older_events};
 pub(crate) use self::ranges::{common, settled_in_lane, span, top};
+pub(crate) use self::receivers::note_rename;
+pub use self::receivers::{Differences, Profile, Rename, compare, renames};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub(crate) use self::routes::last_change;
 pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
@@ -72,17 +77,24 @@ pub struct Configured {
     /// Whether the outbox is a file of a `db_dir`. There, a destination that gains a table is registered like a new one, and the
     /// relay itself guards a move between a ledger and a `writer_class`.
     pub is_table_file: bool,
+    /// What is stored beside its filter.
+    pub profile: Profile,
 }
 
 impl Configured {
-    /// `routing` and the other destinations of `configured`, all with the same `start`.
+    /// `routing` and the other destinations of `configured`, all with the same `start`. Any of them may hold keys.
     #[must_use]
     pub fn list(routing: &Routing, start: Start, configured: &[Routing]) -> Vec<Self> {
         let others = configured.iter().filter(|other| other.destination != routing.destination);
         [routing]
             .into_iter()
             .chain(others)
-            .map(|routing| Self { routing: routing.clone(), start, is_table_file: false })
+            .map(|routing| Self {
+                routing: routing.clone(),
+                start,
+                is_table_file: false,
+                profile: Profile { receiver: None, holds: true },
+            })
             .collect()
     }
 

@@ -87,7 +87,8 @@ pub fn predecessors(
 
 /// See [`routing::check_routing`].
 pub fn check_routing(connection: &Connection, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
-    routing::check_routing(&Routes(connection), routing, configured)
+    let wanted = routing::Configured::list(routing, crate::lanes::Start::Earliest, configured);
+    routing::check_routing(&Routes(connection), &routing.destination, &wanted)
 }
 
 /// Decodes invalid UTF-8 the way the log reader does, so that line names match.

@@ -19,7 +19,7 @@ use self::connect::Looked;
 pub(super) use self::connect::context;
 use crate::failure::Failure;
 use crate::output::{self, Out};
-use crate::{hints, outdated, places, report, store};
+use crate::{hints, older, outdated, places, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -106,11 +106,12 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         |place: &Looked| place.count(FindingKind::Broken) > 0 || strict && place.count(FindingKind::Weaker) > 0;
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && !strict)
         && !plan.iter().flatten().any(unsound);
-    // After the verdict: a rolling upgrade has to run on format 1, also with --strict.
+    // After the verdict: a rolling upgrade has to run on format 1, also with --strict, and a new sink may want history.
     for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location())) {
         let message = format!("{}: {}", file.path.display(), outdated::RISK);
         problems.push(Problem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
+    problems.extend(older::count(&config, command.connect).iter().map(older::Older::warning));
     if command.json {
         output::json(&Answer {
             config: config.source.name(),

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::run::RELOAD;
 use crate::failure::Failure;
-use crate::{clock, output, places, platform, relays, report, store};
+use crate::{clock, older, output, places, platform, relays, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -73,6 +73,8 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
         config.files().into_iter().map(|file| file.location()).filter(Location::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
+    let older = older::count(&config, true);
+    report::findings(&config.source, &older.iter().map(older::Older::warning).collect::<Vec<_>>());
     let before: BTreeMap<&Location, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
     for &pid in &pids {
         signal(pid)?;
@@ -105,6 +107,10 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     let answer = |(pid, mut detail): (u32, serde_json::Value)| {
         let own = served([&detail]);
         let waiting: Vec<_> = waiting.iter().filter(|change| own.contains(&*change.destination)).collect();
+        let older: Vec<_> = older.iter().filter(|older| own.contains(&*older.destination)).collect();
+        if !older.is_empty() {
+            detail["older_events"] = serde_json::json!(older);
+        }
         if !waiting.is_empty() {
             (detail["settled"], detail["waiting"]) = (false.into(), serde_json::json!(waiting));
         }

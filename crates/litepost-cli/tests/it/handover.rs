@@ -234,10 +234,12 @@ fn forget_reapplies_after_an_earlier_move() {
 }
 
 #[test]
-fn a_topic_with_a_pending_replay_waits_before_it_moves_between_sinks() {
+fn a_topic_with_a_pending_replay_waits_before_it_moves_from_a_sink_that_holds() {
     let place = shop("");
     let configure = |name: &str| {
-        let sink = format!("[app.shop.sink.{name}]\ntype = 'file'\nconnection.path = '{name}.jsonl'\n");
+        let on_dead = if name == "old" { "hold" } else { "continue" };
+        let sink =
+            format!("[app.shop.sink.{name}]\ntype = 'file'\non_dead = '{on_dead}'\nconnection.path = '{name}.jsonl'\n");
         place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
     };
     configure("old");

@@ -95,8 +95,12 @@ impl Tasks {
 
     /// Whether nothing is done about a destination yet.
     pub(crate) fn misses(&self, name: &Arc<str>) -> bool {
-        let runs = self.running.iter().any(|running| running.config.name == *name);
-        !runs && !self.failed.contains(name) && !self.split_now.contains(name)
+        !self.is_active(name) && !self.failed.contains(name)
+    }
+
+    /// Whether its lanes run, or are being reassigned.
+    pub(crate) fn is_active(&self, name: &str) -> bool {
+        self.running.iter().map(|running| &running.config.name).chain(&self.split_now).any(|own| **own == *name)
     }
 
     /// Whether nothing is about to stop or to start.
@@ -201,10 +205,10 @@ fn for_good(error: &StoreError) -> bool {
 /// Reports `error` for every lane of a destination.
 #[must_use]
 pub fn failed_lanes(destination: &DestinationConfig, error: &str) -> Vec<LaneReport> {
-    let report = |lane| {
-        let mut report = LaneReport::new(&destination.name, lane);
-        report.drained = Drained::Failed { error: error.to_owned() };
-        report
-    };
+    unstarted_lanes(destination, &Drained::Failed { error: error.to_owned() })
+}
+
+pub(crate) fn unstarted_lanes(destination: &DestinationConfig, reason: &Drained) -> Vec<LaneReport> {
+    let report = |lane| LaneReport { drained: reason.clone(), ..LaneReport::new(&destination.name, lane) };
     (0..destination.lanes.max(1)).map(report).collect()
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::Applied;
+use litepost_core::pipeline::OnDead;
 use litepost_store::lanes::{Lease, LeaseClaim, Routing};
-use litepost_store::routing::{Configured, Routed};
+use litepost_store::routing::{Configured, Profile, Routed};
 
 use super::{End, LaneTask};
 use crate::destination::DestinationConfig;
@@ -23,14 +24,16 @@ use crate::{clock, slot};
 const ASK_EVERY: Duration = Duration::from_millis(25);
 
 /// The filters of these destinations.
-pub(crate) fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[Configured]> {
-    let of = |DestinationConfig { name, pipeline, start, .. }: &DestinationConfig| {
+#[must_use]
+pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[Configured]> {
+    let of = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
         let (topics, headers, statements_only) =
             (pipeline.topics.clone(), pipeline.headers.clone(), pipeline.statements_only);
         Configured {
             routing: Routing { destination: name.to_string(), topics, headers, statements_only },
             start: *start,
             is_table_file,
+            profile: Profile { receiver: factory.extra_settings().receiver, holds: pipeline.on_dead == OnDead::Hold },
         }
     };
     destinations.iter().map(of).collect()
@@ -76,6 +79,13 @@ impl LaneTask {
                 Routed::LeaseLost => return Err(End::LeaseLost),
             }
         }
+    }
+
+    /// Whether a relay with another configuration has renamed the destination, so that it must be registered again.
+    pub(crate) async fn has_lost_name(&self) -> bool {
+        let all = Arc::clone(&self.configured.borrow());
+        let found = self.writer.call(move |store| store.compare(&all)).await.unwrap_or_default();
+        found.renames.iter().any(|rename| *rename.to == *self.destination && rename.is_contested)
     }
 
     /// Takes and releases the lanes of a removed destination whose holder has stopped renewing them. False once a holder has

@@ -70,7 +70,7 @@ fn names(statements: bool) -> Vec<&'static str> {
     sinks::registry().iter().filter(|kind| kind.statements == statements).map(|kind| kind.name).collect()
 }
 
-/// Has the sink type check the settings and make a factory; touches neither network nor disk. The number differs when
+/// Has the sink type check the settings and make a factory; connects nowhere and writes nothing. The number differs when
 /// the settings do.
 pub(crate) fn build(
     kind: &'static SinkType,
@@ -156,7 +156,10 @@ pub(super) fn fingerprint(kind: &SinkType, settings: &SinkSettings) -> u64 {
     let SinkSettings { destination, base_dir, connection, options, tables } = settings;
     // Tables of TOML are sorted by key.
     let words = [connection, options].map(ToString::to_string);
-    (kind.name, destination, base_dir, words, format!("{tables:?}")).hash(&mut hasher);
+    // Programs and open files stay in the old release when a link such as `current` moves.
+    let is_local = matches!(kind.name, "exec" | "file" | "handler" | "python");
+    let release = is_local.then(|| base_dir.join(".").canonicalize().ok());
+    (kind.name, destination, base_dir, release, words, format!("{tables:?}")).hash(&mut hasher);
     hasher.finish()
 }
 

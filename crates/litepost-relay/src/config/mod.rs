@@ -25,6 +25,7 @@ mod policy;
 mod postgres;
 mod problem;
 mod reader;
+mod receiver;
 mod reference;
 mod replica;
 mod resolve;

@@ -24,6 +24,8 @@ pub(crate) struct Node {
     pub(crate) reference: Option<Arc<Reference>>,
     /// The values that were inserted into the text, each with the reference that it replaced.
     pub(crate) inserted: Vec<(String, String)>,
+    /// The text as it is in the file, if it had anything to resolve.
+    pub(crate) written: Option<String>,
 }
 
 /// A TOML value.
@@ -131,6 +133,7 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
         resolved: false,
         reference: None,
         inserted: Vec::new(),
+        written: None,
     }
 }
 
@@ -150,7 +153,7 @@ pub(crate) fn from_toml(value: &toml::Value) -> Node {
                 .collect(),
         ),
     };
-    Node { span: None, value, resolved: false, reference: None, inserted: Vec::new() }
+    Node { span: None, value, resolved: false, reference: None, inserted: Vec::new(), written: None }
 }
 
 struct Convert<'a, 'r> {
@@ -179,6 +182,7 @@ impl Convert<'_, '_> {
 
     fn value(&mut self, value: &DeValue<'_>, span: Span, path: &str, connection: bool) -> Option<Node> {
         let (mut resolved, mut reference, first_mask) = (false, None, self.resolver.masks.len());
+        let text = value.as_str();
         let value = match value {
             DeValue::String(text) => match resolve_text(text, path, connection, self.resolver) {
                 Ok((value, changed)) => {
@@ -215,7 +219,14 @@ impl Convert<'_, '_> {
             DeValue::Table(table) => Value::Table(self.table(table, path, connection)),
         };
         let inserted = if resolved { self.resolver.masks[first_mask..].to_vec() } else { Vec::new() };
-        Some(Node { span: Some(span), value, resolved, reference, inserted })
+        Some(Node {
+            span: Some(span),
+            value,
+            resolved,
+            reference,
+            inserted,
+            written: text.filter(|_| resolved).map(str::to_owned),
+        })
     }
 }
 

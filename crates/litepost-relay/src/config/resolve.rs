@@ -256,6 +256,7 @@ fn destination(
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let built = connection::build(kind, &name, app, target, context, problems)?;
     let (factory, settings) = super::keyed::apply(built, app, target, problems);
+    let factory = super::receiver::attach(factory, kind, target, delivery.start.as_ref().map(|given| given.value));
     let mut policy = Policy::of(&delivery, &retry, minutes);
     super::webhook::extend_timeout(target, &delivery, &mut policy);
     if factory.needs_watermark()

@@ -43,6 +43,13 @@ impl SourceConfig {
         Location::of(&self.path)
     }
 
+    /// The filters of its destinations, as the relay gives them to the outbox.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn filters(&self) -> std::sync::Arc<[litepost_store::routing::Configured]> {
+        litepost_engine::filters_of(&self.destinations, self.may_be_missing)
+    }
+
     /// For a file that came while the relay was running: "from now on" is meant of the moment when that was started.
     pub fn begins_now(&mut self) {
         for destination in self.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {

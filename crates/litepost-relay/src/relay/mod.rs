@@ -22,6 +22,7 @@ mod wal;
 mod writer_journal;
 
 use std::future::Future;
+use std::time::Duration;
 
 pub use litepost::lanes::Start;
 pub use litepost_engine::{DestinationConfig, Drained, LaneReport, Pace, Pulse, RunReport, meter, trace};
@@ -41,6 +42,7 @@ pub struct Relay {
     pulse: Pulse,
     unrouted: UnroutedRetention,
     when_ready: Option<WhenReady>,
+    final_drain: Option<Duration>,
 }
 
 /// What is called once everything is under way.
@@ -57,6 +59,7 @@ impl Relay {
             pulse: Pulse::default(),
             unrouted: UnroutedRetention::default(),
             when_ready: None,
+            final_drain: None,
         }
     }
 
@@ -77,6 +80,14 @@ impl Relay {
     #[must_use]
     pub fn when_ready(mut self, ready: impl FnOnce() + Send + 'static) -> Self {
         self.when_ready = Some(Box::new(ready));
+        self
+    }
+
+    /// With a timeout, [`Relay::run_until_idle`] skips the lanes that another relay would keep for that long.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn final_drain(mut self, timeout: Option<Duration>) -> Self {
+        self.final_drain = timeout;
         self
     }
 
@@ -101,6 +112,7 @@ impl Relay {
     async fn supervise(mut self, shutdown: impl Future<Output = ()> + Send, until_idle: bool) -> RunReport {
         let stop = CancellationToken::new();
         let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
+        fleet.final_drain = self.final_drain.filter(|_| until_idle);
         let started = fleet.start(self.config.sources);
         if let Some(ready) = self.when_ready {
             tokio::spawn(async move {

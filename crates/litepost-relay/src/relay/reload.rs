@@ -91,6 +91,7 @@ impl Running {
 pub(super) struct Fleet {
     stop: CancellationToken,
     until_idle: bool,
+    pub(super) final_drain: Option<Duration>,
     reloads: bool,
     owner: String,
     notifier: Arc<Notifier>,
@@ -117,6 +118,7 @@ impl Fleet {
         Self {
             stop,
             until_idle,
+            final_drain: None,
             reloads,
             owner: rng::identity(),
             notifier: Arc::default(),
@@ -165,6 +167,7 @@ impl Fleet {
             end: stop.clone(),
             stop: stop.clone(),
             until_idle: self.until_idle,
+            final_drain: self.final_drain,
             orders: Orders {
                 inbox: self.reloads.then_some(receiver),
                 waiting,

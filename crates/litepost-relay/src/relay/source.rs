@@ -41,6 +41,7 @@ pub(super) struct Source {
     /// Closes the file; a child of `end`.
     pub(super) stop: CancellationToken,
     pub(super) until_idle: bool,
+    pub(super) final_drain: Option<std::time::Duration>,
     pub(super) orders: Orders,
     pub(super) woken: Awakened,
 }
@@ -72,6 +73,7 @@ impl Source {
             pulse: self.pulse.clone(),
             stop: self.stop.clone(),
             until_idle: self.until_idle,
+            final_drain: self.final_drain,
             max_pending: self.config.max_pending,
             is_table_file: self.config.may_be_missing,
         }

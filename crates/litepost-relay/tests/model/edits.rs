@@ -2,6 +2,7 @@
 
 use litepost_core::Ordering;
 use litepost_relay::relay::{Drained, RunReport};
+use litepost_store::operations::destinations;
 
 use crate::layout::{Destination, Presence, is_sql, place};
 use crate::plan::Step;
@@ -36,6 +37,9 @@ pub(crate) fn edit(world: &mut World<'_>, step: Step) {
             world.layout.0[slot].priority = Some(topic);
             world.oracle.by_topic.insert(place(slot));
         }
+        Step::NewName(slot) | Step::OldName(slot) if is_configured(slot) && !is_sql(slot) => {
+            return change_name(world, slot, step == Step::OldName(slot));
+        }
         _ => return,
     }
     world.is_confirmed = false;
@@ -44,11 +48,38 @@ pub(crate) fn edit(world: &mut World<'_>, step: Step) {
     }
 }
 
+/// Changes only a sink's name. Its state must follow without a command, once no relay has the old name.
+fn change_name(world: &mut World<'_>, slot: usize, is_rollback: bool) {
+    if !world.is_confirmed {
+        world.take(Step::Drain);
+    }
+    if !world.is_confirmed {
+        return;
+    }
+    if is_rollback {
+        world.layout.rename_back(slot)
+    } else {
+        world.layout.rename(slot)
+    }
+    for relay in &world.relays {
+        relay.reload(world.relay_config(false));
+    }
+    if world.relays.is_empty() {
+        world.take(Step::Drain);
+    }
+    let names = || {
+        let mut names = world.read(|state| destinations(state));
+        names.retain(|name| world.layout.slot_of(name) == slot);
+        names
+    };
+    litepost_testkit::until("the sink is renamed", || names() == [world.layout.name(slot)]);
+}
+
 /// A new destination may replace the only one, but not its twin: that is a rename.
 fn may_replace(world: &World<'_>, from: usize, to: usize) -> bool {
     let (old, new) = (&world.layout.0[from], &world.layout.0[to]);
     let is_new = new.presence == Presence::Absent && place(from) != place(to) && !old.topics.is_empty();
-    let is_rename = place(from) == place(to) && new.registered_at.is_none();
+    let is_rename = is_sql(to) && place(from) == place(to) && new.registered_at.is_none();
     (world.layout.may_remove(from) && !is_rename)
         || (is_new && old.registered_at.is_some() && crate::layout::twin(from).is_none())
 }

@@ -1,7 +1,7 @@
 //! The configuration of a run.
 //!
 //! Destinations 0 to 2 have no ledger; 1 and 2 answer per event, and 1 orders only events with a key. 3 and 4 are SQL destinations on one database, and 5 is one on another. 6 is added at the
-//! end of a run, to receive whatever nobody else has.
+//! end of a run, to receive whatever nobody else has. 7 and 8 have the receiver of 0.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,6 +13,9 @@ use crate::plan::{OnReject, Plan, SLOTS, TOPICS};
 /// The destination that is added last.
 pub(crate) const RESCUE: usize = SLOTS;
 
+/// The sinks that have one receiver.
+pub(crate) const SHARING: [usize; 3] = [0, SLOTS + 1, SLOTS + 2];
+
 /// The destination that has `ordering = "keyed"` in place of `key`.
 pub(crate) const KEYED: usize = 1;
 
@@ -22,7 +25,11 @@ pub(crate) fn is_sql(slot: usize) -> bool {
 
 /// The receiver behind a destination.
 pub(crate) fn place(slot: usize) -> usize {
-    if slot == 4 { 3 } else { slot }
+    match slot {
+        4 => 3,
+        _ if SHARING.contains(&slot) => SHARING[0],
+        _ => slot,
+    }
 }
 
 /// The other destination on the same database.
@@ -66,7 +73,7 @@ impl Destination {
 
 /// The destinations, and for each the number in its name and how often that name was changed.
 #[derive(Clone, Debug)]
-pub(crate) struct Layout(pub(crate) [Destination; SLOTS + 1], [(usize, u32); SLOTS + 1]);
+pub(crate) struct Layout(pub(crate) [Destination; SLOTS + 3], [(usize, u32); SLOTS + 3]);
 
 impl Layout {
     pub(crate) fn new() -> Self {
@@ -87,6 +94,11 @@ impl Layout {
         self.1[slot].1 += 1;
     }
 
+    /// Undoes the last rename, if there was one.
+    pub(crate) fn rename_back(&mut self, slot: usize) {
+        self.1[slot].1 = self.1[slot].1.saturating_sub(1);
+    }
+
     /// Gives a destination that was never configured the name of a forgotten one that had another receiver.
     pub(crate) fn reuse_name(&mut self, slot: usize) {
         let forgotten = self.with(Presence::Forgotten).into_iter().find(|other| place(*other) != place(slot));
@@ -99,7 +111,7 @@ impl Layout {
         (0..self.0.len()).filter(|slot| self.0[*slot].presence == presence).collect()
     }
 
-    /// Whether the destination can be given the topic without asking for statements to be applied twice.
+    /// Whether the destination can be given the topic without asking for its receiver to get events twice.
     pub(crate) fn may_gain(&self, slot: usize, topic: usize) -> bool {
         let (own, twin) = (&self.0[slot], twin(slot).map(|twin| &self.0[twin]));
         // Without its twin, a new destination on that database is taken for the twin under a new name.
@@ -109,7 +121,7 @@ impl Layout {
             Presence::Absent | Presence::Removed => !is_alone,
             Presence::Forgotten => !is_sql(slot),
         };
-        may_join && !own.takes(topic) && !twin.is_some_and(|twin| twin.takes(topic))
+        may_join && !self.0.iter().enumerate().any(|(other, taker)| place(other) == place(slot) && taker.takes(topic))
     }
 
     /// Whether a registered destination remains, and no new one would be taken for this one under a new name.

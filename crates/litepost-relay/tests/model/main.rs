@@ -106,3 +106,8 @@ fn search_random_plans() {
 fn search_restore_plans() {
     search(Plan::with_restores, 2, None);
 }
+
+#[test]
+fn search_edit_plans() {
+    search(Plan::with_edits, 4, None);
+}

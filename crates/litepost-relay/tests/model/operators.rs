@@ -14,7 +14,7 @@ use litepost_store::{StoreError, clock};
 
 use crate::layout::{Presence, is_sql, place, twin};
 use crate::outbox::{key_of, number_of};
-use crate::plan::{KEYS, SLOTS, Step, TOPICS};
+use crate::plan::{KEYS, OnReject, SLOTS, Step, TOPICS};
 use crate::relays::{Background, runtime};
 use crate::world::World;
 use crate::{failover, observe};
@@ -197,6 +197,7 @@ pub(crate) fn skip_refused_replays(world: &mut World<'_>, report: &RunReport) {
     for lane in &report.lanes {
         let Drained::Unavailable { error } = &lane.drained else { continue };
         if let ["event", seq, "is", "a", "replay", "that", name, ..] = error.split(' ').collect::<Vec<_>>()[..] {
+            assert_eq!(world.plan.on_reject, OnReject::Hold, "stuck: {error}");
             let (seq, slot) = (Seq(seq.parse().unwrap()), world.layout.slot_of(name));
             let is_skipped = unless_refused(operator(world).skip(name, &[seq])).is_some();
             if is_skipped && world.layout.0[slot].presence == Presence::Removed {
@@ -250,7 +251,7 @@ pub(crate) fn forget(world: &mut World<'_>, slot: usize) -> bool {
     assert!(observe::status(world).iter().all(|status| status.destination != name), "not forgotten: {name}");
     world.layout.0[slot].presence = Presence::Forgotten;
     world.oracle.may_repeat = true;
-    world.oracle.unordered.extend((!is_sql(slot)).then_some(slot));
+    world.oracle.unordered.extend((!is_sql(slot)).then_some(place(slot)));
     if !world.is_confirmed {
         world.oracle.forget_early(slot);
     }

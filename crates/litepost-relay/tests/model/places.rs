@@ -48,7 +48,12 @@ impl Places {
     }
 
     pub(crate) fn state(&self, slot: usize) -> std::sync::MutexGuard<'_, State> {
-        self.states[slot].lock().unwrap()
+        self.shared(slot).lock().unwrap()
+    }
+
+    /// Sinks with one receiver share its state.
+    fn shared(&self, slot: usize) -> &Shared {
+        &self.states[if is_sql(slot) { slot } else { place(slot) }]
     }
 
     pub(crate) fn reject(&self, slot: usize, key: &str) {
@@ -105,7 +110,7 @@ impl Places {
 
     /// The connections of a destination. A SQL destination keeps its `configured` ones, behind the faults.
     pub(crate) fn factory(&self, slot: usize, configured: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
-        Arc::new(Factory { state: Arc::clone(&self.states[slot]), slot, configured })
+        Arc::new(Factory { state: Arc::clone(self.shared(slot)), slot, configured })
     }
 }
 

@@ -5,6 +5,8 @@
 use litepost_core::Ordering;
 use litepost_torture::Chance;
 
+use crate::layout::SHARING;
+
 /// The topics, which are also the tables of SQL destinations.
 pub(crate) const TOPICS: [&str; 3] = ["a", "b", "c"];
 /// The number of keys. The key `KEYS` stands for none.
@@ -103,6 +105,10 @@ pub(crate) enum Step {
     Remove(usize),
     /// Removes the first destination and gives its topics to the second.
     Replace(usize, usize),
+    /// Renames a sink in the configuration alone.
+    NewName(usize),
+    /// Rolls that back.
+    OldName(usize),
     Lanes(usize, u32),
     Order(usize, Ordering),
     Priority(usize, usize),
@@ -188,6 +194,58 @@ impl Plan {
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
         Self { retain: true, format_1: false, on_reject, steps }
+    }
+
+    /// Sinks with one receiver that are renamed, split and rolled back. No relay is killed, so nothing may repeat.
+    pub(crate) fn with_edits(seed: u64) -> Self {
+        use Step::{Add, Drain, Move, NewName, OldName, Reject, Repair, Replace, Start, Write};
+        let mut choice = Choice { chance: Chance(seed), slots: SHARING.to_vec(), topics: 3 };
+        let mut steps = vec![Add(0, 0), Add(0, 1), Add(0, 2), Add(1, 0), Drain];
+        let (mut owners, mut undo) = ([0; 3], Vec::new());
+        for _ in 0..5 + choice.below(4) {
+            let (topic, key) = (choice.topic(), choice.below(KEYS));
+            let (from, to) = (owners[topic], choice.slot_besides(owners[topic]));
+            steps.push(choice.one_of(&[Reject(from, key), Repair, Repair, Step::PauseKey(from, key), Step::Resume]));
+            for _ in 0..2 + choice.below(4) {
+                let kind = choice.one_of(&[Kind::Plain, Kind::Plain, Kind::Plain, Kind::Soon, Kind::Later]);
+                steps.push(Write(choice.topic(), choice.below(KEYS + 1), kind));
+            }
+            steps.extend(choice.one_of::<&[Step]>(&[
+                &[],
+                &[Drain],
+                &[Drain, Step::Prune],
+                &[Drain, Repair, Step::Replay(from)],
+                &[Step::Lanes(from, 2), Drain],
+                &[Drain, Start, Write(topic, key, Kind::Plain)],
+                &[Drain, Start, Start, Write(topic, key, Kind::Plain)],
+            ]));
+            let (before, other) = (owners, choice.slot_besides(from));
+            let (edit, rollback) = match (choice.below(5), undo.pop()) {
+                (0 | 1, Some((earlier, rollback))) => {
+                    owners = earlier;
+                    steps.extend(rollback);
+                    continue;
+                }
+                (0 | 2, _) => (vec![NewName(from)], vec![OldName(from)]),
+                (1 | 3, _) => {
+                    owners[topic] = to;
+                    let back = if before.contains(&to) { Move(to, from, topic) } else { Replace(to, from) };
+                    (vec![Move(from, to, topic)], vec![back])
+                }
+                // The old name disappears.
+                _ => {
+                    owners = before.map(|owner| if owner == from { other } else { owner });
+                    owners[topic] = to;
+                    let moved = (0..3).filter(|topic| before[*topic] == from);
+                    let back = moved.map(|topic| Move(owners[topic], from, topic)).collect();
+                    (vec![Move(from, to, topic), Replace(from, other)], back)
+                }
+            };
+            steps.extend(edit);
+            undo.push((before, rollback));
+        }
+        let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
+        Self { retain: choice.below(4) != 0, format_1: false, on_reject, steps }
     }
 
     /// Replaces the first half of the steps with a topic that passes through several destinations.

@@ -12,11 +12,13 @@ use super::lanes::{ended_split, renumber};
 use super::lost::clear_confirmed;
 use super::{Operator, cursors, refused};
 use crate::StoreError;
+use crate::admin::AdminTx;
 use crate::dead::DeadFilter;
 use crate::lanes::HolderInfo;
 use crate::ledger::LaneHistory;
 use crate::lineage::{Takeover, Watermark, record_rename, was_name_of_other};
 use crate::out_of_order::Record;
+use crate::routing::{self, Configured, Rename};
 use crate::snapshot::Snapshot;
 
 const FINISH: &str = "finish-rename";
@@ -52,28 +54,60 @@ impl Operator {
         self.with_lanes_of("rename", None, |tx| {
             require_free(&*tx, from, to)?;
             let Some(tx) = tx.writer() else { return Ok((tx.count_state(from)?, json!({}))) };
-            let history = LaneHistory::read(tx, from)?;
-            let has_confirmed = !history.confirmed().is_empty() || history.carried_over().is_some();
-            let has_rows = has_confirmed || !Record::read(tx.routes(), from)?.is_empty();
-            record_rename(tx.routes(), from, has_rows)?;
-            let last = ended_split(tx, from)?;
-            let first_unused = first_unused_generation(tx, from, to)?;
-            let rows = tx.move_destination(from, to)?;
-            // An older backup of the ledger has rows under this name, which a later destination must not take for its own.
-            if has_rows {
-                tx.save_split(from, &last)?;
-            }
-            tx.set_state_name(to, &tx.state_name(from)?)?;
-            // A later destination with the old name must not share the state.
-            tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
-            Takeover::delete(tx.routes(), to)?;
-            if let Some(generation) = first_unused {
-                renumber(tx, to, generation)?;
-                Takeover { generation, rows: Vec::new() }.save(tx.routes(), to)?;
-            }
+            let rows = self.move_state(tx, from, to)?;
+            routing::note_rename(tx.routes(), from, to, false)?;
             tx.set_renaming(from, Some(to))?;
             Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
         })
+    }
+
+    /// Makes a rename that the configuration `wanted` implies. There is no ledger, so one transaction finishes it, and only the
+    /// lanes of the old name are taken. False if it is no longer implied.
+    #[doc(hidden)]
+    pub fn follow_rename(&mut self, rename: &Rename, wanted: &[Configured]) -> Result<bool, StoreError> {
+        let Rename { from, to, .. } = rename;
+        // A relay that has closed the file holds no lane, and would take the name back at once.
+        let is_other = |holder: HolderInfo| holder.runs_here() && holder != HolderInfo::current();
+        for lane in self.read(|state| cursors::of(state, Some(from)))? {
+            if let Some(by) = lane.holder.filter(|by| lane.owner.is_none() && HolderInfo::of(by).is_some_and(is_other))
+            {
+                return Err(StoreError::LaneHeld { destination: lane.destination, lane: lane.lane, by });
+            }
+        }
+        self.with_lanes_of("rename", Some(from), |tx| {
+            let is_implied =
+                routing::renames(tx.routes(), wanted)?.iter().any(|now| (&now.from, &now.to) == (from, to));
+            let Some(tx) = tx.writer().filter(|_| is_implied) else { return Ok((false, serde_json::Value::Null)) };
+            require_free(tx, from, to)?;
+            let rows = self.move_state(tx, from, to)?;
+            routing::note_rename(tx.routes(), from, to, true)?;
+            tx.audit(&self.who, FINISH, Some(to), &json!({ "from": from, "to": to, "state_kept": true }))?;
+            Ok((true, json!({ "from": from, "to": to, "rows": rows })))
+        })
+    }
+
+    /// Returns the number of rows.
+    fn move_state(&self, tx: &dyn AdminTx, from: &str, to: &str) -> Result<usize, StoreError> {
+        let history = LaneHistory::read(tx, from)?;
+        let has_confirmed = !history.confirmed().is_empty() || history.carried_over().is_some();
+        let has_rows = has_confirmed || !Record::read(tx.routes(), from)?.is_empty();
+        record_rename(tx.routes(), from, has_rows)?;
+        let last = ended_split(tx, from)?;
+        let first_unused = first_unused_generation(tx, from, to)?;
+        let rows = tx.move_destination(from, to)?;
+        // An older backup of the ledger has rows under this name, which a later destination must not take for its own.
+        if has_rows {
+            tx.save_split(from, &last)?;
+        }
+        tx.set_state_name(to, &tx.state_name(from)?)?;
+        // A later destination with the old name must not share the state.
+        tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
+        Takeover::delete(tx.routes(), to)?;
+        if let Some(generation) = first_unused {
+            renumber(tx, to, generation)?;
+            Takeover { generation, rows: Vec::new() }.save(tx.routes(), to)?;
+        }
+        Ok(rows)
     }
 
     /// Records the ledger rows that an unfinished rename has moved to `to`. See [`Takeover`].

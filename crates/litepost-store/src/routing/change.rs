@@ -17,7 +17,7 @@ use super::queue::{self, Changed, Plan, Step};
 use super::ranges::without;
 use super::routes::{self, History, Route};
 use super::{Configured, LanePosition, RouteState, ending, first, gains, topics, unrouted, writers};
-use crate::lanes::{Lease, Routing, Start};
+use crate::lanes::{Lease, Routing};
 use crate::{StoreError, clock};
 
 const DOING: &str = "applying a routing change";
@@ -231,7 +231,12 @@ impl Planned<'_> {
         let (stopped, before) = ((!self.emptied.is_empty()).then_some(at.token), without(&before, &self.plan.blocked));
         routes::save(
             store,
-            &Route { stopped, doubt_upto: route.doubt_upto, ..Route::new(next.routing.clone(), at, before) },
+            &Route {
+                stopped,
+                doubt_upto: route.doubt_upto,
+                profile: next.profile.clone(),
+                ..Route::new(next.routing.clone(), at, before)
+            },
         )?;
         let first = self.plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev());
         unrouted::check_again(store, first.min(self.lane.floor()))
@@ -250,19 +255,17 @@ fn steps<'a>(planned: &'a [Planned<'_>]) -> impl Iterator<Item = Step<'a>> {
     (planned.len() > 1).then_some(stop).into_iter().chain(queue).chain([switch]).chain(delete)
 }
 
-/// Fails if a relay would refuse to give the destination `routing`. Nothing is written.
-pub fn check_routing(store: &dyn RouteState, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
+/// Fails if a relay would refuse to give the destination its filter in `wanted`. Nothing is written.
+pub fn check_routing(store: &dyn RouteState, destination: &str, wanted: &[Configured]) -> Result<(), StoreError> {
     if store.can_set_aside()? {
         return Ok(());
     }
-    let (wanted, history) = (Configured::list(routing, Start::Earliest, configured), History::load(store)?);
-    let first = first::routes(store, &history, &wanted)?;
+    let history = History::load(store)?;
+    let first = first::routes(store, &history, wanted)?;
     let history = history.with(first);
-    for member in
-        members(&history, &wanted).filter(|own| own.at.destination == routing.destination && own.changes_filter())
-    {
+    for member in members(&history, wanted).filter(|own| own.at.destination == destination && own.changes_filter()) {
         let lane = LaneView::load(store, member.at)?;
-        gains::plan(store, (&history, &wanted), (&lane, member.route), (member.next, &[]), clock::wall())?;
+        gains::plan(store, (&history, wanted), (&lane, member.route), (member.next, &[]), clock::wall())?;
     }
     Ok(())
 }

@@ -133,8 +133,11 @@ pub fn with_new_lanes(
     // No lane has this token, so the new ones stop again.
     let stopped = old.iter().any(|(_, route)| route.stopped.is_some()).then_some(-1);
     for (at, before) in store.lane_positions()?.iter().filter(|at| at.destination == destination).zip(&settled.new) {
-        let before = before.clone();
-        routes::save(store, &Route { doubt_upto, is_new, stopped, ..Route::new(first.routing.clone(), at, before) })?;
+        let (before, profile) = (before.clone(), first.profile.clone());
+        routes::save(
+            store,
+            &Route { doubt_upto, is_new, stopped, profile, ..Route::new(first.routing.clone(), at, before) },
+        )?;
     }
     Ok(())
 }

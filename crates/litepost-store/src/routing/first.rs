@@ -40,7 +40,7 @@ pub(super) fn routes(
         let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
         // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
-        // too, or cannot give it up yet, or is a writer, or may have a backlog that `start` would leave out.
+        // too, or cannot give it up yet, or is a writer or has its receiver, or may have a backlog that `start` would leave out.
         let held = if is_fresh { held_topics(store, history, wanted, &routing, may_cut_backlog)? } else { Vec::new() };
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
@@ -52,7 +52,8 @@ pub(super) fn routes(
             }
         }
         routing.topics = TopicFilter::parse(own).map_err(|_| BAD_SETTING)?;
-        found.push(Route { is_new, ..Route::new(routing, at, before) });
+        let profile = Configured::find(wanted, &at.destination).map(|own| own.profile.clone()).unwrap_or_default();
+        found.push(Route { is_new, profile, ..Route::new(routing, at, before) });
     }
     Ok(found)
 }

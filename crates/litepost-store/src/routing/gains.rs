@@ -127,8 +127,8 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Fails if a topic moves, in one change or in two, from a lane that holds a key or has a pending replay of the topic. Dead
-/// letters and replays belong to their destination, so they cannot follow, and the later events would overtake them.
+/// Fails if a topic moves, in one change or in two, from a lane that holds a key, or that has `on_dead = "hold"` and a pending replay
+/// of the topic. Dead letters and replays belong to their destination, so they cannot follow, and the later events would overtake them.
 pub(super) fn require_movable(
     store: &dyn RouteState,
     (lane, route): (&LaneView<'_>, &Route),
@@ -162,6 +162,9 @@ pub(super) fn require_movable(
             way_out: "the move then continues",
         });
     }
+    if !Configured::find(wanted, name).map_or(&route.profile, |own| &own.profile).holds {
+        return Ok(());
+    }
     require_no_replay(store, (lane, route), lane.floor(), "its table or topic moves", |event| is_moving(&event.topic))
 }
 
@@ -188,6 +191,23 @@ fn require_no_replay(
             ),
             way_out: "run the relay with the previous configuration until it is delivered, or give it up with `litepost skip`",
         })
+    })
+}
+
+/// A replay in order may have been appended, and a gained older event of its key would go before it.
+fn require_no_later_replay(
+    store: &dyn RouteState,
+    (lane, route): (&LaneView<'_>, &Route),
+    plan: &Plan,
+    is_gained: impl Fn(&Event) -> bool,
+) -> Result<(), StoreError> {
+    let (first, mut lines) = (plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev()), BTreeSet::new());
+    require_no_replay(store, (lane, route), first.min(lane.floor()), "it gains older events of that key", |event| {
+        if event.only_for.is_some() {
+            return lines.contains(&lane.line_of(event));
+        }
+        lines.extend(is_gained(event).then(|| lane.line_of(event)).filter(|line| line.kind != LineKind::Event));
+        false
     })
 }
 
@@ -238,15 +258,9 @@ pub(super) fn plan(
         let is_owed = !lane.has_passed(event.seq) || plan.blocked.binary_search(&event.seq).is_ok();
         is_owed && lane.owns(event) && routing.takes(event) && (is_new || !route.accepts(event))
     };
-    // A replay in order may have been appended, and an older event of its key would go before it.
-    let (first, mut lines) = (plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev()), BTreeSet::new());
-    require_no_replay(store, (lane, route), first.min(lane.floor()), "it gains older events of that key", |event| {
-        if event.only_for.is_some() {
-            return lines.contains(&lane.line_of(event));
-        }
-        lines.extend(is_gained(event).then(|| lane.line_of(event)).filter(|line| line.kind != LineKind::Event));
-        false
-    })?;
+    if next.profile.holds {
+        require_no_later_replay(store, (lane, route), &plan, is_gained)?;
+    }
     plan.skipped = sources.skipped(store, routing)?.into_iter().filter(is_gained).map(|event| event.seq).collect();
     if can_queue || (plan.queued.is_empty() && plan.settled.is_empty()) {
         return Ok(plan);

@@ -10,7 +10,7 @@ use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicF
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{gapless_end, top, up_to};
-use super::{BAD_SETTING, Configured, LanePosition, RouteState, Unsettled, number, set, topics};
+use super::{BAD_SETTING, Configured, LanePosition, Profile, RouteState, Unsettled, number, receivers, set, topics};
 use crate::StoreError;
 use crate::lanes::Routing;
 
@@ -41,6 +41,7 @@ pub(super) struct Route {
     pub(super) forgotten: Option<Era>,
     /// Set if the route ended without its ledger being read.
     pub(super) unsettled: Option<Unsettled>,
+    pub(super) profile: Profile,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,6 +65,8 @@ struct Stored {
     forgotten: Option<Era>,
     #[serde(skip_serializing_if = "Option::is_none")]
     unsettled: Option<Unsettled>,
+    #[serde(flatten)]
+    profile: Profile,
 }
 
 impl Route {
@@ -82,6 +85,7 @@ impl Route {
             stopped: None,
             forgotten: None,
             unsettled: None,
+            profile: Profile::default(),
         }
     }
 
@@ -149,6 +153,7 @@ impl Route {
             stopped: stored.stopped,
             forgotten: stored.forgotten,
             unsettled: stored.unsettled,
+            profile: stored.profile,
         })
     }
 
@@ -168,6 +173,7 @@ impl Route {
             stopped: self.stopped,
             forgotten: self.forgotten,
             unsettled: self.unsettled.clone(),
+            profile: self.profile.clone(),
         }
     }
 }
@@ -307,6 +313,12 @@ impl History {
             Route::new(everything(&at.destination), at, up_to(passed))
         };
         self.assumed = self.lanes.iter().filter(|at| self.route_of(at).is_none()).map(assume).collect();
+        self
+    }
+
+    /// Updates the profiles in memory, as a relay with this configuration does when it starts.
+    pub(super) fn with_profiles(mut self, wanted: &[Configured]) -> Self {
+        receivers::refresh(&mut self.recorded, wanted);
         self
     }
 

@@ -1,5 +1,5 @@
 //! Moves in which no ledger shows whether the two destinations share a database: to or from a SQL destination without a ledger,
-//! such as a `writer_class`, and between Redis destinations.
+//! such as a `writer_class`, between Redis destinations, and between sinks with the same receiver (`receivers.rs`).
 //!
 //! The new destination is never given an event that the old one has settled, nor a statement that precedes the old one's start.
 //! A rewind asks for those.
@@ -81,16 +81,33 @@ pub(super) fn former<'a>(
     at: &LanePosition,
     gained: &[String],
 ) -> Result<Vec<Former<'a>>, StoreError> {
-    let mut found = Vec::new();
-    let Some(own) = Configured::find(wanted, &at.destination) else { return Ok(found) };
-    let is_sql = own.routing.statements_only;
+    let Some(own) = Configured::find(wanted, &at.destination) else { return Ok(Vec::new()) };
     // A new Redis destination receives every stored event.
-    let is_redis = !is_sql && at.has_ledger && history.route_of(at).is_some_and(|route| !route.is_new);
-    for route in history.recorded().iter().filter(|route| route.routing.statements_only == is_sql) {
-        let name = route.destination();
-        let kept = Configured::find(wanted, name).map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
-        let inherits = history.lanes_of(name).any(|old| inherits((own, at), old) || (is_redis && old.has_ledger));
-        if name != at.destination && inherits && topics::overlap(&topics::only_in(&route.routing, &kept), gained) {
+    let is_redis =
+        !own.routing.statements_only && at.has_ledger && history.route_of(at).is_some_and(|route| !route.is_new);
+    former_where(store, (history, wanted), own, gained, |old| inherits((own, at), old) || (is_redis && old.has_ledger))
+}
+
+/// The routes that give up some of `gained`, and that have the receiver of `own` or a lane for which `inherits_from` holds.
+pub(super) fn former_where<'a>(
+    store: &dyn RouteState,
+    (history, wanted): (&'a History, &[Configured]),
+    own: &Configured,
+    gained: &[String],
+    inherits_from: impl Fn(&LanePosition) -> bool,
+) -> Result<Vec<Former<'a>>, StoreError> {
+    let mut found = Vec::new();
+    for route in history.recorded().iter().filter(|route| route.routing.statements_only == own.routing.statements_only)
+    {
+        let (name, is_same) = (route.destination(), route.profile.has_receiver_of(&own.profile));
+        // The name of a forgotten sink may now belong to another one.
+        let kept = Configured::find(wanted, name).filter(|_| !is_same || route.forgotten.is_none());
+        let kept = kept.map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
+        let inherits = is_same || history.lanes_of(name).any(&inherits_from);
+        if name != own.routing.destination
+            && inherits
+            && topics::overlap(&topics::only_in(&route.routing, &kept), gained)
+        {
             let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
             found.push(Former {
                 history,
@@ -107,14 +124,24 @@ pub(super) fn former<'a>(
 /// tables move back, and it skips what its successor has settled.
 pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<Configured>, StoreError> {
     let mut found = Vec::new();
-    for (at, route) in history.open().filter(|(at, route)| at.lane == 0 && route.routing.statements_only) {
-        let is_heir = |heir: &Member<'_>| inherits((heir.next, heir.at), at);
-        if Configured::find(wanted, &at.destination).is_none() {
+    for (at, route) in history.open().filter(|(at, _)| at.lane == 0) {
+        let is_sql = route.routing.statements_only;
+        let is_heir = |heir: &Member<'_>| {
+            if is_sql { inherits((heir.next, heir.at), at) } else { route.profile.has_receiver_of(&heir.next.profile) }
+        };
+        if Configured::find(wanted, &at.destination).is_none() && (is_sql || route.profile.receiver.is_some()) {
             let moved: Vec<String> = members(history, wanted).filter(is_heir).flat_map(|heir| heir.gained()).collect();
-            let kept = topics::patterns(&route.routing.topics).into_iter().filter(|table| !moved.contains(table));
+            // One pattern cannot be subtracted from another, so it goes as a whole.
+            let is_moved = |pattern: &String| topics::overlap(std::slice::from_ref(pattern), &moved);
+            let kept = topics::patterns(&route.routing.topics).into_iter().filter(|pattern| !is_moved(pattern));
             let routing =
                 Routing { topics: TopicFilter::parse(kept).map_err(|_| BAD_SETTING)?, ..route.routing.clone() };
-            found.push(Configured { routing, start: Start::Earliest, is_table_file: false });
+            found.push(Configured {
+                routing,
+                start: Start::Earliest,
+                is_table_file: false,
+                profile: route.profile.clone(),
+            });
         }
     }
     Ok(found)
@@ -122,15 +149,29 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
 
 impl Former<'_> {
     /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
-    /// counts if no SQL destination takes it, because it must not follow the later ones.
+    /// counts if no SQL destination takes it, because it must not follow the later ones. For a sink, the earlier one must have had
+    /// the same receiver.
     pub(super) fn has_settled(&self, event: &Event) -> bool {
         let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
-        let is_past =
-            || takers().any(|route| route.through.is_some()) || (takers().next().is_none() && !self.route.is_new);
-        let is_earlier = self.route.routing.statements_only && self.route.before.contains(event.seq);
+        let is_past = || {
+            if self.route.routing.statements_only {
+                return takers().any(|route| route.through.is_some())
+                    || (takers().next().is_none() && !self.route.is_new);
+            }
+            self.history
+                .takers(event)
+                .any(|route| route.through.is_some() && route.profile.has_receiver_of(&self.route.profile))
+        };
+        let is_earlier = self.route.before.contains(event.seq);
         (self.route.took(event) || (is_earlier && self.route.accepts(event) && is_past()))
             && !self.kept.takes(event)
             && !self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
+    }
+
+    /// Whether it has settled the event, or hands it over as part of its backlog.
+    pub(super) fn accounts_for(&self, event: &Event) -> bool {
+        let is_pending = self.lane.as_ref().is_some_and(|lane| lane.is_pending(event));
+        self.has_settled(event) || (is_pending && self.route.accepts(event) && !self.kept.takes(event))
     }
 
     /// Fails if statements may be both applied and pending, and only the old destination can tell which.

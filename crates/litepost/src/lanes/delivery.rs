@@ -137,6 +137,10 @@ impl LaneWrite for LaneStore {
         Lineage::read(&Routes(&self.connection), destination)
     }
 
+    fn compare(&mut self, configured: &[Configured]) -> Result<routing::Differences, StoreError> {
+        routing::compare(&Routes(&self.connection), configured)
+    }
+
     fn set_routing(
         &mut self,
         lease: &Lease,

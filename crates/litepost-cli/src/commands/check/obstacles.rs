@@ -16,6 +16,7 @@ use litepost_relay::remote;
 use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, Outlook};
+use litepost_store::routing::{Configured, Profile, check_routing};
 
 use crate::failure::Failure;
 use crate::{filesystem, store};
@@ -81,8 +82,15 @@ fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
     let (configured, state) = (crate::commands::locate::routing(file), file.location().store().route_state()?);
-    for routing in &configured {
-        let refusal = litepost_store::routing::check_routing(&*state, routing, &configured).err().as_ref().map(broken);
+    let to_wanted = |(routing, (_, policy)): (_, &(Destination, Policy))| Configured {
+        routing,
+        start: lanes::Start::Earliest,
+        is_table_file: false,
+        profile: Profile { receiver: None, holds: policy.on_dead == litepost_core::pipeline::OnDead::Hold },
+    };
+    let wanted: Vec<_> = configured.into_iter().zip(&file.routes).map(to_wanted).collect();
+    for own in &wanted {
+        let refusal = check_routing(&*state, &own.routing.destination, &wanted).err().as_ref().map(broken);
         obstacles.extend(refusal.filter(|refusal| !obstacles.contains(refusal)));
     }
     Ok(obstacles)

@@ -1,11 +1,13 @@
 //! Waits until the configured filters are in effect. A relay answers a reload before its lanes have applied them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_relay::config::Config;
 use litepost_relay::stores::Location;
 use litepost_store::lanes::Routing;
+use litepost_store::routing::{Configured, renames};
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
@@ -31,16 +33,19 @@ enum State {
 
 /// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
 pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<Waiting> {
-    let mut pending: Vec<(Location, Routing)> = Vec::new();
+    let mut pending: Vec<(Location, Routing, Arc<[Configured]>)> = Vec::new();
+    let filters: BTreeMap<_, _> =
+        config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
     for file in config.files().iter().filter(|file| file.location().exists()) {
+        let all = filters.get(&file.path).cloned().unwrap_or_default();
         let own = routing(file).into_iter().filter(|routing| served.contains(&*routing.destination));
-        pending.extend(own.map(|routing| (file.location(), routing)));
+        pending.extend(own.map(|routing| (file.location(), routing, Arc::clone(&all))));
     }
     let mut progressed = clock::start();
     loop {
         let (mut reasons, mut is_applying) = (BTreeMap::new(), false);
-        pending.retain(|(location, routing)| {
-            let reason = match location.store().read(|snapshot| state(snapshot, routing)) {
+        pending.retain(|(location, routing, all)| {
+            let reason = match location.store().read(|snapshot| state(snapshot, routing, all)) {
                 Ok(State::Applying) => {
                     is_applying = true;
                     "a relay has not applied it; reload the relays on other machines too".to_owned()
@@ -63,8 +68,13 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
     }
 }
 
-fn state(snapshot: &dyn Snapshot, routing: &Routing) -> Result<State, StoreError> {
+fn state(snapshot: &dyn Snapshot, routing: &Routing, all: &[Configured]) -> Result<State, StoreError> {
     let name = &routing.destination;
+    if let Some(rename) = renames(snapshot.routes(), all)?.into_iter().find(|rename| rename.to == *name) {
+        let is_held = snapshot.cursors()?.iter().any(|lane| lane.destination == rename.from && lane.owner.is_some());
+        let reason = format!("another relay serves it as {}; reload or stop that relay", rename.from);
+        return Ok(if is_held { State::Obstructed(reason) } else { State::Applying });
+    }
     if snapshot.filter_change(name, Some(routing))?.is_none() {
         return Ok(State::Applied);
     }

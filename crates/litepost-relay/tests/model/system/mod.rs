@@ -8,3 +8,8 @@ use crate::plan::Plan;
 fn search_random_plans() {
     crate::search(Plan::random, 2, Some(&crate::postgres()));
 }
+
+#[test]
+fn search_edit_plans() {
+    crate::search(Plan::with_edits, 2, Some(&crate::postgres()));
+}

@@ -1,0 +1,85 @@
+//! Identifies the receiver of a sink without a ledger, so that the outbox recognises it under another name.
+//!
+//! Invariants: the hash is stored, so its input must never change; no credential and no value of a variable goes into it.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use litepost_engine::extra::ExtraSettings;
+use serde_json::{Value as Json, json};
+
+use super::reader::{Node, Value};
+use super::spec::TargetSpec;
+use super::words::Start;
+use crate::sink::{SinkFactory, SinkType};
+
+/// The keys of `connection` that say where events go.
+const ADDRESS: [&str; 14] = [
+    "brokers",
+    "command",
+    "endpoint",
+    "exchange",
+    "node",
+    "path",
+    "python",
+    "queue_url",
+    "routing_key",
+    "stream",
+    "subject",
+    "topic",
+    "topic_arn",
+    "url",
+];
+
+/// A URL's parameter is a credential if its name ends with one of these.
+const CREDENTIALS: [&str; 8] = ["token", "password", "passphrase", "secret", "key", "sig", "signature", "auth"];
+
+/// Marks the factory of a sink without a ledger with its receiver. `start` is `None` unless the configuration sets it.
+pub(super) fn attach(
+    factory: Arc<dyn SinkFactory>,
+    kind: &SinkType,
+    target: &TargetSpec,
+    start: Option<Start>,
+) -> Arc<dyn SinkFactory> {
+    if kind.statements || factory.remembers() {
+        return factory;
+    }
+    let start = start.map(|start| match start {
+        Start::Earliest => json!("earliest"),
+        Start::Now => json!("now"),
+        Start::At(time) => json!(time),
+    });
+    let value = |key: &str| target.connection.iter().find(|entry| entry.key == key)?.node.as_ref().map(as_written);
+    let address: Vec<Json> = ADDRESS.iter().filter_map(|key| Some(json!([key, value(key)?]))).collect();
+    let digest = ring::digest::digest(&ring::digest::SHA256, json!([kind.name, start, address]).to_string().as_bytes());
+    let hash = digest.as_ref().iter().take(16).fold(String::new(), |mut hash, byte| {
+        let _ = write!(hash, "{byte:02x}");
+        hash
+    });
+    ExtraSettings::attach(factory, |extra| extra.receiver = Some(hash))
+}
+
+fn as_written(node: &Node) -> Json {
+    match &node.value {
+        Value::Text(text) => without_credentials(node.written.as_ref().unwrap_or(text)).into(),
+        Value::Array(items) => items.iter().map(as_written).collect(),
+        _ => Json::Null,
+    }
+}
+
+/// Removes the logins of the URLs in `text`, and the parameters that are named like a credential.
+fn without_credentials(text: &str) -> String {
+    let clean = |url: &str| {
+        let (place, query) = url.split_once('?').unwrap_or((url, ""));
+        let (authority, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+        let host = authority.rsplit('@').next().unwrap_or_default();
+        let is_credential = |pair: &str| {
+            let name = pair.split('=').next().unwrap_or_default().to_lowercase();
+            CREDENTIALS.iter().any(|word| name.ends_with(word))
+        };
+        let kept: Vec<&str> = query.split('&').filter(|pair| !is_credential(pair)).collect();
+        format!("://{host}{path}?{}", kept.join("&"))
+    };
+    let mut parts = text.split("://");
+    parts.next().map(str::to_owned).into_iter().chain(parts.map(clean)).collect()
+}

@@ -1,0 +1,108 @@
+//! Counts the older events that a change of the configuration sends to a sink.
+//!
+//! An event is older if some lane has passed it. A backlog that stays with its receiver does not count. Invariant: nothing is
+//! written.
+
+use std::ops::ControlFlow;
+
+use litepost_core::{Event, Seq};
+
+use super::group::{Member, members};
+use super::lane::LaneView;
+use super::routes::History;
+use super::{Configured, RouteState, each_event, first, gains, receivers, topics, writers};
+use crate::lanes::Start;
+use crate::{StoreError, clock};
+
+/// The older events that one sink will receive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OlderEvents {
+    /// The sink.
+    pub destination: String,
+    /// Whether it is new to the outbox. Otherwise its filter changes.
+    pub is_new: bool,
+    /// Their number, which is not 0.
+    pub events: u64,
+}
+
+/// Counts them for each sink of `wanted` that `is_asked` accepts.
+pub fn older_events(
+    store: &dyn RouteState,
+    wanted: &[Configured],
+    is_asked: &dyn Fn(&str) -> bool,
+) -> Result<Vec<OlderEvents>, StoreError> {
+    let _snapshot = store.begin_read("counting older events")?;
+    let history = History::load(store)?.with_profiles(wanted);
+    let first = first::routes(store, &history, wanted)?;
+    let history = history.with(first);
+    let (differences, mut found) = (receivers::differences(store, &history, wanted)?, Vec::new());
+    let last = history.lanes.iter().map(|at| at.acked).max().unwrap_or_default();
+    for own in wanted.iter().filter(|own| !own.routing.statements_only && !own.routing.topics.is_internal()) {
+        let name = &own.routing.destination;
+        let is_renamed = differences.renames.iter().any(|rename| rename.to == *name);
+        if is_renamed || !differences.changed.contains(name) || !is_asked(name) {
+            continue;
+        }
+        let is_new = history.lanes_of(name).next().is_none();
+        let mut events = if is_new { of_new_sink(store, (&history, wanted), own, last)? } else { 0 };
+        for member in members(&history, wanted).filter(|lane| lane.at.destination == *name && lane.changes_filter()) {
+            events += of_lane(store, (&history, wanted), member, last)?;
+        }
+        found.extend((events > 0).then(|| OlderEvents { destination: name.clone(), is_new, events }));
+    }
+    Ok(found)
+}
+
+fn of_new_sink(
+    store: &dyn RouteState,
+    known: (&History, &[Configured]),
+    own: &Configured,
+    last: Seq,
+) -> Result<u64, StoreError> {
+    let first_time = match own.start {
+        Start::Now => return Ok(0),
+        Start::At(time) => Some(time),
+        Start::Earliest => None,
+    };
+    let former = writers::former_where(store, known, own, &topics::patterns(&own.routing.topics), |_| false)?;
+    count(store, (Seq::ZERO, last), |event| {
+        own.routing.takes(event)
+            && first_time.is_none_or(|time| event.created_at >= time)
+            && !former.iter().any(|old| old.accounts_for(event))
+    })
+}
+
+fn of_lane(
+    store: &dyn RouteState,
+    known: (&History, &[Configured]),
+    member: Member<'_>,
+    last: Seq,
+) -> Result<u64, StoreError> {
+    let (lane, former) =
+        (LaneView::load(store, member.at)?, writers::former(store, known, member.at, &member.gained())?);
+    let queued = match gains::plan(store, known, (&lane, member.route), (member.next, &former), clock::wall()) {
+        Ok(plan) => plan.queued,
+        // The relay reports what the change waits for.
+        Err(StoreError::Refused { .. }) => return Ok(0),
+        Err(error) => return Err(error),
+    };
+    let after = queued.first().map_or(lane.state.acked, |first| first.prev().min(lane.state.acked));
+    count(store, (after, last.max(lane.top())), |event| {
+        let is_ahead = lane.owns(event) && !lane.has_passed(event.seq) && !member.route.accepts(event);
+        ((is_ahead && member.next.routing.takes(event)) || queued.binary_search(&event.seq).is_ok())
+            && !former.iter().any(|old| old.accounts_for(event))
+    })
+}
+
+fn count(
+    store: &dyn RouteState,
+    (after, last): (Seq, Seq),
+    counts: impl Fn(&Event) -> bool,
+) -> Result<u64, StoreError> {
+    let mut events = 0;
+    each_event(store, after, last, |envelope| {
+        events += u64::from(counts(&envelope.event()));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(events)
+}
