@@ -172,10 +172,10 @@ impl Machine {
 
         // Whoever installs it has nothing to deliver yet: the unit says so and the relay does not start.
         let unit = self.unit()?;
-        let refused = self.line(&unit, "ExecStartPre")?.output()?;
+        let refused = self.line(&unit, "ExecStart")?.output()?;
         let told = String::from_utf8_lossy(&refused.stderr);
         if refused.status.success() || !told.contains("there is no app") {
-            bail!("the unit's check says of the empty configuration: {told}");
+            bail!("the unit's relay says of the empty configuration: {told}");
         }
         let config = self.root.join("etc/litepost/litepost.toml");
         let (database, events) = (self.root.join("srv/shop.db"), self.root.join("var/lib/litepost/events.jsonl"));
@@ -270,10 +270,6 @@ impl Machine {
 
     /// Starts the relay as the unit does, writes an event, and stops the relay when it is delivered.
     fn deliver(&self, unit: &str, database: &Path, events: &Path, count: usize) -> Result<()> {
-        let check = self.line(unit, "ExecStartPre")?.status()?;
-        if !check.success() {
-            bail!("the unit's check refuses the configuration: {check}");
-        }
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let start = self.line(&unit.replace("127.0.0.1:8765", &format!("127.0.0.1:{port}")), "ExecStart")?;
         let trace = self.root.join(format!("trace-{count}"));

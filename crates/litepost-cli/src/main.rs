@@ -37,6 +37,7 @@ mod stop;
 mod store;
 mod telemetry;
 mod unrouted;
+mod workdir;
 
 use std::process::ExitCode;
 

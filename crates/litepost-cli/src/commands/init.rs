@@ -12,7 +12,7 @@ use litepost_relay::config::{Config, Purpose};
 
 use crate::failure::Failure;
 use crate::output::Out;
-use crate::platform;
+use crate::{platform, workdir};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -307,7 +307,9 @@ fn writable(folder: &Path, answers: &Answers) -> Vec<PathBuf> {
 }
 
 fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
-    let folder = std::path::absolute(folder).map_err(|error| cannot_write(folder, &error))?;
+    let folder = workdir::absolute(folder).map_err(|error| cannot_write(folder, &error))?;
+    // systemd's PATH has none of the directories into which pip, npm and cargo install.
+    let program = workdir::program().map_or_else(|| "/usr/bin/env litepost".into(), |path| systemd_word(&path));
     let config = systemd_word(&folder.join("litepost.toml"));
     let writable: Vec<String> = writable(&folder, answers).iter().map(|folder| systemd_word(folder)).collect();
     // Here the whole line is the path.
@@ -323,9 +325,8 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
          # Reports READY once delivery starts, and sends heartbeats while no lane is stuck.\n\
          Type=notify\n\
          WatchdogSec=120\n\
-         ExecStartPre=/usr/bin/env litepost check --config {config}\n\
-         ExecStart=/usr/bin/env litepost run --config {config}\n\
-         ExecReload=/usr/bin/env litepost reload --config {config} --pid $MAINPID\n\
+         ExecStart={program} run --config {config}\n\
+         ExecReload={program} reload --config {config} --pid $MAINPID\n\
          WorkingDirectory={folder}\n\
          # The account that owns the database: SQLite's -wal and -shm files must stay writable for the application.\n\
          User=litepost\n\

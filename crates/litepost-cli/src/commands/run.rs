@@ -6,6 +6,7 @@
 mod again;
 mod handlers;
 mod registration;
+mod remaining;
 mod supervised;
 #[cfg(unix)]
 mod supervisor;
@@ -79,8 +80,8 @@ pub(crate) struct Run {
     /// With --until-idle: print the result as JSON
     #[arg(long, requires = "until_idle")]
     json: bool,
-    /// With a COMMAND: how long to deliver the remaining events after it has exited; 0 skips that
-    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = crate::flags::seconds)]
+    /// With a COMMAND: how long to start deliveries after it has exited; 0 skips that
+    #[arg(long, value_name = "SECONDS", default_value = "5", value_parser = crate::flags::seconds)]
     drain_timeout: Duration,
     /// This is the relay that `run -- COMMAND` has started
     #[arg(long, hide = true)]
@@ -101,6 +102,7 @@ pub(crate) enum Others {
 
 /// Runs the relay, and the application if there is one.
 pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
+    crate::workdir::remember();
     match command.application.split_first() {
         None => deliver(command, others),
         #[cfg(unix)]
@@ -146,7 +148,9 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
         None => None,
     };
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
+    let drained = (command.supervised && command.until_idle).then(|| relay.sources.clone());
     let mut relay = Relay::new(relay).when_ready(if command.supervised { supervised::ready } else { systemd::ready });
+    relay = relay.final_drain(command.timeout.filter(|_| command.supervised));
     relay.unrouted_retention().set(config.retain_unrouted());
     relay.unrouted_retention().set_byte_limits(config.byte_limits());
     relay.unrouted_retention().set_changes(config.changes());
@@ -173,7 +177,11 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     // Sinks may have left threads that wait for a hung destination.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
-    if command.until_idle { told(&done, command) } else { Ok(()) }
+    match drained.map(|sources| remaining::has_events(&sources, &done)) {
+        Some(true) => told(&done, command).and(Err(Failure::Finding)),
+        None if command.until_idle => told(&done, command),
+        _ => Ok(()),
+    }
 }
 
 /// Listens for reload requests, and only then registers in the outboxes: an earlier SIGHUP would end the process.

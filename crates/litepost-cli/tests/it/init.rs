@@ -97,6 +97,31 @@ fn only_its_owner_can_read_a_configuration_with_a_url() {
     }
 }
 
+#[test]
+fn the_unit_starts_the_program_that_wrote_it_although_a_tenant_file_is_damaged() {
+    let place = Place::new();
+    let program = place.path(".venv/bin/litepost");
+    std::fs::create_dir_all(program.parent().unwrap()).unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_litepost"), &program).unwrap();
+    let mut init = std::process::Command::new("litepost");
+    init.args(["init", "--database", "shop.db", "--sink", "file", "--systemd"]).current_dir(place.folder());
+    assert!(init.env("PATH", program.parent().unwrap()).output().unwrap().status.success());
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("shop.db", "tenants/*.db"));
+    place.write("tenants/bad.db", "not a database, and long enough to have a header".repeat(50));
+    place.good(&["migrate", "--database", "tenants/good.db"]);
+    place.good(&["enqueue", "--database", "tenants/good.db", "--topic", "t", "--payload", "1"]);
+
+    let unit = std::fs::read_to_string(place.path("litepost.service")).unwrap();
+    let starts: Vec<&str> = unit.lines().filter(|line| line.starts_with("ExecStart")).collect();
+    let config = place.path("litepost.toml");
+    assert_eq!(starts, [format!("ExecStart={} run --config {}", program.display(), config.display())]);
+    let _relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    litepost_testkit::until("the good tenant is served", || {
+        std::fs::read_to_string(place.path("events.jsonl")).is_ok_and(|text| !text.is_empty())
+    });
+}
+
 mod system {
     use super::*;
 

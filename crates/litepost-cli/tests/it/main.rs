@@ -14,6 +14,7 @@ mod daemon;
 mod decrypt;
 mod deployment;
 mod doctor;
+mod edits;
 mod enqueue;
 mod events_table;
 mod exec;

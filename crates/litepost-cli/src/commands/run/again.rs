@@ -20,6 +20,7 @@ use super::{check_files, names_nobody};
 use crate::commands::run_admin;
 use crate::failure::Failure;
 use crate::platform::Requests;
+use crate::workdir;
 
 /// Between two looks for new files of a `db_dir`.
 const LOOK_FOR_FILES: Duration = Duration::from_secs(1);
@@ -72,7 +73,7 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
         }
         let (path, any_file_system) = (asked_for.path.clone(), asked_for.any_file_system);
         let (loading, known) = (path.clone(), files.get());
-        let loaded = tokio::task::spawn_blocking(move || load(&loading, any_file_system, &known)).await;
+        let loaded = tokio::task::spawn_blocking(move || load_release(&loading, any_file_system, &known)).await;
         let loaded = loaded.unwrap_or_else(|error| Err(error.to_string()));
         let mut concerned = files.get();
         let mut detail = match loaded {
@@ -172,6 +173,16 @@ impl Asked {
         }
         Some(())
     }
+}
+
+/// As [`load`]. If a link to the working directory has moved to a release with a valid configuration, the process follows it.
+fn load_release(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayConfig, Config), String> {
+    let Some(directory) = workdir::moved() else { return load(path, any_file_system, known) };
+    // The running relay knows its files by relative paths, so it must not move for a configuration that is refused.
+    load(&directory.join(path), any_file_system, known)?;
+    let previous = std::env::current_dir();
+    std::env::set_current_dir(directory).map_err(|error| format!("cannot enter {}: {error}", directory.display()))?;
+    load(path, any_file_system, known).inspect_err(|_| drop(previous.and_then(std::env::set_current_dir)))
 }
 
 /// The configuration, or everything that is wrong with it.

@@ -19,7 +19,7 @@ use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
 use crate::failure::Failure;
-use crate::{clock, platform, report};
+use crate::{clock, platform, report, workdir};
 
 /// The longest that a slow relay delays the application's start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -160,6 +160,10 @@ impl Supervisor {
         })?;
         let mut relay = Command::new(&self.litepost);
         relay.args(std::env::args_os().skip(1).take_while(|word| word != "--")).arg("--supervised").args(extra);
+        // The drain follows a moved link, as a reload does.
+        if let Some(directory) = workdir::moved() {
+            relay.current_dir(directory);
+        }
         // The service is the application, so only it reports to systemd.
         relay.env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(stdin));
         self.relay = Process::Running(Pid::from_child(&relay.spawn()?));

@@ -215,6 +215,32 @@ fn an_incomplete_drain_is_reported_and_keeps_the_events_and_the_status() {
 }
 
 #[test]
+fn a_paused_destination_without_events_is_no_incomplete_drain() {
+    let place = migrated("litepost pause shop.audit >&2");
+    let answer = place.litepost(&RUN);
+    assert!(answer.code == 0 && !answer.says("incomplete"), "{answer:#?}");
+}
+
+/// The lease and the timeout are so long that a drain which waits for either fails the test.
+#[test]
+fn the_drain_skips_a_destination_that_another_relay_serves_under_any_name() {
+    let place = migrated("emit 2; touch started");
+    let config = format!("{CONFIG}lease = '1h'\n");
+    place.write("litepost.toml", &config);
+    place.good(&["enqueue", "--topic", "t", "--payload", "1"]);
+    let _other = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("the other relay delivers", || delivered(&place) == [1]);
+    for (name, events) in [("audit", 2), ("renamed", 3)] {
+        place.write("second.toml", config.replace("audit", name));
+        let mut second = place.command(&["run", "-c", "second.toml", "--drain-timeout", "7200", "--", "sh", "app.sh"]);
+        second.stderr(std::fs::File::create(place.path("second.log")).unwrap()).process_group(0);
+        assert_eq!(Running(second.spawn().unwrap()).wait().code(), Some(0));
+        assert!(!read(&place, "second.log").contains("incomplete"), "{}", read(&place, "second.log"));
+        until("the other relay delivers", || delivered(&place).len() == events);
+    }
+}
+
+#[test]
 fn a_repeated_signal_ends_a_shutdown_that_hangs() {
     let place = migrated("touch started; while test ! -e hung; do sleep 0.02; done; exit 6");
     let mut running = Running::start(&place, place.command(&RUN));
