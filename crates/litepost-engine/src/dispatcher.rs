@@ -118,7 +118,8 @@ impl<'a> Dispatcher<'a> {
             if idle && (!can_start || stopping) {
                 return;
             }
-            let unregistered = !stopping && !(self.tasks.unknown.is_empty() && self.waiting.is_empty());
+            let has_unregistered = !self.tasks.unknown.is_empty() || !self.waiting.is_empty();
+            let unregistered = has_unregistered && !stopping;
             tokio::select! {
                 () = self.tasks.changed() => {}
                 order = self.orders.next(), if !stopping => self.apply(order),

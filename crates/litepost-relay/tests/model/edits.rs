@@ -57,9 +57,9 @@ fn change_name(world: &mut World<'_>, slot: usize, is_rollback: bool) {
         return;
     }
     if is_rollback {
-        world.layout.rename_back(slot)
+        world.layout.rename_back(slot);
     } else {
-        world.layout.rename(slot)
+        world.layout.rename(slot);
     }
     for relay in &world.relays {
         relay.reload(world.relay_config(false));

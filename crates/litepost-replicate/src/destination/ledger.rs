@@ -228,12 +228,14 @@ impl Ledger {
 pub(super) fn tables_of_other_replicas(session: &mut dyn Session, owner: &Owner) -> Result<Vec<String>, Fault> {
     #[derive(Default, Deserialize)]
     struct State {
-        tables: BTreeMap<String, serde::de::IgnoredAny>,
+        tables: serde_json::Map<String, serde_json::Value>,
     }
     let [origin, own] = [&owner.origin, &owner.destination].map(|name| session.engine().text(name));
     let epoch = owner.epoch;
     let sql = format!("SELECT state FROM {STATE} WHERE origin = {origin} AND epoch = {epoch} AND destination <> {own}");
-    let tables = |row: &Row| serde_json::from_str::<State>(&text(row, 0)).unwrap_or_default().tables.into_keys();
+    let tables = |row: &Row| {
+        serde_json::from_str::<State>(&text(row, 0)).unwrap_or_default().tables.into_iter().map(|(name, _)| name)
+    };
     Ok(session.query(&sql)?.iter().flat_map(tables).collect())
 }
 

@@ -32,7 +32,7 @@ fn tables(session: &mut dyn Session, owner: &Owner, schema: &Schema) -> Result<V
         return Ok(Vec::new());
     }
     let (others, mut notes) = (ledger::tables_of_other_replicas(session, owner)?, Vec::new());
-    let found = existing::read(session, &Vec::from_iter(records.keys().map(String::as_str)))?;
+    let found = existing::read(session, &records.keys().map(String::as_str).collect::<Vec<_>>())?;
     for (name, record) in records.iter().filter(|(_, record)| !others.contains(&record.source)) {
         let table = session.engine().table(name);
         if ownership::current(Some(record), found.get(name), &owner.origin).is_some()

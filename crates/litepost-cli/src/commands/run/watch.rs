@@ -90,7 +90,9 @@ fn poll(shared: &Weak<Shared>, mut known: Scan) {
         let found = shared.scan();
         pause = POLL_INTERVAL.max(began.elapsed() * IDLE_FACTOR);
         let changed = changes(&known, &found);
-        changed.iter().for_each(|file| remove_bytecode(file));
+        for file in &changed {
+            remove_bytecode(file);
+        }
         if let Some(file) = changed.first() {
             first_change.get_or_insert_with(|| file.display().to_string());
             pause = QUIET;
