@@ -90,7 +90,7 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
         Problem::Rejected { keys, error } => (
             format!("has {}", agreeing(keys, "blocked key", "blocked keys")),
             Some(&**error),
-            "rejected events are retried, so fix the cause, or skip them",
+            "they are retried automatically, and `litepost blocked` shows their attempts; skip an event only if it cannot succeed",
         ),
         Problem::DeadLetters { count } => (
             format!("has {}", agreeing(count, "dead letter", "dead letters")),
