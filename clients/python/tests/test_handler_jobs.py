@@ -33,7 +33,7 @@ def recipient(order):
 
 def fail(event):
     try:
-        recipient({})
+        recipient({})  # A traceback is longer than a list of errors shows.
     except KeyError as error:
         raise RuntimeError("<no mail>") from error
 
@@ -437,6 +437,8 @@ def test_tracebacks_are_kept_with_their_causes(jobs):
     assert all("&lt;no mail&gt;" in page and "<no mail>" not in page for page in pages)
     letter = json.loads(jobs.cli("dead", "show", "1", "--json"))
     assert letter["error"] == "RuntimeError: <no mail>"
+    assert len(letter["traceback"]) > 500
+    assert letter["traceback"].endswith("RuntimeError: <no mail>")
     for text in [*pages, letter["traceback"], jobs.cli("dead", "show", "1")]:
         assert all(part in text for part in ("in recipient", "KeyError", "direct cause", "in fail"))
         assert "_handler_" not in text

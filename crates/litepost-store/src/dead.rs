@@ -1,12 +1,10 @@
 //! Dead letters: their types, and filters that select them.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use litepost_core::{Millis, Seq, split_traceback};
 use serde::Serialize;
 
-use crate::snapshot::Direction;
 use crate::{Snapshot, StoreError, Value};
 
 /// A dead letter without its body.
@@ -146,12 +144,7 @@ pub fn without_traceback(error: Option<String>) -> Option<String> {
 
 /// The traceback that a handler has left with a dead letter.
 pub fn traceback(snapshot: &dyn Snapshot, dead_id: i64) -> Result<Option<String>, StoreError> {
-    let (filter, mut found) = (DeadFilter { ids: vec![dead_id], ..DeadFilter::default() }, None);
-    snapshot.each_dead_error(&filter, i64::MAX, Direction::Ascending, &mut |row| {
-        found = split_traceback(&String::from_utf8_lossy(row.error.unwrap_or_default())).1.map(str::to_owned);
-        ControlFlow::Break(())
-    })?;
-    Ok(found)
+    Ok(snapshot.whole_error(dead_id)?.and_then(|error| split_traceback(&error).1.map(str::to_owned)))
 }
 
 /// The dead letters of a replay that have one reason and topic.

@@ -162,6 +162,9 @@ pub trait DeadRead {
         visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError>;
 
+    /// The whole error of one dead letter, with its traceback.
+    fn whole_error(&self, dead_id: i64) -> Result<Option<String>, StoreError>;
+
     /// A dead letter with at most the first `bytes_max` bytes of its payload, and the payload's full size.
     fn dead_letter(&self, dead_id: i64, bytes_max: usize) -> Result<Option<(DeadEvent, usize)>, StoreError>;
 

@@ -55,6 +55,11 @@ impl DeadRead for PostgresSnapshot<'_> {
         })
     }
 
+    fn whole_error(&self, dead_id: i64) -> Result<Option<String>, StoreError> {
+        let sql = "SELECT error FROM litepost_dead WHERE dead_id = $1 AND error IS NOT NULL";
+        Ok(self.rows(DOING, sql, &[&dead_id], |row| row.column(0))?.pop())
+    }
+
     fn dead_letter(&self, dead_id: i64, bytes_max: usize) -> Result<Option<(DeadEvent, usize)>, StoreError> {
         let sql = format!(
             "SELECT {SUMMARY}, headers, version, source, created_at, dedup_key, deliver_after, expires_at, {PAYLOAD} \

@@ -63,6 +63,11 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         Ok(())
     }
 
+    fn whole_error(&self, dead_id: i64) -> Result<Option<String>, StoreError> {
+        let sql = "SELECT error FROM main.litepost_dead WHERE dead_id = ?1 AND error IS NOT NULL";
+        self.connection.row(DOING, sql, [dead_id], |row| row.get(0))
+    }
+
     fn dead_letter(&self, dead_id: i64, bytes_max: usize) -> Result<Option<(DeadEvent, usize)>, StoreError> {
         let sql = format!(
             "SELECT {SUMMARY}, headers, version, source, created_at, dedup_key, deliver_after, expires_at \
