@@ -1,8 +1,9 @@
 //! Tells how many older events a changed configuration will send to each sink, before a relay applies it.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
-use litepost_relay::config::{Config, Problem};
+use litepost_relay::config::{Config, OutboxFile, Problem};
 use litepost_store::routing::older_events;
 use serde::Serialize;
 
@@ -20,11 +21,9 @@ pub(crate) struct Older {
 /// Reads the outboxes of `config`; those in PostgreSQL only if `connects`. Callers report one that cannot be read.
 pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
     let mut all = BTreeMap::new();
-    for source in config.relay().sources {
+    let is_readable = |file: &OutboxFile| file.location().file().map_or(connects, Path::exists);
+    for source in config.relay_for(&is_readable).sources {
         let outbox = source.location();
-        if outbox.file().map_or(!connects, |file| !file.exists()) {
-            continue;
-        }
         let found = outbox.store().route_state().and_then(|state| older_events(&*state, &source.filters(), &|_| true));
         for one in found.unwrap_or_default() {
             let (events, is_new) = all.entry(one.destination).or_insert((0, false));

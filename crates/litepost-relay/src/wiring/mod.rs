@@ -24,9 +24,16 @@ impl Config {
     /// What a relay needs to know to deliver everything this configuration names.
     #[must_use]
     pub fn relay(&self) -> RelayConfig {
+        self.relay_for(&|_| true)
+    }
+
+    /// [`Config::relay`] for the outboxes that `wanted` selects.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn relay_for(&self, wanted: &dyn Fn(&OutboxFile) -> bool) -> RelayConfig {
         let (mut files, mut seen) = (self.files(), std::collections::HashSet::new());
         // A new file may match the patterns of two apps.
-        files.retain(|file| !file.routes.is_empty() && seen.insert(file.path.clone()));
+        files.retain(|file| !file.routes.is_empty() && seen.insert(file.path.clone()) && wanted(file));
         let mut changes = self.changes();
         let sources = files.iter().map(|file| source(self, file, changes.remove(&file.path))).collect();
         RelayConfig { sources }
