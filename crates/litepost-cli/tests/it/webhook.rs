@@ -98,7 +98,8 @@ fn check_warns_of_request_headers_in_the_filter_without_showing_them() {
         let place = Place::new();
         let sink = format!("type = 'webhook'\nheaders = {{ {headers} }}\nconnection.url = 'https://example.invalid/'");
         place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.hook]\n{sink}\n"));
-        let answer = place.litepost(&["check"]);
+        place.good(&["migrate"]);
+        let answer = place.litepost(&["check", "--strict"]);
         assert_eq!((answer.code, answer.says("[app.shop.sink.hook.connection]")), (0, warns), "{headers}: {answer:#?}");
         assert!(!answer.says("hunter22"), "{answer:#?}");
     }
