@@ -11,19 +11,20 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join3};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join, join3};
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, Outline, Verb};
 use litepost_sql::postgres::errors;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Error};
+use tokio_postgres::{Client, Error, Row};
 
 use super::block;
 use super::describe::{self, Described};
 use super::transaction::{self, Ended, InTurn, Message, Purpose, whole};
 use super::types::{Encoded, encode, typed};
-use crate::sql::shared::{Failure, Planned, Session, Work, timeouts};
+use crate::sql::shared::{Failure, Planned, Request, Rows, Session, Work, timeouts};
 use crate::{clock, rng};
 
 /// Descriptions kept before all are forgotten.
@@ -130,9 +131,15 @@ impl PostgresSession {
         let mut unknown: Vec<(usize, &Planned)> = work.steps.iter().copied().enumerate().collect();
         unknown.retain(|(_, step)| !self.described.contains_key(&step.text.sql));
         if unknown.iter().any(|(_, step)| !step.values.is_empty()) {
-            self.start().await?;
-            let described = self.describe(unknown).await;
-            let described = self.end(described).await?;
+            let (begun, described) = join(self.start(), self.describe(unknown)).await;
+            let described = match begun.and(described) {
+                Ok(described) => {
+                    // The first poll sends it. Its answer is not needed, because the transaction has changed nothing.
+                    let _ = self.client.batch_execute("COMMIT").now_or_never();
+                    described
+                }
+                failed => self.end(failed).await?,
+            };
             self.remember(described);
         } else {
             // Texts without parameters are described without asking the server.
@@ -283,6 +290,15 @@ fn own(values: &[Value]) -> Result<Vec<Encoded>, Rejection> {
     values.iter().enumerate().map(|(at, value)| encode(value, &Type::UNKNOWN, at + 1)).collect()
 }
 
+/// Integers as integers, and everything else as text.
+fn decode(rows: &[Row]) -> Rows {
+    let value = |row: &Row, at: usize| match row.try_get::<_, Option<i64>>(at) {
+        Ok(number) => number.map_or(Value::Null, Value::Integer),
+        Err(_) => row.try_get::<_, Option<String>>(at).ok().flatten().map_or(Value::Null, Value::Text),
+    };
+    rows.iter().map(|row| (0..row.len()).map(|at| value(row, at)).collect()).collect()
+}
+
 impl Session for PostgresSession {
     fn dialect(&self) -> Dialect {
         Dialect::Postgres
@@ -295,12 +311,18 @@ impl Session for PostgresSession {
     fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
         Box::pin(async move {
             let encoded = own(values).map_err(Fault::Rejected)?;
-            let rows = self.alone(self.client.query_typed(sql, &typed(&encoded))).await?;
-            let value = |row: &tokio_postgres::Row, at: usize| match row.try_get::<_, Option<i64>>(at) {
-                Ok(number) => number.map_or(Value::Null, Value::Integer),
-                Err(_) => row.try_get::<_, Option<String>>(at).ok().flatten().map_or(Value::Null, Value::Text),
-            };
-            Ok(rows.iter().map(|row| (0..row.len()).map(|at| value(row, at)).collect()).collect())
+            Ok(decode(&self.alone(self.client.query_typed(sql, &typed(&encoded))).await?))
+        })
+    }
+
+    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+        Box::pin(async move {
+            let (client, mut sent) = (&*self.client, Vec::with_capacity(requests.len()));
+            for Request::Query((sql, values)) | Request::Execute((sql, values)) in requests {
+                let encoded = own(values).map_err(Fault::Rejected)?;
+                sent.push(async move { client.query_typed(sql, &typed(&encoded)).await.map(|rows| decode(&rows)) });
+            }
+            self.alone(async { transaction::in_order(sent).await.into_iter().collect() }).await
         })
     }
 

@@ -20,15 +20,16 @@ use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
 
 use self::answer::{Answer, give_up};
+use self::reads::read_stamps;
 pub(crate) use self::reads::{look, signatures, stamps};
-use self::reads::{read_signatures, read_stamps};
 use super::beginning::{Beginnings, GROWN_MAX};
 use super::events_table::EventsTable;
 use super::ledger::{self, Ledger, Mark, Remembered, State, earlier};
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
-use super::session::{Failure, Session, Work};
+use super::session::Request::{self, Execute, Query};
+use super::session::{Failure, Rows, Session, Work};
 use super::timeouts::{LaneTimeouts, Timeouts};
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext};
@@ -108,14 +109,13 @@ impl<S: Session> SqlSink<S> {
     /// Reads the lane's row, or makes it, and sees to it that no older token can commit from here on.
     async fn claim(&mut self, auto_schema: bool) -> Result<State, Unavailable> {
         let ledger = Ledger::new(&self.context, self.session.dialect())?;
-        self.find_or_create(&ledger, auto_schema).await?;
-        self.check_signatures().await?;
-        let (sql, values) = ledger.others();
-        let others = self.session.query(sql, &values).await.map_err(unavailable)?;
+        let signed = ledger::signatures::query(&self.context.ledger_of(), self.session.dialect())?;
+        let signed = Query((&signed.sql, signed.values.clone()));
+        let [others, signatures] = self.find_or_create([Query(ledger.others()), signed.clone()], auto_schema).await?;
+        self.check_signatures(&signatures)?;
         ledger::same_split(&self.context, &others)?;
-        let (sql, values) = ledger.claim();
-        self.session.execute(sql, &values).await.map_err(unavailable)?;
-        let remembered = self.read_mark(&ledger).await?;
+        let [_, row] = self.run_all(&[Execute(ledger.claim()), Query(ledger.read())]).await.map_err(unavailable)?;
+        let remembered = row.first().map(|row| Mark::read(row));
         ledger::nothing_is_lost(&self.context, remembered.as_ref(), &others)?;
         let now = clock::wall().0;
         let mut mark = if let Some(mark) = remembered {
@@ -132,15 +132,18 @@ impl<S: Session> SqlSink<S> {
         // Claimed once more for the disk: what was just read may be of a transaction of ours that did not wait for it.
         mark.updated_at += 1;
         let [keep, forget] = ledger.forget(self.context.acked, now);
-        for (sql, values) in [ledger.claim(), ledger.fence_former(), keep, forget] {
-            self.session.execute(sql, &values).await.map_err(unavailable)?;
-        }
-        let mut answers = Vec::with_capacity(3);
-        for (sql, values) in [ledger.others(), ledger.read_events(), ledger.former_events()] {
-            answers.push(self.session.query(sql, &values).await.map_err(unavailable)?);
-        }
-        let [others, events, former_events] = <[_; 3]>::try_from(answers).unwrap_or_default();
-        let shared = self.check_signatures().await?;
+        let requests = [
+            Execute(ledger.claim()),
+            Execute(ledger.fence_former()),
+            Execute(keep),
+            Execute(forget),
+            Query(ledger.others()),
+            Query(ledger.read_events()),
+            Query(ledger.former_events()),
+            signed,
+        ];
+        let [.., others, events, former_events, signatures] = self.run_all(&requests).await.map_err(unavailable)?;
+        let shared = self.check_signatures(&signatures)?;
         for sign in ledger::signatures::sign(&ledger, &self.context, &events, now) {
             self.session.execute(&sign.sql, &sign.values).await.map_err(unavailable)?;
         }
@@ -169,9 +172,14 @@ impl<S: Session> SqlSink<S> {
         }
     }
 
-    async fn check_signatures(&mut self) -> Result<i64, Unavailable> {
-        let signatures = read_signatures(&mut self.session, &self.context.ledger_of()).await?;
-        ledger::signatures::check(&self.context, &signatures)
+    /// See [`Session::run_all`].
+    async fn run_all<const N: usize>(&mut self, requests: &[Request<'_>; N]) -> Result<[Rows; N], Fault> {
+        let mut answers = self.session.run_all(requests).await?.into_iter();
+        Ok(std::array::from_fn(|_| answers.next().unwrap_or_default()))
+    }
+
+    fn check_signatures(&self, rows: &Rows) -> Result<i64, Unavailable> {
+        ledger::signatures::check(&self.context, &ledger::signatures::read(rows))
     }
 
     async fn read_earlier_epochs(&mut self) -> Result<Vec<earlier::Rows>, Unavailable> {
@@ -186,29 +194,29 @@ impl<S: Session> SqlSink<S> {
         Ok(answers)
     }
 
-    /// Sees to it that both tables are there. Each is asked for: a crash may have come between the two.
-    async fn find_or_create(&mut self, ledger: &Ledger, auto_schema: bool) -> Result<(), Unavailable> {
-        for (sql, values) in [ledger.read(), ledger.read_events()] {
-            match self.session.query(sql, &values).await {
-                Ok(_) => {}
-                Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold && auto_schema => {
-                    let ddl = ledger::schema(self.session.dialect());
-                    return self.session.create(ddl).await.map_err(unavailable);
-                }
-                Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => {
-                    return Err(Unavailable::new(
-                        UnavailableKind::Denied,
-                        format!(
-                            "the destination has no ledger ({}); set auto_schema = true, or run the SQL from \
-                             `litepost schema --target {}`",
-                            r.message, self.context.destination
-                        ),
-                    ));
-                }
-                Err(fault) => return Err(unavailable(fault)),
+    /// Runs `queries`, and creates the ledger if a table is missing. They must read every table, because a crash may have come
+    /// between the creation of two.
+    async fn find_or_create<const N: usize>(
+        &mut self,
+        queries: [Request<'_>; N],
+        auto_schema: bool,
+    ) -> Result<[Rows; N], Unavailable> {
+        match self.run_all(&queries).await {
+            Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold && auto_schema => {
+                let ddl = ledger::schema(self.session.dialect());
+                self.session.create(ddl).await.map_err(unavailable)?;
+                self.run_all(&queries).await.map_err(unavailable)
             }
+            Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Err(Unavailable::new(
+                UnavailableKind::Denied,
+                format!(
+                    "the destination has no ledger ({}); set auto_schema = true, or run the SQL from \
+                     `litepost schema --target {}`",
+                    r.message, self.context.destination
+                ),
+            )),
+            answers => answers.map_err(unavailable),
         }
-        Ok(())
     }
 
     async fn read_mark(&mut self, ledger: &Ledger) -> Result<Option<Mark>, Unavailable> {

@@ -35,7 +35,7 @@ pub(crate) use options::Options;
 pub(crate) use outbox_seq::{Numbers, Speak};
 pub(crate) use plan::{Planned, Planner};
 pub(crate) use server::{Server, factory, within};
-pub(crate) use session::{Failure, Session, Work};
+pub(crate) use session::{Failure, Request, Rows, Session, Work};
 pub(crate) use statement::statement_of;
 pub(crate) use takeover::{Unconfirmed, Verdict};
 pub(crate) use timeouts::Timeouts;

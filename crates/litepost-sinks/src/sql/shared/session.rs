@@ -34,6 +34,21 @@ pub(crate) trait Session: Send {
     /// Runs one statement by itself; how many rows it changed.
     fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>>;
 
+    /// Runs `requests` in order up to the first that fails, and returns the rows of each. A session that can do so sends them in one
+    /// round trip and one transaction.
+    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+        Box::pin(async move {
+            let mut answers = Vec::with_capacity(requests.len());
+            for request in requests {
+                answers.push(match request {
+                    Request::Query((sql, values)) => self.query(sql, values).await?,
+                    Request::Execute((sql, values)) => self.execute(sql, values).await.map(|_| Vec::new())?,
+                });
+            }
+            Ok(answers)
+        })
+    }
+
     /// Runs all steps and all guards in one transaction, and commits it. On a failure other than
     /// [`Failure::Unavailable`] everything is undone and the session is as before.
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>>;
@@ -51,6 +66,16 @@ pub(crate) trait Session: Send {
 
     /// Says good-bye.
     fn close(&mut self) -> BoxFuture<'_, ()>;
+}
+
+/// The answer to a query.
+pub(crate) type Rows = Vec<Vec<Value>>;
+
+/// One of the sink's own statements, with its values.
+#[derive(Clone, Debug)]
+pub(crate) enum Request<'a> {
+    Query((&'a str, Vec<Value>)),
+    Execute((&'a str, Vec<Value>)),
 }
 
 /// What one transaction does.
