@@ -17,6 +17,7 @@ pub mod pipeline;
 mod ranges;
 mod retry;
 pub mod statement;
+mod stop;
 mod units;
 
 pub use applied::{Applied, FormerLanes};
@@ -35,4 +36,6 @@ pub use pipeline::{Pipeline, PipelineConfig};
 pub use ranges::SeqRanges;
 pub use retry::{BreakerPolicy, RetryPolicy};
 pub use statement::{Statement, StatementError, Value};
+#[doc(hidden)]
+pub use stop::{Stop, StopReason};
 pub use units::{Millis, Now, Seq};

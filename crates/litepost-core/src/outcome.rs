@@ -112,9 +112,6 @@ impl Rejection {
     }
 }
 
-/// Separates a stop's cause from its remedy. It is part of the message, because an outbox stores nothing else about an outage.
-const STOP_MARK: &str = ". Delivery has stopped. ";
-
 /// Why a destination cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unavailable {
@@ -133,20 +130,6 @@ impl Unavailable {
     #[must_use]
     pub fn new(kind: UnavailableKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), retry_after_ms: None, unsent: false }
-    }
-
-    /// Refuses a destination whose records contradict the outbox. No retry helps until an operator applies the `remedy`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stopped(cause: &str, remedy: &str) -> Self {
-        Self::new(UnavailableKind::Denied, format!("{cause}{STOP_MARK}{remedy}"))
-    }
-
-    /// The cause and the remedy, if `message` is that of [`Unavailable::stopped`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn split_stop(message: &str) -> Option<(&str, &str)> {
-        message.split_once(STOP_MARK)
     }
 
     /// The same, when it is certain that nothing has left.

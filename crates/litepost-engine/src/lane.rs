@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq, Unavailable};
+use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq, StopReason, Unavailable};
 use litepost_store::Loaded;
 use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim};
 use litepost_store::lineage::Lineage;
@@ -341,7 +341,7 @@ impl LaneTask {
             let cause = format!(
                 "the log ends at event {head}, but event {acked} was settled: the outbox was restored from an older copy"
             );
-            return Err(Unavailable::stopped(&cause, RESTORED_REMEDY).message);
+            return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
         }
         let standing = Standing {
             settled,

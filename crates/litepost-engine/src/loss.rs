@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use litepost_core::{Seq, Unavailable, UnavailableKind};
+use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
 use litepost_store::ledger::CarriedOver;
 use litepost_store::lineage::{FormerName, Lineage, Takeover, Watermark};
 use litepost_store::loss::LossReport;
@@ -44,9 +44,9 @@ async fn write(context: &SinkContext, report: LossReport) -> Result<(), Unavaila
 /// Records that the lane stops for lost data, and returns the error to stop with.
 #[doc(hidden)]
 #[must_use]
-pub fn stopped(context: &SinkContext, cause: &str, remedy: &str) -> Unavailable {
+pub fn stopped(context: &SinkContext, reason: StopReason, cause: &str, remedy: &str) -> Unavailable {
     report(context, LossReport::Stopped);
-    Unavailable::stopped(cause, remedy)
+    Unavailable::stopped(reason, cause, remedy)
 }
 
 /// The ledger of a destination that lacks what it confirmed in an earlier epoch.
@@ -158,7 +158,9 @@ pub fn foreign_rows(destination: &str) -> (String, String) {
         "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the event after the newest one \
          that it has, or run `litepost skip {destination} --lost` to continue as it is"
     );
-    (Takeover::STOP.to_owned(), remedy)
+    let cause = "the destination may have lost data: it was restored from a backup older than its rename to a name that was \
+        in use before";
+    (cause.to_owned(), remedy)
 }
 
 /// Renames a ledger with a [`restored_name`] again, before a lane connects. Rows under a name that is in use may be another destination's.
@@ -166,7 +168,7 @@ pub(crate) async fn rename_restored(factory: &dyn SinkFactory, context: &SinkCon
     let who = context.ledger_of();
     if has_foreign_rows(factory, &who, context.lineage().takeover.as_ref()).await? {
         let (cause, remedy) = foreign_rows(&context.destination);
-        return Err(stopped(context, &cause, &remedy));
+        return Err(stopped(context, StopReason::ForeignLedger, &cause, &remedy));
     }
     match restored_name(factory, &who, &context.lineage().former_names).await? {
         Some(FormerName { name, is_reused: false }) => {
@@ -208,7 +210,7 @@ pub fn stop(context: &SinkContext, confirmed: Seq, remembered: Option<Seq>) -> U
 
 pub(crate) fn stop_for(context: &SinkContext, loss: &str) -> Unavailable {
     let cause = format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica");
-    stopped(context, &cause, &remedy(&context.destination))
+    stopped(context, StopReason::DestinationBehind, &cause, &remedy(&context.destination))
 }
 
 /// What an operator can do about a SQL destination that has lost data.

@@ -9,7 +9,7 @@ mod signature;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use litepost_core::{Millis, Seq, Unavailable};
+use litepost_core::{Millis, Seq, Stop};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -211,10 +211,10 @@ pub fn disputed_epoch(store: &dyn RouteState) -> Result<i64, StoreError> {
     read(store, DISPUTED_EPOCH)
 }
 
-/// The cause and the remedy of a lane's stop, if an adoption ends it.
+/// A lane's stop, if an adoption ends it.
 #[must_use]
-pub fn dispute_of(lane: &Cursor) -> Option<(&str, &str)> {
-    Unavailable::split_stop(lane.state_error.as_deref()?).filter(|(_, remedy)| remedy.contains("litepost adopt"))
+pub fn dispute_of(lane: &Cursor) -> Option<Stop<'_>> {
+    lane.stop().filter(|stop| stop.reason.ends_with_adoption())
 }
 
 /// Raises [`disputed_epoch`] to `epoch`.

@@ -1,7 +1,7 @@
 //! The delivery status of an outbox, for `litepost status`, health checks and the dashboard.
 
 use litepost_core::pipeline::Counters;
-use litepost_core::{Millis, Seq, SeqRanges, TopicFilter, Unavailable};
+use litepost_core::{Millis, Seq, SeqRanges, TopicFilter};
 use serde::Serialize;
 
 use crate::breaker::BreakerState;
@@ -338,7 +338,7 @@ fn lane_status(cursor: Cursor) -> LaneStatus {
 
 /// A destination whose records contradict the outbox ranks above any outage, and below a gap.
 fn severity(lane: &Cursor) -> (BreakerState, bool) {
-    let is_stop = lane.state_error.as_deref().and_then(Unavailable::split_stop).is_some();
+    let is_stop = lane.stop().is_some();
     match BreakerState::of(&lane.state) {
         BreakerState::HalfOpen | BreakerState::Open if is_stop => (BreakerState::Open, true),
         state => (state, false),

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::{FutureExt as _, future};
 use litepost_core::pipeline::{Action, Delivery, DeliveryId, Finish, Health, Settlement, SettlementId, Witness};
-use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, StopReason, Unavailable, UnavailableKind};
 use litepost_store::lanes::{Lease, Settled};
 use tokio_util::sync::CancellationToken;
 
@@ -376,6 +376,7 @@ impl<'a> LeaseSession<'a> {
     fn opened(&mut self, opened: Opened, head: Seq) {
         let applied = match opened.applied {
             Ok(Some(applied)) if applied.newest() > head => Err(Unavailable::stopped(
+                StopReason::OutboxBehind,
                 &format!(
                     "the destination has applied event {}, but the log ends at {head}: the outbox was restored from \
                      an older copy",

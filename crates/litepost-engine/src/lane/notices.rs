@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::Health;
-use litepost_core::{EventRef, Millis, Outcome, Unavailable};
+use litepost_core::{EventRef, Millis, Outcome, Stop};
 use litepost_store::breaker::{BreakerState, with_next_attempt};
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
@@ -113,7 +113,7 @@ impl Notices {
     /// Stores the error with the end of a long pause, once for each pause. A stop lasts until an operator acts.
     fn store_pause(&mut self, lease: &Lease, error: &str, until: Millis) {
         let left_ms = until.since(clock::mono());
-        if left_ms > SHORT_PAUSE_MS && self.stored_until != Some(until) && Unavailable::split_stop(error).is_none() {
+        if left_ms > SHORT_PAUSE_MS && self.stored_until != Some(until) && Stop::read(error).is_none() {
             (self.stored, self.stored_until) = (Some(Err(error.to_owned())), Some(until));
             let error = with_next_attempt(error, clock::wall().plus(left_ms));
             self.writer.health(lease.clone(), BreakerState::Open, Some(error));
@@ -150,7 +150,7 @@ impl Notices {
 
     /// An outage's error without the payload of the event that met it. A stop is litepost's own text.
     pub(super) fn masked(&self, error: &str) -> String {
-        match self.failed.as_deref().filter(|_| Unavailable::split_stop(error).is_none()) {
+        match self.failed.as_deref().filter(|_| Stop::read(error).is_none()) {
             Some(event) => PayloadWords::of(event.payload.bytes()).mask(error),
             None => error.to_owned(),
         }
@@ -163,7 +163,7 @@ impl Notices {
             let state = if cause == Cause::Gap { BreakerState::Stalled } else { BreakerState::Open };
             self.writer.health(lease.clone(), state, Some(error.to_owned()));
         }
-        let cause = if Unavailable::split_stop(error).is_some() { Cause::Conflict } else { cause };
+        let cause = if Stop::read(error).is_some() { Cause::Conflict } else { cause };
         let now = clock::mono();
         let is_due = |outage: &Outage| {
             let interval = if outage.logged_error == error { REMIND_EVERY_MS } else { CHANGE_EVERY_MS };

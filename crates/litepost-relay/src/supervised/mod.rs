@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
 use litepost::locate::Routing;
-use litepost_core::{Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable};
+use litepost_core::{Event, Line, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
 
 use self::moved::{Found, Moved};
@@ -53,7 +53,7 @@ impl SinkFactory for Supervised {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             if let Some(Finding { message, hint, .. }) = self.renames.find().await? {
-                return Err(Unavailable::stopped(&message, &hint));
+                return Err(Unavailable::stopped(StopReason::Renamed, &message, &hint));
             }
             let inner = self.inner.connect(context).await?;
             let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());

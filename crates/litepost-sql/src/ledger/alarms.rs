@@ -1,6 +1,6 @@
 //! The errors for a ledger that knows more than the outbox.
 
-use litepost_core::Unavailable;
+use litepost_core::{StopReason, Unavailable};
 use litepost_engine::sink::SinkContext;
 
 const AFTER_FAILOVER: &str =
@@ -17,7 +17,7 @@ pub fn dispute(who: &SinkContext, epoch: i64) -> String {
 /// The position `seq` held another event when it was applied: the log is not the one the ledger knows.
 pub fn alarm(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
     lost_in_failover(who, seq).unwrap_or_else(|| {
-        Unavailable::stopped(
+        Unavailable::stopped(StopReason::OutboxBehind, 
             &format!(
                 "the destination's ledger records position {seq} of this outbox {} as applied, but \
                  {found}: the outbox was restored from a backup or copied",
@@ -39,7 +39,7 @@ pub fn lost_in_failover(who: &SinkContext, seq: i64) -> Option<Unavailable> {
          positions {} to {seq} are missing from the outbox, which was failed over or restored",
         head + 1
     );
-    Some(Unavailable::stopped(&cause, AFTER_FAILOVER))
+    Some(Unavailable::stopped(StopReason::OutboxBehind, &cause, AFTER_FAILOVER))
 }
 
 /// The watermark has passed the event at `seq` without applying it, and the outbox no longer knows why.
@@ -49,7 +49,7 @@ pub fn passed_in_failover(seq: i64) -> Unavailable {
         "the destination has applied later events than {seq}, which was dead-lettered, blocked or paused; that record is \
          missing from the outbox, which was failed over or restored"
     );
-    Unavailable::stopped(&cause, &format!("{AFTER_LOST_PROGRESS} and deliver the event"))
+    Unavailable::stopped(StopReason::OutboxBehind, &cause, &format!("{AFTER_LOST_PROGRESS} and deliver the event"))
 }
 
 /// The watermark is at `seq`, beyond the outbox's cursor, and the ledger cannot show which of the events between them it applied.
@@ -60,5 +60,5 @@ pub(super) fn unknown_progress(who: &SinkContext, seq: i64) -> Unavailable {
         dispute(who, who.epoch)
     );
     let hint = format!("{AFTER_LOST_PROGRESS}; events that may have been applied then become dead letters");
-    Unavailable::stopped(&cause, &hint)
+    Unavailable::stopped(StopReason::OutboxBehind, &cause, &hint)
 }

@@ -21,7 +21,7 @@ mod state;
 
 use std::sync::Arc;
 
-use litepost_core::{EventRef, FormerLanes, Seq, Unavailable, UnavailableKind, Value};
+use litepost_core::{EventRef, FormerLanes, Seq, StopReason, Unavailable, UnavailableKind, Value};
 use litepost_engine::sink::{LedgerOf, SinkContext};
 
 pub use self::alarms::{alarm, dispute, lost_in_failover, passed_in_failover};
@@ -371,6 +371,7 @@ pub fn same_split(who: &SinkContext, others: &[Vec<Value>]) -> Result<(), Unavai
     let ours = others.iter().find(|row| integer(row.first()) == who.generation);
     if let Some(lanes) = ours.map(|row| integer(row.get(4))) {
         return Err(Unavailable::stopped(
+            StopReason::OtherLanes,
             &format!(
                 "the destination's ledger was written with lanes = {lanes}, but the relay has lanes = {} and the \
                  outbox records no such change; its cursors may have been recreated",
@@ -389,6 +390,7 @@ pub fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<FormerLan
         others.iter().map(|row| (integer(row.first()), integer(row.get(1)), other_mark(row))).collect();
     if let Some((generation, ..)) = rows.iter().find(|(generation, ..)| *generation > who.generation) {
         return Err(Unavailable::stopped(
+            StopReason::NewerLanes,
             &format!(
                 "the ledger of {} has a newer lane assignment ({generation}) than this relay ({})",
                 who.destination, who.generation

@@ -6,7 +6,7 @@
 //! A lane signs, then changes the rows of earlier epochs, and then reads them. A lane of an earlier epoch reads its row and then the
 //! signatures. So it either sees the signature, or its next transaction finds the row changed and it connects again.
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{StopReason, Unavailable, Value};
 use litepost_engine::sink::{LedgerOf, SinkContext};
 use litepost_store::lineage::Signature;
 
@@ -46,6 +46,7 @@ pub fn sign(ledger: &Ledger, who: &SinkContext, events: &[Vec<Value>], at: i64) 
 pub fn check(who: &SinkContext, signatures: &[Signature]) -> Result<i64, Unavailable> {
     match who.lineage().unknown_epochs(who.epoch, signatures) {
         Some(unknown) if unknown.shared > who.acked => Err(Unavailable::stopped(
+            StopReason::OutboxBehind,
             &format!(
                 "the destination's ledger records an adoption {} that is missing from the outbox, which was failed \
                  over, restored or copied",

@@ -1,6 +1,6 @@
 //! Derives a destination's problems from what its outbox records.
 
-use litepost_core::{Millis, Unavailable};
+use litepost_core::{Millis, Stop, StopReason, Unavailable};
 
 use super::Problem;
 use crate::breaker::{BreakerState, split_next_attempt};
@@ -92,7 +92,7 @@ pub(crate) fn problems(
     let error = found.error.clone().unwrap_or_default();
     let state = BreakerState::of(&found.state);
     let is_outage = matches!(state, BreakerState::Open | BreakerState::HalfOpen);
-    let is_stopped = state == BreakerState::Stalled || (is_outage && Unavailable::split_stop(&error).is_some());
+    let is_stopped = state == BreakerState::Stalled || (is_outage && Stop::read(&error).is_some());
     let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
     let pauses: Vec<Pause> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");
@@ -107,7 +107,8 @@ pub(crate) fn problems(
         // A later error has replaced the message of the stop.
         let outage = if is_outage { format!(", and is now unavailable: {error}") } else { String::new() };
         let remedy = "Let a relay reach the destination; `litepost status` then shows how to recover";
-        let error = Unavailable::stopped(&format!("the destination has lost data{outage}"), remedy).message;
+        let cause = format!("the destination has lost data{outage}");
+        let error = Unavailable::stopped(StopReason::DestinationBehind, &cause, remedy).message;
         problems.push(Problem::Stopped { error });
     } else if !is_paused {
         problems.extend((!is_served).then(|| evidence.absence(found, lanes)));

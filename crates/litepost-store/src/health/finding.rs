@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use litepost_core::Unavailable;
+use litepost_core::Stop;
 use serde::Serialize;
 
 use super::{Problem, Severity};
@@ -64,7 +64,8 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
              to mark them delivered without sending them",
         ),
         Problem::Stopped { error } => {
-            let (cause, remedy) = Unavailable::split_stop(error).unwrap_or((error, "see `litepost verify`"));
+            let (cause, remedy) =
+                Stop::read(error).map_or((&**error, "see `litepost verify`"), |stop| (stop.cause, stop.remedy));
             ("has stopped".into(), Some(cause), remedy)
         }
         Problem::DiskFull => (

@@ -30,9 +30,6 @@ pub struct Takeover {
 }
 
 impl Takeover {
-    /// The cause of the stop of a destination that finds the earlier owner's rows.
-    pub const STOP: &str = "the destination may have lost data: it was restored from a backup older than its rename to a name that was in use before";
-
     fn setting(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
         Ok(format!("name_takeover:{}", state_name(store, destination)?))
     }

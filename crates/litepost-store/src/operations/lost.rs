@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedState, LaneState};
-use litepost_core::{FormerLanes, Line, Seq, SeqRanges, Split};
+use litepost_core::{FormerLanes, Line, Seq, SeqRanges, Split, StopReason};
 use serde::Serialize;
 use serde_json::json;
 
@@ -19,7 +19,7 @@ use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
 use crate::ledger::{CarriedOver, LaneHistory};
-use crate::lineage::{Takeover, record_recovery};
+use crate::lineage::record_recovery;
 use crate::out_of_order::{Comparison, Record, Stamp};
 use crate::routing::undelivered::Undelivered;
 use crate::routing::{common, lost_after, queue_lost, span, top};
@@ -118,8 +118,7 @@ impl Operator {
             let earlier = carried_over(&*tx, destination)?.into_iter().map(|(.., reached)| reached);
             let mut reached =
                 former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
-            let is_foreign =
-                lanes.iter().flat_map(|lane| &lane.state_error).any(|error| error.contains(Takeover::STOP));
+            let is_foreign = lanes.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::ForeignLedger);
             if is_foreign || !Record::read(tx.routes(), destination)?.is_empty() {
                 reached = lanes.iter().map(Cursor::furthest).fold(reached, Seq::max);
             }
@@ -199,9 +198,10 @@ fn carried_over(state: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64
 
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
 pub(super) fn without_stop(lane: Cursor) -> Cursor {
-    match lane.state_error.as_deref().and_then(litepost_core::Unavailable::split_stop) {
-        Some(_) => Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane },
-        None => lane,
+    if lane.stop().is_some() {
+        Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane }
+    } else {
+        lane
     }
 }
 

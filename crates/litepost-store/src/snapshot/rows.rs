@@ -1,7 +1,7 @@
 //! The rows that a snapshot returns.
 
 use litepost_core::pipeline::Counters;
-use litepost_core::{Millis, Seq, SeqRanges};
+use litepost_core::{Millis, Seq, SeqRanges, Stop};
 
 /// The order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +71,12 @@ pub struct Cursor {
 }
 
 impl Cursor {
+    /// Why the lane has stopped, if it has.
+    #[must_use]
+    pub fn stop(&self) -> Option<Stop<'_>> {
+        Stop::read(self.state_error.as_deref()?)
+    }
+
     /// The highest position that the lane has passed.
     pub fn furthest(&self) -> Seq {
         let above = self.acked_above.as_ref().and_then(|above| above.as_slice().last());

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Event, FormerLanes, Seq, SeqRanges, Split, Unavailable, UnavailableKind};
+use litepost_core::{Applied, Event, FormerLanes, Seq, SeqRanges, Split, StopReason, Unavailable, UnavailableKind};
 use litepost_engine::loss;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
@@ -119,13 +119,19 @@ pub(super) async fn compare(
 /// The stop that a lane's state at `reached` calls for.
 fn stop_for_loss(settings: &Settings, context: &SinkContext, state: &str, reached: Option<i64>) -> Option<Unavailable> {
     let stops = reached.unwrap_or(0) < context.confirmed && settings.on_loss == OnLoss::Stop;
-    stops.then(|| Unavailable::stopped(&lost(settings, state, context.confirmed, reached), &after_loss(context)))
+    stops.then(|| {
+        Unavailable::stopped(
+            StopReason::DestinationBehind,
+            &lost(settings, state, context.confirmed, reached),
+            &after_loss(context),
+        )
+    })
 }
 
 /// The error for a loss: a stop, unless the configuration accepts it.
 pub(super) fn loss_error(settings: &Settings, context: &SinkContext, cause: String) -> Unavailable {
     match settings.on_loss {
-        OnLoss::Stop => Unavailable::stopped(&cause, &after_loss(context)),
+        OnLoss::Stop => Unavailable::stopped(StopReason::DestinationBehind, &cause, &after_loss(context)),
         OnLoss::Continue => Unavailable::new(UnavailableKind::Server, cause),
     }
 }
@@ -328,7 +334,7 @@ pub(super) async fn on_loss(
 ) -> Result<(), Unavailable> {
     loss::record(context, Seq(confirmed)).await?;
     if settings.on_loss == OnLoss::Stop {
-        return Err(loss::stopped(context, cause, &after_loss(context)));
+        return Err(loss::stopped(context, StopReason::DestinationBehind, cause, &after_loss(context)));
     }
     tracing::warn!(destination = %context.destination, "resuming without the lost entries: {cause}");
     Ok(())
@@ -369,6 +375,7 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
         return Err(lost);
     }
     Err(Unavailable::stopped(
+        StopReason::OutboxBehind,
         &format!(
             "{}: the server records position {seq} of this outbox {} as added, but {found}: the \
              outbox was restored from a backup or copied",

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
-use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind, line_hash};
+use litepost_core::{EventRef, Ordering, Outcome, Stop, StopReason, Unavailable, UnavailableKind, line_hash};
 use serde::Deserialize;
 
 use self::recent::{Identity, Writer};
@@ -104,12 +104,13 @@ impl SinkFactory for Factory {
             let (path, sync) = (self.path.clone(), self.sync);
             let opened = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await;
             // Deleting the journal ends the stop, and does not bring the lines back.
-            if opened.as_ref().is_err_and(|error| error.message.contains(place::TRUNCATED)) {
+            let stop = opened.as_ref().err().and_then(|error| Stop::read(&error.message));
+            if stop.is_some_and(|stop| stop.reason == StopReason::FileTruncated) {
                 litepost_engine::loss::record_settled(context).await?;
             }
             // A file stops only when lines may be missing from it.
-            let is_asked = opened.map_err(|error| match Unavailable::split_stop(&error.message) {
-                Some((cause, remedy)) => litepost_engine::loss::stopped(context, cause, remedy),
+            let is_asked = opened.map_err(|error| match Stop::read(&error.message) {
+                Some(stop) => litepost_engine::loss::stopped(context, stop.reason, stop.cause, stop.remedy),
                 None => error,
             })?;
             let sink = FileSink {

@@ -10,7 +10,7 @@ use std::time::UNIX_EPOCH;
 use flate2::read::MultiGzDecoder;
 use litepost::location::directory;
 use litepost::platform::{FileId, file_id, open_file_id};
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost_core::{StopReason, Unavailable, UnavailableKind};
 
 use super::journal;
 use super::recent::{Identity, line_digest, short_digest};
@@ -21,9 +21,6 @@ const ANCHOR_BYTES: u64 = 256;
 
 /// What compressors add to a file's name. They create their output before they read, and delete their input at the end.
 const COMPRESSED: [&str; 7] = ["gz", "xz", "zst", "bz2", "lz4", "lz", "zip"];
-
-/// In the error for a truncation that has removed delivered lines.
-pub(super) const TRUNCATED: &str = "has lost data: it was truncated";
 
 /// A position in a file.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -125,7 +122,10 @@ impl Place {
         let (path, supplied, journal) = (path.display(), supplied.display(), journal.display());
         if is_truncated && offset > 0 {
             return Unavailable::stopped(
-                &format!("{path} {TRUNCATED}, and no copy beside it has all {offset} bytes that were delivered"),
+                StopReason::FileTruncated,
+                &format!(
+                    "{path} has lost data: it was truncated, and no copy beside it has all {offset} bytes that were delivered"
+                ),
                 &format!(
                     "Rotate by renaming, not with copytruncate. Move a complete, uncompressed copy to {supplied}. Without one, \
                      run `litepost rewind DESTINATION --to N` with the first missing event that is still stored, and delete {journal}"
@@ -133,6 +133,7 @@ impl Place {
             );
         }
         Unavailable::stopped(
+            StopReason::FileRotated,
             &format!(
                 "{path} was moved, compressed or truncated during a write of {lines} lines at byte {offset}, so they may or may not \
                  be in the rotated file"
