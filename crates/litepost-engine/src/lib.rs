@@ -28,6 +28,7 @@ mod pace;
 mod pulse;
 mod rate;
 mod reader;
+pub mod recovery;
 mod report;
 pub mod rng;
 #[doc(hidden)]

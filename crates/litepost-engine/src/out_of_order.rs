@@ -4,17 +4,12 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost_core::{Seq, Unavailable, UnavailableKind};
+use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
 pub use litepost_store::out_of_order::{Applied, Record, Stamp};
 use litepost_store::{LaneWrite, StoreError};
 
-use crate::loss;
-use crate::sink::{SinkContext, SinkFactory};
-
-/// What went wrong when a lane's stamp is behind.
-pub const LOSS: &str = "the destination has lost data: its ledger lacks transactions that were out of log order, such as \
-    retries and scheduled events";
+use crate::sink::SinkContext;
 
 /// The transactions of a lane that are committed and not recorded yet.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +43,7 @@ impl Unrecorded {
 }
 
 /// Brings the outbox's record up to date, and reads it.
-async fn read(context: &SinkContext) -> Result<Record, Unavailable> {
+pub(crate) async fn read(context: &SinkContext) -> Result<Record, Unavailable> {
     let (Some(writer), Some(lease)) = (&context.log.writer, context.log.lease.clone()) else {
         return Ok(Record::default());
     };
@@ -65,32 +60,12 @@ async fn read(context: &SinkContext) -> Result<Record, Unavailable> {
     })
 }
 
-/// Whether the ledger lacks events of this lane, or of one that no longer delivers. The other lanes may have moved since `found`.
-fn has_loss(context: &SinkContext, record: &Record, found: &[Stamp]) -> bool {
-    let is_current = |stamp: &Stamp| (stamp.epoch, stamp.generation) == (context.epoch, context.generation);
-    record.behind(context.epoch, found).any(|stamp| !is_current(&stamp) || stamp.lane == context.lane.index)
-}
-
-/// Stops a connecting lane whose ledger, with the stamps `found`, has lost events. Otherwise records the transactions among
-/// `applied` that the outbox lacks, and returns [`Record::due_stamp`].
-pub async fn compare(
+/// Records the transactions among `applied` that `record` lacks, and returns [`Record::due_stamp`].
+pub(crate) async fn catch_up(
     context: &SinkContext,
-    found: &[Stamp],
+    record: &Record,
     mut applied: Vec<Applied>,
 ) -> Result<Option<i64>, Unavailable> {
-    let record = read(context).await?;
-    if has_loss(context, &record, found) {
-        return Err(loss::stop_for(context, LOSS));
-    }
-    // A destination that confirmed no watermark has nothing carried over, by which a new database is otherwise recognised.
-    let (lineage, is_new) = (context.lineage(), found.iter().all(|stamp| stamp.epoch >= context.epoch));
-    if let Some(end) = lineage
-        .ends
-        .last()
-        .filter(|_| is_new && lineage.carried_over.is_none() && record.has_epoch_before(context.epoch))
-    {
-        loss::record(context, Seq(end.head)).await?;
-    }
     applied.retain(|(stamp, _)| !record.has(stamp));
     if applied.is_empty() {
         return Ok(record.due_stamp());
@@ -102,13 +77,4 @@ pub async fn compare(
 /// Records the lane's transactions without waiting for its next settlement.
 pub async fn record_now(context: &SinkContext) -> Result<(), Unavailable> {
     read(context).await.map(drop)
-}
-
-/// Asks the destination of an idle lane. The outbox is read first, because the ledger is written first.
-pub(crate) async fn is_lost(factory: &dyn SinkFactory, context: &SinkContext) -> Result<bool, Unavailable> {
-    let record = read(context).await?;
-    if record.is_empty() {
-        return Ok(false);
-    }
-    Ok(factory.stamps(&context.ledger_of()).await?.is_some_and(|found| has_loss(context, &record, &found)))
 }

@@ -12,12 +12,13 @@ use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
 use litepost_store::lanes::{FormerSplit, Lease};
-use litepost_store::lineage::{Lineage, Signature};
+use litepost_store::lineage::Lineage;
 
 use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
-use crate::out_of_order::{Stamp, Unrecorded};
+use crate::out_of_order::Unrecorded;
+use crate::recovery::Ledger;
 use crate::saved::Saved;
 use crate::writer::WriterHandle;
 
@@ -215,21 +216,17 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
-    /// The adoptions that the ledger records, from `who`'s epoch on. Changes nothing.
+    /// The ledger of a built-in SQL destination in all epochs; otherwise `Ok(None)`. Changes nothing. With `with_events`, it includes what
+    /// `who`'s epoch has passed, or applied out of log order.
     #[doc(hidden)]
-    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
-        Box::pin(async move {
-            let Some(inner) = self.wrapped_factory() else { return Ok(Vec::new()) };
-            inner.signatures(who).await
-        })
-    }
-
-    /// The newest [`Stamp`] of each row of the ledger, in all epochs. Changes nothing. `Ok(None)`: it keeps no ledger.
-    #[doc(hidden)]
-    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
+    fn whole_ledger<'a>(
+        &'a self,
+        who: &'a LedgerOf,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
             let Some(inner) = self.wrapped_factory() else { return Ok(None) };
-            inner.stamps(who).await
+            inner.whole_ledger(who, with_events).await
         })
     }
 
@@ -471,10 +468,12 @@ impl LogPeek {
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.
     #[doc(hidden)]
     pub async fn continues_after(&self, seq: Seq) -> bool {
-        match &self.head {
-            Some(head) => head().await.is_ok_and(|head| head > seq),
-            None => false,
-        }
+        self.head().await.is_some_and(|head| head.is_ok_and(|head| head > seq))
+    }
+
+    /// The newest position, if there is a way to read it.
+    pub(crate) async fn head(&self) -> Option<Result<Seq, String>> {
+        Some(self.head.as_ref()?().await)
     }
 
     /// Whether there is a log to look at.

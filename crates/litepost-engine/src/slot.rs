@@ -108,8 +108,7 @@ async fn connect(
         return Ok(sink);
     }
     let connecting = AssertUnwindSafe(async {
-        crate::loss::rename_restored(factory, context).await?;
-        crate::loss::require_none_earlier(factory, context).await?;
+        crate::recovery::before_connecting(factory, context).await?;
         let sink = factory.connect(context).await?;
         if context.slot == 0 {
             crate::loss::report(context, LossReport::Connected);

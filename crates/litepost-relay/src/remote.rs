@@ -1,94 +1,63 @@
-//! Compares an outbox file with what its SQL destinations remember of it.
+//! Compares an outbox with the ledgers of its SQL destinations, for `verify --remote`, `drain`, `rewind --lost` and `skip --lost`.
 //!
-//! Called by `litepost verify --remote` and `litepost rewind --lost`. Invariants: nothing is written, here or there; a healthy file that is in use never
-//! fails. For that the order of looking matters: the ledger first, the file after it, since the file is written first (a
-//! lease, an event) and the ledger follows. What a destination has confirmed is written the other way round, and read so.
+//! Invariants: nothing is written, here or there; a healthy outbox that is in use never fails. So each side is read after the one
+//! that is written later: what a destination has confirmed before its ledger, and the log and the leases after it.
 
-mod position;
-
-use litepost::operate::{Lost, LostLane};
+use litepost::operate::Lost;
 use litepost::{LedgerProblem, Problem, StoreError};
 use litepost_core::{Seq, Unavailable};
-use litepost_engine::loss::{self, EarlierLoss, behind, in_earlier_epoch};
-use litepost_engine::out_of_order::{self, Record, Stamp};
-use litepost_sql::ledger;
+use litepost_engine::recovery::{self, Conflict, Ledger, Outbox, decide};
+use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::lineage::{self, Lineage, UnknownEpochs};
+use litepost_store::lineage::{self, Lineage};
+use litepost_store::out_of_order::Record;
 use litepost_store::snapshot::Identity;
-use litepost_store::{Snapshot, operations};
 
-use self::position::EarlierRows;
 use crate::config::{Destination, OutboxFile};
-use crate::sink::{LedgerOf, LedgerRow};
+use crate::sink::LedgerOf;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
-    let mut problems = Vec::new();
-    let mut reader = outbox.location().store().reader()?;
-    let Identity { origin, epoch } = reader.snapshot()?.identity()?;
+    let (store, mut problems) = (outbox.location().store(), Vec::new());
     for (destination, _) in &outbox.routes {
-        let history = LaneHistory::read(&*reader.snapshot()?, &destination.name)?;
-        let who = LedgerOf { origin: origin.clone(), epoch, destination: destination.name.to_string() };
-        let (record, lineage) = expected(outbox, destination)?;
-        let Found { rows, earlier, kept, is_foreign, .. } =
-            match ask(destination, &who, &history, (&record, &lineage)).await {
-                Ok(Some(found)) => found,
-                Ok(None) => continue,
-                Err(unavailable) => {
-                    let error = unavailable.message;
-                    problems.push(problem(&who, 0, LedgerProblem::Unreachable { error }));
-                    continue;
-                }
-            };
-        if is_foreign {
-            let (cause, remedy) = loss::foreign_rows(&who.destination);
-            problems.push(problem(&who, 0, LedgerProblem::DataLost { cause, remedy }));
-            continue;
-        }
-        let (confirmed, reported) = (history.confirmed(), problems.len());
-        let earlier = earlier.iter().flat_map(|loss| behind(&loss.confirmed, &loss.rows));
-        for (LostLane { lane, remembered, .. }, confirmed) in behind(&confirmed, &rows).chain(earlier) {
-            let remembered = remembered.unwrap_or_default();
-            problems.push(problem(&who, lane, LedgerProblem::TargetBehind { confirmed, remembered }));
-        }
-        if let Some(stamp) = kept.iter().find(|kept| kept.at != Stamp::COMPLETE && problems.len() == reported) {
-            let (cause, remedy) = (out_of_order::LOSS.to_owned(), loss::remedy(&who.destination));
-            problems.push(problem(&who, stamp.lane, LedgerProblem::DataLost { cause, remedy }));
-        }
-        match destination.factory.signatures(&who).await {
-            Ok(signatures) if signatures.is_empty() => {}
-            Ok(signatures) => {
-                let history = Lineage::read(&*outbox.location().store().route_state()?, &who.destination)?;
-                if let Some(unknown) = history.unknown_epochs(epoch, &signatures) {
-                    report_unknown(&*reader.snapshot()?, &who, unknown, &mut problems)?;
-                }
+        let before = store.read(|snapshot| Known::read(snapshot, destination))?;
+        let found = match before.ask(destination, true).await {
+            Ok(Some(ledger)) => {
+                let conflicts = store.read(|snapshot| conflicts(&before, &ledger, snapshot, destination))?;
+                conflicts.iter().filter_map(|conflict| conflict.problem(&before.who)).collect()
             }
-            Err(Unavailable { message: error, .. }) => {
-                problems.push(problem(&who, 0, LedgerProblem::Unreachable { error }));
-            }
-        }
-        let snapshot = reader.snapshot()?;
-        for row in rows {
-            lane(&*snapshot, &who, &row, &mut problems)?;
-        }
+            Ok(None) => Vec::new(),
+            Err(Unavailable { message: error, .. }) => vec![(0, LedgerProblem::Unreachable { error })],
+        };
+        let name = &before.who.destination;
+        problems.extend(found.into_iter().map(|(lane, found)| Problem::Ledger {
+            destination: name.clone(),
+            lane,
+            found,
+        }));
     }
     Ok(problems)
 }
 
-/// Reports the slowest lane, if `unknown` keeps it from delivering. A destination without lanes has settled nothing.
-fn report_unknown(
-    log: &dyn Snapshot,
-    who: &LedgerOf,
-    unknown: UnknownEpochs,
-    problems: &mut Vec<Problem>,
-) -> Result<(), StoreError> {
-    let lanes = log.cursors()?.into_iter().filter(|lane| lane.destination == who.destination);
-    let settled = lanes.map(|lane| Ok((lineage::settled(log, &lane)?, lane.lane)));
-    let (settled, lane) = settled.collect::<Result<Vec<_>, StoreError>>()?.into_iter().min().unwrap_or_default();
-    if settled.0 < unknown.shared {
-        problems.push(problem(who, lane, LedgerProblem::UnknownEpoch { epoch: unknown.last }));
+/// What the destination lacks of the state `before` its ledger was read, then what the outbox lacks in the later `snapshot`.
+fn conflicts(
+    before: &Known,
+    ledger: &Ledger,
+    snapshot: &dyn Snapshot,
+    destination: &Destination,
+) -> Result<Vec<Conflict>, StoreError> {
+    let mut conflicts = decide(&before.outbox(), ledger, None).conflicts();
+    conflicts.retain(Conflict::is_loss);
+    // A watermark that is behind says all there is to say about the retries.
+    if conflicts.len() > 1 {
+        conflicts.retain(|conflict| !matches!(conflict, Conflict::LostRetries { .. }));
     }
-    Ok(())
+    let after = Known::read(snapshot, destination)?;
+    let log = recovery::read_log(snapshot, &after.outbox(), ledger)?;
+    conflicts.extend(
+        decide(&after.outbox(), ledger, Some(&log)).conflicts().into_iter().filter(|conflict| !conflict.is_loss()),
+    );
+    Ok(conflicts)
 }
 
 /// What a destination has lost of what it had confirmed.
@@ -106,119 +75,47 @@ pub enum Loss {
 
 /// Asks a destination of `outbox` what it has lost.
 pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss, StoreError> {
-    let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &destination.name)?));
-    let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
-    let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
-    let splits = history.splits_that_count();
-    let (record, lineage) = expected(outbox, destination)?;
-    let Found { mut rows, earlier, earlier_rows, kept, unstamped, is_ambiguous, is_foreign } =
-        match ask(destination, &who, &history, (&record, &lineage)).await {
-            Ok(Some(found)) => found,
-            Ok(None) => return Ok(Loss::NoLedger),
-            Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
-        };
-    let lanes: Vec<LostLane> = match &earlier {
-        Some(loss) => behind(&loss.confirmed, &loss.rows).map(|(lost, _)| lost).collect(),
-        None => behind(&history.confirmed(), &rows).map(|(lost, _)| lost).collect(),
+    let store = outbox.location().store();
+    let known = store.read(|snapshot| Known::read(snapshot, destination))?;
+    let ledger = match known.ask(destination, false).await {
+        Ok(Some(ledger)) => ledger,
+        Ok(None) => return Ok(Loss::NoLedger),
+        Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
     };
-    // An adoption forgets the lane assignments that have no pending events.
-    let is_forgotten = lanes.iter().any(|lane| lane.remembered.is_some() && !splits.contains(&lane.generation));
-    let needs_position =
-        !lanes.is_empty() && (!earlier_rows.are_superseded() || lanes.iter().any(|lane| lane.remembered.is_none()));
-    let agrees = outbox.location().store().read(|log| earlier_rows.agree_with(log, &lineage))?;
-    let is_overtaken = !lanes.is_empty() && earlier_rows.are_ahead_of(&rows, &lineage);
-    let covered = earlier_rows.complete(&mut rows, &history).filter(|_| agrees);
-    if is_forgotten || is_overtaken || (needs_position && covered.is_none()) {
-        return Ok(Loss::TooOld);
-    }
-    let all_up_to = covered.unwrap_or_default();
-    let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.seq))).collect();
-    let lost = Lost { lanes, marks, all_up_to }.with_stamps(&kept);
-    let lost = if lost.is_empty() { lost } else { lost.with_stamps(&unstamped) };
-    Ok(if is_foreign || (is_ambiguous && !lost.is_empty()) { Loss::TooOld } else { Loss::Of(lost) })
+    let log = store.read(|snapshot| recovery::read_log(snapshot, &known.outbox(), &ledger))?;
+    Ok(recovery::lost(&known.outbox(), &ledger, &log).map_or(Loss::TooOld, Loss::Of))
 }
 
-/// What the outbox knows of a ledger besides its watermarks.
-fn expected(outbox: &OutboxFile, destination: &Destination) -> Result<(Record, Lineage), StoreError> {
-    let state = outbox.location().store().route_state()?;
-    Ok((Record::read(&*state, &destination.name)?, Lineage::read(&*state, &destination.name)?))
+/// What the outbox knows about a destination at one moment.
+struct Known {
+    who: LedgerOf,
+    lineage: Lineage,
+    history: LaneHistory,
+    record: Record,
+    /// The lowest settled position, and its lane. A destination without lanes has settled nothing.
+    slowest: (Seq, u32),
 }
 
-/// What a ledger holds.
-struct Found {
-    /// Its rows of the present epoch.
-    rows: Vec<LedgerRow>,
-    /// What it has lost of an earlier one.
-    earlier: Option<EarlierLoss>,
-    earlier_rows: EarlierRows,
-    /// See [`Record::compare`].
-    kept: Vec<Stamp>,
-    /// The rows of its newest lane assignment that are [unstamped](Stamp::UNSTAMPED).
-    unstamped: Vec<Stamp>,
-    /// Whether its rows may be under an earlier name that another destination has had too.
-    is_ambiguous: bool,
-    /// See [`loss::has_foreign_rows`].
-    is_foreign: bool,
-}
+impl Known {
+    fn read(snapshot: &dyn Snapshot, destination: &Destination) -> Result<Self, StoreError> {
+        let (Identity { origin, epoch }, name) = (snapshot.identity()?, &*destination.name);
+        let lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == name);
+        let settled = lanes.map(|lane| Ok((lineage::settled(snapshot, &lane)?, lane.lane)));
+        Ok(Self {
+            who: LedgerOf { origin, epoch, destination: name.to_owned() },
+            lineage: Lineage::read(snapshot.routes(), name)?,
+            history: LaneHistory::read(snapshot, name)?,
+            record: Record::read(snapshot.routes(), name)?,
+            slowest: settled.collect::<Result<Vec<_>, StoreError>>()?.into_iter().min().unwrap_or_default(),
+        })
+    }
 
-/// `None` if there is no ledger.
-async fn ask(
-    destination: &Destination,
-    who: &LedgerOf,
-    history: &LaneHistory,
-    (record, lineage): (&Record, &Lineage),
-) -> Result<Option<Found>, Unavailable> {
-    let is_foreign = loss::has_foreign_rows(&*destination.factory, who, lineage.takeover.as_ref()).await?;
-    let former = loss::restored_name(&*destination.factory, who, &lineage.former_names).await?;
-    let name = former.filter(|former| !former.is_reused).map_or(&who.destination, |former| &former.name);
-    let who = &LedgerOf { destination: name.clone(), ..who.clone() };
-    let Some(rows) = destination.factory.ledger(who).await? else { return Ok(None) };
-    let earlier = in_earlier_epoch(&*destination.factory, who, history.carried_over(), lineage).await?;
-    let earlier = earlier.filter(|loss| !loss.is_new);
-    let stamps = destination.factory.stamps(who).await?;
-    let kept = stamps.as_ref().map(|found| record.compare(who.epoch, found)).unwrap_or_default();
-    let mut unstamped = stamps.unwrap_or_default();
-    let earlier_rows = EarlierRows::read(&*destination.factory, who, &unstamped).await?;
-    let newest = unstamped.iter().map(|row| (row.epoch, row.generation)).max();
-    unstamped.retain(|row| row.at == Stamp::UNSTAMPED && Some((row.epoch, row.generation)) == newest);
-    let is_ambiguous = former.is_some_and(|former| former.is_reused);
-    Ok(Some(Found { rows, earlier, earlier_rows, kept, unstamped, is_ambiguous, is_foreign }))
-}
+    fn outbox(&self) -> Outbox<'_> {
+        let outbox = Outbox::of_destination(self.who.epoch, &self.lineage, &self.history, self.slowest);
+        Outbox { out_of_order: Some(&self.record), ..outbox }
+    }
 
-fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
-    let (newest, history) = (operations::head(log)?, LaneHistory::read(log, &who.destination)?);
-    let applied = row.events.iter().map(|(seq, _)| *seq).max().unwrap_or(0).max(row.seq);
-    if applied > newest.0 {
-        problems.push(problem(who, row.lane, LedgerProblem::LogBehind { applied: Seq(applied), newest }));
+    async fn ask(&self, destination: &Destination, with_events: bool) -> Result<Option<Ledger>, Unavailable> {
+        recovery::read_ledger(&*destination.factory, &self.who, &self.outbox(), with_events).await
     }
-    let known = row.events.iter().map(|(seq, hash)| (*seq, hash.as_str()));
-    for (seq, hash) in known.chain([(row.seq, row.hash.as_str())]).filter(|(_, hash)| !hash.is_empty()) {
-        // What has been pruned cannot be compared.
-        if log.event(Seq(seq))?.is_some_and(|event| ledger::hash(&event) != hash) {
-            problems.push(problem(who, row.lane, LedgerProblem::AnotherEvent { seq: Seq(seq) }));
-        }
-    }
-    if history.forgotten_splits().contains(&row.generation) {
-        return Ok(());
-    }
-    // A failover gave the watermark's position to another event if that is pruned, and the outbox never confirmed this one.
-    let covers = |&(lane, generation, seq): &(u32, i64, Seq)| {
-        (lane, generation) == (row.lane, row.generation) && seq.0 >= row.seq
-    };
-    let is_unconfirmed = !row.hash.is_empty() && row.seq <= newest.0 && !history.confirmed().iter().any(covers);
-    let is_present = history.tokens().iter().any(|(_, _, generation)| *generation == row.generation);
-    if is_unconfirmed && is_present && log.has_failed_over()? && log.event(Seq(row.seq))?.is_none() {
-        problems.push(problem(who, row.lane, LedgerProblem::AnotherEvent { seq: Seq(row.seq) }));
-    }
-    // The lanes of earlier splits are held by those of the present one, whichever came last.
-    let lanes = history.tokens();
-    let those = lanes.iter().filter(|(lane, ..)| !is_present || *lane == row.lane);
-    if let Some(here) = those.map(|(_, token, _)| *token).max().filter(|here| row.token > *here) {
-        problems.push(problem(who, row.lane, LedgerProblem::NewerLease { remote: row.token, here }));
-    }
-    Ok(())
-}
-
-fn problem(who: &LedgerOf, lane: u32, found: LedgerProblem) -> Problem {
-    Problem::Ledger { destination: who.destination.clone(), lane, found }
 }

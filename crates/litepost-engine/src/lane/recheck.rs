@@ -10,7 +10,7 @@ use litepost_core::{Millis, Seq};
 use litepost_store::failpoint::timer_ms;
 
 use crate::sink::{SinkContext, SinkFactory};
-use crate::{clock, out_of_order};
+use crate::{clock, recovery};
 
 /// Between two checks. Each opens a connection, so many lanes check less often.
 const EVERY_MS: u32 = 20_000;
@@ -67,19 +67,6 @@ impl Recheck {
     fn check(&self) -> BoxFuture<'static, Option<String>> {
         let (factory, confirmed) = (Arc::clone(&self.factory), self.confirmed);
         let context = SinkContext { confirmed: confirmed.0, ..self.context.clone() };
-        async move {
-            if out_of_order::is_lost(&*factory, &context).await.ok()? {
-                return Some(out_of_order::LOSS.to_owned());
-            }
-            if confirmed == Seq::ZERO && !factory.is_exclusive() {
-                return None;
-            }
-            let (who, own) = (context.ledger_of(), (context.generation, context.lane.index));
-            let rows = if confirmed == Seq::ZERO { None } else { factory.ledger(&who).await.ok()? };
-            let Some(rows) = rows else { return Some(factory.recheck(&context).await.ok()??.message) };
-            let is_behind = !rows.iter().any(|row| (row.generation, row.lane) == own && row.seq >= confirmed.0);
-            is_behind.then(|| "the destination's ledger is behind the events that it has confirmed".to_owned())
-        }
-        .boxed()
+        async move { recovery::recheck(&*factory, &context).await.ok()? }.boxed()
     }
 }

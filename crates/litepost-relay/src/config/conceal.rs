@@ -8,8 +8,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost_connect::mask::{self, HIDDEN, Secrets};
 use litepost_core::{Outcome, Rejection, Seq, Unavailable};
-use litepost_store::lineage::Signature;
-use litepost_store::out_of_order::Stamp;
+use litepost_engine::recovery::Ledger;
 
 use super::reader::{Entry, Node, Value};
 use super::secrets::{REFERENCES, is_secret};
@@ -120,12 +119,12 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
         Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.error(error)) })
     }
 
-    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
-        Box::pin(async move { self.inner.signatures(who).await.map_err(|error| self.error(error)) })
-    }
-
-    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
-        Box::pin(async move { self.inner.stamps(who).await.map_err(|error| self.error(error)) })
+    fn whole_ledger<'a>(
+        &'a self,
+        who: &'a LedgerOf,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
+        Box::pin(async move { self.inner.whole_ledger(who, with_events).await.map_err(|error| self.error(error)) })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

@@ -89,7 +89,8 @@ pub async fn rename(
         return Err(RenameError::Ledger(format!("it still has rows for {from}")));
     }
     if left.is_some() {
-        operator.record_moved_rows(&to.name, &litepost_engine::loss::watermarks(&*to.factory, &new).await?)?;
+        let moved = to.factory.whole_ledger(&new, false).await?.unwrap_or_default();
+        operator.record_moved_rows(&to.name, &moved.watermarks())?;
     }
     // Brokers keep their state under the first name; see `litepost::operate::state_name`.
     Ok(operator.finish_rename(from, &to.name, left.is_some() || !to.kind.statements)?)

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, FormerLanes, Seq, SeqRanges, Split, StopReason, Unavailable, UnavailableKind};
-use litepost_engine::loss;
+use litepost_engine::{loss, recovery};
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
 
@@ -200,7 +200,7 @@ pub(super) async fn claim(
     // A failover may have given the watermark's position to another event, which is pruned by now.
     if known.is_some()
         && reached > context.confirmed
-        && let Some(lost) = litepost_sql::ledger::lost_in_failover(context, reached)
+        && let Some(lost) = recovery::lost_in_failover(context, reached)
         && context.log.event(Seq(reached)).await.map_err(|e| unreadable(&e))?.is_none()
     {
         return Err(lost);
@@ -371,7 +371,7 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
         Ok(None) => "the log ends before that position",
         Err(e) => return Err(unreadable(&e)),
     };
-    if let Some(lost) = litepost_sql::ledger::lost_in_failover(context, seq) {
+    if let Some(lost) = recovery::lost_in_failover(context, seq) {
         return Err(lost);
     }
     Err(Unavailable::stopped(
@@ -380,7 +380,7 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
             "{}: the server records position {seq} of this outbox {} as added, but {found}: the \
              outbox was restored from a backup or copied",
             settings.shown,
-            litepost_sql::ledger::dispute(context, context.epoch)
+            recovery::dispute(context, context.epoch)
         ),
         "Put the original back, or run `litepost adopt` to deliver this copy's pending events (duplicates are \
          possible). Add --in-place if the outbox was restored in place",

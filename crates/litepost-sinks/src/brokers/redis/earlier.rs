@@ -3,6 +3,7 @@
 //! Invariant: a lane has no state in a later epoch before it has passed this check.
 
 use litepost_core::Unavailable;
+use litepost_engine::recovery::{Conflict, Ledger, Mark, Outbox, Row, Verdict, decide};
 use redis::aio::ConnectionLike;
 
 use super::Settings;
@@ -10,8 +11,6 @@ use super::connection::{lost, position, state_of};
 use crate::sink::SinkContext;
 
 /// The last position that was confirmed, and a description of the loss. Writes nothing.
-///
-/// A copy of the outbox may deliver to a new server, so an empty one is no loss for it, unless the destination was stopped already.
 pub(super) async fn loss(
     settings: &Settings,
     context: &SinkContext,
@@ -20,20 +19,21 @@ pub(super) async fn loss(
     let lineage = context.lineage();
     let Some(earlier) = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0) else { return Ok(None) };
     let state = |epoch, generation, lane| state_of(&SinkContext { epoch, ..context.clone() }, generation, lane);
-    for epoch in earlier.epoch + 1..=context.epoch {
-        if position(settings, connection, &state(epoch, context.generation, context.lane.index)).await?.is_some() {
-            return Ok(None);
-        }
+    let confirmed = earlier.confirmed();
+    let mut lanes: Vec<_> = confirmed.iter().map(|&(lane, generation, _)| (earlier.epoch, generation, lane)).collect();
+    lanes.extend((earlier.epoch + 1..=context.epoch).map(|epoch| (epoch, context.generation, context.lane.index)));
+    let mut rows = Vec::new();
+    for (epoch, generation, lane) in lanes {
+        let reached = position(settings, connection, &state(epoch, generation, lane)).await?;
+        rows.extend(reached.map(|seq| Row::new(epoch, generation, lane, Mark { seq, ..Mark::default() })));
     }
-    let (mut cause, mut last, mut is_empty) = (None, 0, true);
-    for (lane, generation, confirmed) in earlier.confirmed() {
-        let state = state(earlier.epoch, generation, lane);
-        let reached = position(settings, connection, &state).await?;
-        if reached.unwrap_or(0) < confirmed.0 {
-            cause = Some(lost(settings, &state, confirmed.0, reached));
-        }
-        (last, is_empty) = (last.max(confirmed.0), is_empty && reached.is_none());
-    }
-    let may_be_new = is_empty && !earlier.was_stopped && lineage.is_copy_since(earlier.epoch);
-    Ok(cause.filter(|_| !may_be_new).map(|cause| (last, cause)))
+    // Only a copy of the outbox may deliver to a new server.
+    let ledger = Ledger { is_partial: true, is_known: !lineage.is_copy_since(earlier.epoch), ..Ledger::new(rows) };
+    let outbox = Outbox { carried_over: Some(earlier), confirmed: Vec::new(), ..Outbox::of_lane(context) };
+    let Verdict::Stop(Conflict::LostWatermark { lane, confirmed: expected }, _) = decide(&outbox, &ledger, None) else {
+        return Ok(None);
+    };
+    let state = state(earlier.epoch, lane.generation, lane.lane);
+    let last = confirmed.iter().map(|(.., seq)| seq.0).max().unwrap_or(0);
+    Ok(Some((last, lost(settings, &state, expected.0, lane.remembered.map(|seq| seq.0)))))
 }

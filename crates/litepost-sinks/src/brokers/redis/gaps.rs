@@ -5,6 +5,7 @@
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Seq, SeqRanges, Unavailable};
+use litepost_engine::recovery::{self, Conflict};
 use redis::aio::ConnectionLike;
 use redis::cmd;
 
@@ -61,7 +62,7 @@ pub(super) async fn read(
 
 /// The positions up to `watermark` whose events were certainly added in order. An earlier filter may have skipped an event.
 pub(super) fn added(context: &SinkContext, gaps: &Gaps, watermark: Seq) -> SeqRanges {
-    litepost_sql::ledger::complement(&gaps.ranges, context.lineage().filter_changed_at.0, watermark.0)
+    recovery::complement(&gaps.ranges, context.lineage().filter_changed_at.0, watermark.0)
 }
 
 /// Refuses a batch with an event that the watermark has passed, and stores the gaps that the batch leaves.
@@ -87,8 +88,7 @@ pub(super) async fn before_batch(
             let is_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
             let counts = seq > exact_after || context.lineage().failed_over_in(context.epoch);
             if counts && !is_added && claim.gaps.ranges.contains(seq) {
-                context.log.record_dispute(context.epoch);
-                return Err(litepost_sql::ledger::passed_in_failover(seq.0));
+                return Err(recovery::refuse(context, &Conflict::Passed { seq: seq.0 }));
             }
             continue;
         }

@@ -7,7 +7,6 @@
 mod answer;
 mod in_turn;
 mod planning;
-mod reads;
 mod trial;
 
 use std::collections::HashSet;
@@ -16,20 +15,19 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_engine::recovery::Mark;
 use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
 
 use self::answer::{Answer, give_up};
-use self::reads::read_stamps;
-pub(crate) use self::reads::{look, signatures, stamps};
 use super::beginning::{Beginnings, GROWN_MAX};
+use super::claim::claim;
 use super::events_table::EventsTable;
-use super::ledger::{self, Ledger, Mark, Remembered, State, earlier};
+use super::ledger::State;
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
-use super::session::Request::{self, Execute, Query};
-use super::session::{Failure, Rows, Session, Work};
+use super::session::{Failure, Session, Work};
 use super::timeouts::{LaneTimeouts, Timeouts};
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext};
@@ -80,10 +78,9 @@ pub(crate) async fn open<S: Session + 'static>(
         used_up: false,
     };
     if options.keeps_ledger() {
-        let claimed = tokio::time::timeout(deadline, sink.claim(options.may_create_ledger())).await;
-        let mut state = claimed.unwrap_or_else(|_| Err(late(deadline)))?;
-        state.compare_with_log(context).await?;
-        sink.ledger = Some(state);
+        let claimed = tokio::time::timeout(deadline, claim(&mut sink.session, context, options)).await;
+        let ledger = claimed.unwrap_or_else(|_| Err(late(deadline)))?;
+        sink.ledger = Some(State::admit(context, &ledger, sink.session.dialect()).await?);
         sink.stamp_if_needed().await?;
     }
     sink.prepare_events_table().await?;
@@ -106,52 +103,6 @@ pub(crate) fn unavailable(fault: Fault) -> Unavailable {
 }
 
 impl<S: Session> SqlSink<S> {
-    /// Reads the lane's row, or makes it, and sees to it that no older token can commit from here on.
-    async fn claim(&mut self, auto_schema: bool) -> Result<State, Unavailable> {
-        let ledger = Ledger::new(&self.context, self.session.dialect())?;
-        let signed = ledger::signatures::query(&self.context.ledger_of(), self.session.dialect())?;
-        let signed = Query((&signed.sql, signed.values.clone()));
-        let [others, signatures] = self.find_or_create([Query(ledger.others()), signed.clone()], auto_schema).await?;
-        self.check_signatures(&signatures)?;
-        ledger::same_split(&self.context, &others)?;
-        let [_, row] = self.run_all(&[Execute(ledger.claim()), Query(ledger.read())]).await.map_err(unavailable)?;
-        let remembered = row.first().map(|row| Mark::read(row));
-        ledger::nothing_is_lost(&self.context, remembered.as_ref(), &others)?;
-        let now = clock::wall().0;
-        let mut mark = if let Some(mark) = remembered {
-            mark
-        } else {
-            let (sql, values) = ledger.insert(self.context.acked, now);
-            self.session.execute(sql, &values).await.map_err(unavailable)?;
-            Mark { seq: self.context.acked, token: self.context.token, last_hash: String::new(), updated_at: now }
-        };
-        if mark.token != self.context.token {
-            return Err(ledger::fenced(&self.context, mark.token));
-        }
-        // The lane's own row is there: see the ledger's page for why the others come after it.
-        // Claimed once more for the disk: what was just read may be of a transaction of ours that did not wait for it.
-        mark.updated_at += 1;
-        let [keep, forget] = ledger.forget(self.context.acked, now);
-        let requests = [
-            Execute(ledger.claim()),
-            Execute(ledger.fence_former()),
-            Execute(keep),
-            Execute(forget),
-            Query(ledger.others()),
-            Query(ledger.read_events()),
-            Query(ledger.former_events()),
-            signed,
-        ];
-        let [.., others, events, former_events, signatures] = self.run_all(&requests).await.map_err(unavailable)?;
-        let shared = self.check_signatures(&signatures)?;
-        for sign in ledger::signatures::sign(&ledger, &self.context, &events, now) {
-            self.session.execute(&sign.sql, &sign.values).await.map_err(unavailable)?;
-        }
-        let earlier = self.read_earlier_epochs().await?;
-        let stamps = read_stamps(&mut self.session, &self.context.ledger_of()).await?;
-        State::new(ledger, mark, &self.context, Remembered { others, events, former_events, stamps, earlier, shared })
-    }
-
     /// See [`State::needs_stamp`].
     async fn stamp_if_needed(&mut self) -> Result<(), Unavailable> {
         if !self.ledger.as_ref().is_some_and(State::needs_stamp) {
@@ -172,70 +123,17 @@ impl<S: Session> SqlSink<S> {
         }
     }
 
-    /// See [`Session::run_all`].
-    async fn run_all<const N: usize>(&mut self, requests: &[Request<'_>; N]) -> Result<[Rows; N], Fault> {
-        let mut answers = self.session.run_all(requests).await?.into_iter();
-        Ok(std::array::from_fn(|_| answers.next().unwrap_or_default()))
-    }
-
-    fn check_signatures(&self, rows: &Rows) -> Result<i64, Unavailable> {
-        ledger::signatures::check(&self.context, &ledger::signatures::read(rows))
-    }
-
-    async fn read_earlier_epochs(&mut self) -> Result<Vec<earlier::Rows>, Unavailable> {
-        let statements = earlier::statements(&self.context, self.session.dialect())?;
-        if let Some(fence) = statements.fence {
-            self.session.execute(&fence.sql, &fence.values).await.map_err(unavailable)?;
-        }
-        let mut answers = Vec::new();
-        for query in statements.queries {
-            answers.push(self.session.query(&query.sql, &query.values).await.map_err(unavailable)?);
-        }
-        Ok(answers)
-    }
-
-    /// Runs `queries`, and creates the ledger if a table is missing. They must read every table, because a crash may have come
-    /// between the creation of two.
-    async fn find_or_create<const N: usize>(
-        &mut self,
-        queries: [Request<'_>; N],
-        auto_schema: bool,
-    ) -> Result<[Rows; N], Unavailable> {
-        match self.run_all(&queries).await {
-            Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold && auto_schema => {
-                let ddl = ledger::schema(self.session.dialect());
-                self.session.create(ddl).await.map_err(unavailable)?;
-                self.run_all(&queries).await.map_err(unavailable)
-            }
-            Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Err(Unavailable::new(
-                UnavailableKind::Denied,
-                format!(
-                    "the destination has no ledger ({}); set auto_schema = true, or run the SQL from \
-                     `litepost schema --target {}`",
-                    r.message, self.context.destination
-                ),
-            )),
-            answers => answers.map_err(unavailable),
-        }
-    }
-
-    async fn read_mark(&mut self, ledger: &Ledger) -> Result<Option<Mark>, Unavailable> {
-        let (sql, values) = ledger.read();
-        let rows = self.session.query(sql, &values).await.map_err(unavailable)?;
-        Ok(rows.first().map(|row| Mark::read(row)))
-    }
-
     fn applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, Unavailable> {
-        self.ledger.as_ref().map_or(Ok(false), |state| state.applied(event, order, &self.context))
+        self.ledger.as_ref().map_or(Ok(false), |state| state.applied(event, order))
     }
 
     /// One transaction with the ledger's part, under the deadline.
     async fn commit(&mut self, steps: &[&Planned], events: &[&EventRef], order: DeliveryOrder) -> Result<(), Failure> {
         let (mut guards, mut change) = (Vec::new(), None);
         if let Some(state) = &self.ledger {
-            let (writes, after) = state.after(events, order, &self.context, clock::wall().0);
+            let (writes, after) = state.after(events, order);
             if !self.session.counts_rows() {
-                guards.push(state.ledger.fence(&state.mark));
+                guards.push(state.fence());
             }
             guards.extend(writes);
             change = Some(after);
@@ -261,18 +159,16 @@ impl<S: Session> SqlSink<S> {
 
     /// Why the ledger is not as it was left.
     async fn explain_guard(&mut self) -> Unavailable {
-        let Some(ledger) = self.ledger.as_ref().map(|state| state.ledger.clone()) else { return late(self.deadline) };
-        match self.read_mark(&ledger).await {
-            Ok(Some(mark)) if mark.token > self.context.token => ledger::fenced(&self.context, mark.token),
-            // A transaction that was given up has committed after all, or a copy of the file is at work: the next
-            // connection compares the ledger with the log and tells them apart.
-            Ok(Some(_)) => ledger::changed(),
+        let Some(state) = &self.ledger else { return late(self.deadline) };
+        let read = state.read();
+        match self.session.query(&read.sql, &read.values).await.map(|rows| rows.first().map(|row| Mark::read(row))) {
+            Ok(Some(mark)) => state.explain(&mark),
             Ok(None) => Unavailable::new(
                 UnavailableKind::Denied,
                 "the lane's row in litepost_ledger was deleted during delivery; the relay cannot tell which events \
                  were applied",
             ),
-            Err(unavailable) => unavailable,
+            Err(fault) => unavailable(fault),
         }
     }
 
@@ -462,7 +358,7 @@ impl<S: Session> Sink for SqlSink<S> {
 
     /// Of a transaction that got no answer nobody knows whether it will be there tomorrow.
     fn confirmed(&self) -> Option<Seq> {
-        self.ledger.as_ref().filter(|_| !self.used_up).map(|state| Seq(state.mark.seq))
+        self.ledger.as_ref().filter(|_| !self.used_up).map(|state| Seq(state.mark().seq))
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {

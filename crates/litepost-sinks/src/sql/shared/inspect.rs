@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use litepost_core::{RetryHint, Unavailable, Value};
+use litepost_engine::recovery::{Conflict, Ledger, Outbox, decide};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
 
 use super::engine::late;
-use super::ledger::{self, Ledger};
+use super::ledger;
 use super::options::Options;
 use super::outbox_seq::{self, Speak};
 use super::session::Session;
@@ -80,26 +81,26 @@ async fn ledger_of(
         });
         return Ok(());
     }
-    let ledger = Ledger::new(context, target.dialect())?;
-    for (sql, values) in [ledger.read(), ledger.read_events(), ledger.others(), ledger.former_events()] {
-        match target.ask(sql, &values).await {
-            Ok(_) => {}
-            Err(Fault::Rejected(r)) => {
-                found.push(Finding::broken(
-                    format!(
-                        "the destination's ledger does not have the schema that this version expects: {}",
-                        r.message
-                    ),
-                    format!("compare it with the output of `litepost schema --target {}`", context.destination),
-                ));
-                return Ok(());
-            }
-            Err(fault) => return Err(unavailable(fault)),
+    let query = ledger::whole(&context.ledger_of(), false, target.dialect())?;
+    match target.ask(&query.sql, &query.values).await {
+        Ok(rows) => {
+            // The other conflicts depend on the outbox's history, which a look does not have.
+            let is_about_lanes =
+                |conflict: &Conflict| matches!(conflict, Conflict::OtherLanes { .. } | Conflict::NewerLanes { .. });
+            let conflicts = decide(&Outbox::of_lane(context), &Ledger::read(&rows), None).conflicts();
+            found.extend(
+                conflicts
+                    .into_iter()
+                    .find(is_about_lanes)
+                    .map(|conflict| Finding::broken(conflict.error(context).message, "")),
+            );
         }
+        Err(Fault::Rejected(r)) => found.push(Finding::broken(
+            format!("the destination's ledger does not have the schema that this version expects: {}", r.message),
+            format!("compare it with the output of `litepost schema --target {}`", context.destination),
+        )),
+        Err(fault) => return Err(unavailable(fault)),
     }
-    let (sql, values) = ledger.others();
-    let others = target.ask(sql, &values).await.map_err(unavailable)?;
-    found.extend(ledger::former(context, &others).err().map(|refusal| Finding::broken(refusal.message, "")));
     Ok(())
 }
 

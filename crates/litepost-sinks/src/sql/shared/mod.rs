@@ -6,6 +6,7 @@
 
 pub(crate) mod affinity;
 mod beginning;
+mod claim;
 mod engine;
 mod events_table;
 mod exact;
@@ -25,6 +26,7 @@ pub(crate) mod timeouts;
 use litepost_sql::ledger::{self, Guard};
 
 pub(crate) use beginning::Beginnings;
+pub(crate) use claim::{claim, read_ledger};
 pub(crate) use engine::unavailable;
 pub(crate) use events_table::EventsTable;
 pub(crate) use exact::{Columns, Held, Holds, Number, moment, must_keep_spelling};

@@ -12,7 +12,7 @@ use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 
-use super::session::Session;
+use super::session::{Request, Rows, Session};
 use super::takeover::Takeover;
 use crate::sink::{LogPeek, SinkContext};
 
@@ -24,6 +24,10 @@ pub(crate) trait Speak {
     fn ask<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>>;
     /// Runs a statement.
     fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>>;
+    /// See [`Session::run_all`].
+    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>>;
+    /// See [`Session::create`].
+    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>>;
 }
 
 impl<S: Session> Speak for S {
@@ -37,6 +41,14 @@ impl<S: Session> Speak for S {
 
     fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move { self.execute(sql, values).await.map(|_| ()) })
+    }
+
+    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+        self.run_all(requests)
+    }
+
+    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+        self.create(ddl)
     }
 }
 

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_engine::recovery::Ledger;
 use litepost_sql::TimeLimits;
-use litepost_store::lineage::Signature;
-use litepost_store::out_of_order::Stamp;
 
-use super::{Options, Session, Timeouts, engine, inspect, rename};
+use super::{Options, Session, Timeouts, engine, inspect, read_ledger, rename};
 use crate::inspect::Finding;
 use crate::sink::{LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
 
@@ -66,26 +65,24 @@ impl<S: Server> SinkFactory for Factory<S> {
         })
     }
 
-    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
-        Box::pin(async move { engine::signatures(self.server.session(true).await?, who, self.timeout).await })
-    }
-
-    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
+    fn whole_ledger<'a>(
+        &'a self,
+        who: &'a LedgerOf,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
             if !self.options.keeps_ledger() {
                 return Ok(None);
             }
-            engine::stamps(self.server.session(true).await?, who, self.timeout).await.map(Some)
+            let mut session = self.server.session(true).await?;
+            let read = tokio::time::timeout(self.timeout, read_ledger(&mut session, who, with_events)).await;
+            session.close().await;
+            read.unwrap_or_else(|_| Err(engine::late(self.timeout))).map(Some)
         })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move {
-            if !self.options.keeps_ledger() {
-                return Ok(None);
-            }
-            engine::look(self.server.session(true).await?, who, self.timeout).await.map(Some)
-        })
+        Box::pin(async move { Ok(self.whole_ledger(who, true).await?.map(|ledger| ledger.summary(who.epoch))) })
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {

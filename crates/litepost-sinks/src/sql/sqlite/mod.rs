@@ -20,9 +20,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_engine::recovery::Ledger;
 use litepost_sql::sqlite::Database;
-use litepost_store::lineage::Signature;
-use litepost_store::out_of_order::Stamp;
 use rusqlite::InterruptHandle;
 
 use self::session::Target;
@@ -104,28 +103,25 @@ impl SinkFactory for Factory {
         self.settings.options.keeps_ledger()
     }
 
-    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
-        let (path, who) = (self.settings.database.path.clone(), who.clone());
-        Box::pin(blocking(move || if path.exists() { session::signatures(&path, &who) } else { Ok(Vec::new()) }))
-    }
-
-    fn stamps<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<Stamp>>, Unavailable>> {
-        let (path, who) = (self.settings.database.path.clone(), who.clone());
-        let keeps_ledger = self.remembers();
-        Box::pin(blocking(move || keeps_ledger.then(|| session::stamps(&path, &who)).transpose()))
-    }
-
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+    fn whole_ledger<'a>(
+        &'a self,
+        who: &'a LedgerOf,
+        with_events: bool,
+    ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
             if !self.settings.options.keeps_ledger() {
                 return Ok(None);
             }
             let (path, who) = (self.settings.database.path.clone(), who.clone());
             if self.settings.database.create && !path.exists() {
-                return Ok(Some(Vec::new()));
+                return Ok(Some(Ledger::default()));
             }
-            blocking(move || session::look(&path, &who).map(Some)).await
+            blocking(move || session::read_ledger(&path, &who, with_events).map(Some)).await
         })
+    }
+
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move { Ok(self.whole_ledger(who, true).await?.map(|ledger| ledger.summary(who.epoch))) })
     }
 }
 

@@ -14,23 +14,24 @@ use litepost_sql::sqlite::errors::{self};
 use rusqlite::Connection;
 
 use super::{bind, ledger};
-use crate::sql::shared::{EventsTable, Numbers, Planned, Speak, Unconfirmed, Verdict};
+use crate::sql::shared::{EventsTable, Numbers, Planned, Request, Rows, Speak, Unconfirmed, Verdict};
 
 /// A connection whose answers are there at once.
 pub(super) struct Direct<'a>(pub(super) &'a Connection);
 
 impl Direct<'_> {
     fn run(&self, sql: &str, values: &[Value]) -> Result<Vec<Vec<Value>>, Fault> {
-        let run = || -> rusqlite::Result<Vec<Vec<Value>>> {
-            let mut statement = self.0.prepare(sql)?;
-            for (at, value) in values.iter().enumerate() {
-                if let Ok(value) = bind::to_sql(value, at + 1) {
-                    statement.raw_bind_parameter(at + 1, value)?;
-                }
+        let mut statement = self.0.prepare(sql).map_err(|e| errors::compiling(&e, sql))?;
+        for (at, value) in values.iter().enumerate() {
+            if let Ok(value) = bind::to_sql(value, at + 1) {
+                statement.raw_bind_parameter(at + 1, value)?;
             }
-            statement.raw_query().mapped(ledger::values).collect()
-        };
-        run().map_err(|e| errors::classify(&e))
+        }
+        statement
+            .raw_query()
+            .mapped(ledger::values)
+            .collect::<Result<_, _>>()
+            .map_err(|e| errors::running(self.0, &e, sql))
     }
 }
 
@@ -45,6 +46,16 @@ impl Speak for Direct<'_> {
 
     fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(ready(self.run(sql, values).map(|_| ())))
+    }
+
+    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+        let run =
+            |(Request::Query((sql, values)) | Request::Execute((sql, values))): &Request<'_>| self.run(sql, values);
+        Box::pin(ready(requests.iter().map(run).collect()))
+    }
+
+    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(ready(self.0.execute_batch(ddl).map_err(|e| errors::classify(&e))))
     }
 }
 

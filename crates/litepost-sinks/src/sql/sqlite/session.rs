@@ -15,21 +15,20 @@ use std::time::Duration;
 use litepost::connection::open_to_read;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_engine::recovery::{Change, Ledger, Mark};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::{self, Ledger, Mark, State};
+use litepost_sql::ledger::{self, State};
 use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Point};
-use litepost_store::lineage::Signature;
-use litepost_store::out_of_order::Stamp;
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
 use super::guard::Guard;
+use super::numbers::{Direct, finish};
 use super::speaker::Speaker;
 use super::{TargetSettings, ledger as statements, numbers};
-use crate::clock;
-use crate::sink::{LedgerOf, LedgerRow, SinkContext};
-use crate::sql::shared::{Beginnings, EventsTable, Numbers, Options, Planner, statement_of, timeouts};
+use crate::sink::{LedgerOf, SinkContext};
+use crate::sql::shared::{self, Beginnings, EventsTable, Numbers, Options, Planner, statement_of, timeouts};
 
 /// An open target.
 pub(super) struct Target {
@@ -41,6 +40,8 @@ pub(super) struct Target {
     planner: Planner,
     numbers: Numbers,
     rows: Option<EventsTable>,
+    /// The ledger as it was claimed, until it is compared with the outbox.
+    claimed: Option<Ledger>,
     /// The ledger as we left it: when it has moved, somebody else moved it. `None` without one.
     ledger: Option<State>,
     /// Whether each event has a savepoint of its own. They cost every event a part of its time, so only a batch in which
@@ -61,14 +62,13 @@ enum Run {
     Careless,
 }
 
-/// Reads the ledger and changes nothing.
-pub(super) fn look(path: &Path, who: &LedgerOf) -> Result<Vec<LedgerRow>, Unavailable> {
-    let failed = |e: rusqlite::Error| {
-        let unavailable = errors::unavailable(&e);
-        Unavailable { message: format!("{}: {}", path.display(), unavailable.message), ..unavailable }
+/// See [`crate::sink::SinkFactory::whole_ledger`].
+pub(super) fn read_ledger(path: &Path, who: &LedgerOf, with_events: bool) -> Result<Ledger, Unavailable> {
+    let read = || {
+        let db = open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?;
+        finish(shared::read_ledger(&mut Direct(&db), who, with_events))?
     };
-    let db = open_to_read(path, wait_for_lock).map_err(failed)?;
-    statements::look(&db, who).map_err(failed)
+    read().map_err(|why| Unavailable { message: format!("{}: {}", path.display(), why.message), ..why })
 }
 
 impl Drop for Target {
@@ -76,19 +76,6 @@ impl Drop for Target {
         // Prevents the checkpoint on closing if the files have moved.
         let _ = self.files.check(&self.db);
     }
-}
-
-/// See [`crate::sink::SinkFactory::stamps`].
-pub(super) fn stamps(path: &Path, who: &LedgerOf) -> Result<Vec<Stamp>, Unavailable> {
-    if !path.exists() {
-        return Ok(Vec::new());
-    }
-    statements::stamps(&open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?, who)
-}
-
-/// See [`crate::sink::SinkFactory::signatures`].
-pub(super) fn signatures(path: &Path, who: &LedgerOf) -> Result<Vec<Signature>, Unavailable> {
-    statements::signatures(&open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?, who)
 }
 
 impl Target {
@@ -130,6 +117,7 @@ impl Target {
             who,
             options: settings.options.clone(),
             planner: Planner::new(Dialect::Sqlite),
+            claimed: None,
             ledger: None,
             careful: false,
             limit: None,
@@ -152,61 +140,25 @@ impl Target {
             return Err(Unavailable::new(UnavailableKind::Denied, message));
         }
         self.begin().map_err(fail)?;
-        let prepared = self.claim(there).and_then(|state| match self.commit() {
-            Ok(()) => Ok(state),
+        let claimed =
+            finish(shared::claim(&mut Direct(&self.db), &self.who, &self.options)).and_then(|claimed| claimed);
+        let prepared = claimed.and_then(|ledger| match self.commit() {
+            Ok(()) => Ok(ledger),
             Err(Fault::Unavailable(unavailable)) => Err(unavailable),
             Err(Fault::Rejected(r)) => Err(Unavailable::new(UnavailableKind::Server, r.message)),
         });
         self.undo();
-        self.ledger = Some(prepared?);
+        self.claimed = Some(prepared?);
         Ok(())
-    }
-
-    fn claim(&self, there: bool) -> Result<State, Unavailable> {
-        let fail = |e: rusqlite::Error| errors::unavailable(&e);
-        if !there {
-            self.db.execute_batch(ledger::schema(Dialect::Sqlite)).map_err(fail)?;
-        }
-        let shared = ledger::signatures::check(&self.who, &statements::signatures(&self.db, &self.who.ledger_of())?)?;
-        let ledger = Ledger::new(&self.who, Dialect::Sqlite)?;
-        let now = clock::wall().0;
-        // From here on no relay with an older token can commit.
-        let remembered = statements::read(&self.db, &ledger).map_err(fail)?;
-        let others = statements::query(&self.db, ledger.others()).map_err(fail)?;
-        ledger::nothing_is_lost(&self.who, remembered.as_ref(), &others)?;
-        let mark = match remembered {
-            Some(mark) if mark.token > self.who.token => return Err(ledger::fenced(&self.who, mark.token)),
-            Some(mark) => {
-                statements::execute(&self.db, ledger.claim()).map_err(fail)?;
-                Mark { token: self.who.token, updated_at: mark.updated_at + 1, ..mark }
-            }
-            None => {
-                statements::execute(&self.db, ledger.insert(self.who.acked, now)).map_err(fail)?;
-                Mark { seq: self.who.acked, token: self.who.token, updated_at: now, ..Mark::default() }
-            }
-        };
-        for write in [ledger.fence_former()].into_iter().chain(ledger.forget(self.who.acked, now)) {
-            statements::execute(&self.db, write).map_err(fail)?;
-        }
-        let earlier = ledger::earlier::statements(&self.who, Dialect::Sqlite)?;
-        if let Some(fence) = &earlier.fence {
-            statements::guard(&self.db, fence).map_err(fail)?;
-        }
-        let stamps = statements::stamps(&self.db, &self.who.ledger_of())?;
-        let remembered = statements::remembered(&self.db, &ledger, &earlier, stamps, shared).map_err(fail)?;
-        for sign in ledger::signatures::sign(&ledger, &self.who, &remembered.events, now) {
-            statements::guard(&self.db, &sign).map_err(fail)?;
-        }
-        State::new(ledger, mark, &self.who, remembered)
     }
 
     /// A ledger must name events that stand in the log, unchanged: otherwise what the log brings next would be taken
     /// for applied and vanish. (`&mut`, since a connection is shared with no other thread.)
     pub(super) async fn check_against_log(&mut self) -> Result<(), Unavailable> {
-        match &mut self.ledger {
-            Some(state) => state.compare_with_log(&self.who).await,
-            None => Ok(()),
+        if let Some(ledger) = self.claimed.take() {
+            self.ledger = Some(State::admit(&self.who, &ledger, Dialect::Sqlite).await?);
         }
+        Ok(())
     }
 
     /// See [`State::needs_stamp`].
@@ -315,7 +267,7 @@ impl Target {
         order: DeliveryOrder,
         events: &[EventRef],
         poison: &BTreeMap<usize, Rejection>,
-    ) -> Result<(Run, Option<ledger::Change>), Unavailable> {
+    ) -> Result<(Run, Option<Change>), Unavailable> {
         self.must_be_as_left()?;
         let mut applied: Vec<&EventRef> = Vec::with_capacity(events.len());
         let run = self.execute_all(order, events, poison, &mut applied)?;
@@ -344,7 +296,7 @@ impl Target {
                 continue;
             }
             if let Some(state) = ledger
-                && state.applied(event, order, who)?
+                && state.applied(event, order)?
             {
                 outcomes.push(Outcome::Delivered);
                 continue;
@@ -385,12 +337,12 @@ impl Target {
     }
 
     /// Notes in the ledger what the transaction has applied.
-    fn write_ledger(&self, order: DeliveryOrder, applied: &[&EventRef]) -> Result<Option<ledger::Change>, Unavailable> {
+    fn write_ledger(&self, order: DeliveryOrder, applied: &[&EventRef]) -> Result<Option<Change>, Unavailable> {
         let Some(state) = &self.ledger else { return Ok(None) };
-        let (guards, change) = state.after(applied, order, &self.who, clock::wall().0);
+        let (guards, change) = state.after(applied, order);
         for guard in &guards {
             if !statements::guard(&self.db, guard).map_err(|e| errors::unavailable(&e))? {
-                return Err(ledger::fenced(&self.who, state.mark.token));
+                return Err(ledger::changed());
             }
         }
         Ok(Some(change))
@@ -399,13 +351,10 @@ impl Target {
     /// The ledger row must be as we left it.
     fn must_be_as_left(&self) -> Result<(), Unavailable> {
         let Some(state) = &self.ledger else { return Ok(()) };
-        let found = statements::read(&self.db, &state.ledger).map_err(|e| errors::unavailable(&e))?;
-        match found {
-            Some(mark) if mark.token > self.who.token => Err(ledger::fenced(&self.who, mark.token)),
-            Some(mark) if mark == state.mark => Ok(()),
-            // A copy of the outbox file that delivers beside us, or somebody's hand. Connecting again checks which.
-            _ => Err(ledger::changed()),
-        }
+        let read = state.read();
+        let rows = statements::query(&self.db, (&read.sql, read.values)).map_err(|e| errors::unavailable(&e))?;
+        let found = rows.first().map(|row| Mark::read(row)).unwrap_or_default();
+        if found == *state.mark() { Ok(()) } else { Err(state.explain(&found)) }
     }
 
     fn begin(&self) -> rusqlite::Result<()> {

@@ -4,11 +4,10 @@
 //! what commits is a beginning of the delivery, and nothing is known as applied that has not committed for good. What is wrong
 //! with a batch is found by trying it by itself.
 
-use std::slice;
 use std::time::Duration;
 
 use litepost_core::{EventRef, Unavailable, UnavailableKind};
-use litepost_sql::ledger::Change;
+use litepost_engine::recovery::Change;
 use litepost_store::failpoint::{self, Point};
 
 use super::{SqlSink, late};
@@ -25,18 +24,9 @@ impl<S: Session> SqlSink<S> {
     pub(super) async fn in_turn(&mut self, steps: &[&Planned], events: &[&EventRef]) -> Result<usize, Unavailable> {
         let size = self.context.batch_events.max(1);
         let Some(state) = self.ledger.as_mut().filter(|_| self.swift && steps.len() > size) else { return Ok(0) };
-        if !state.leaves_no_gap(events, &self.context) {
-            return Ok(0);
-        }
-        let (mut mark, mut parts) = (state.mark.clone(), Vec::new());
-        for last in events.chunks(size).filter_map(<[_]>::last) {
-            let (guard, after) = state.advance(&mark, last, clock::wall().0);
-            mark.clone_from(&after);
-            parts.push((guard, after));
-        }
+        let Some(parts) = state.after_each(events, size) else { return Ok(0) };
         let batches = steps.chunks(size).zip(&parts);
-        let works: Vec<Work<'_>> =
-            batches.map(|(steps, (guard, _))| Work { steps, guards: slice::from_ref(guard) }).collect();
+        let works: Vec<Work<'_>> = batches.map(|(steps, (guards, _))| Work { steps, guards }).collect();
         if failpoint::hit(Point::RemoteBeforeApply) {
             return Err(late(self.deadline));
         }
@@ -56,11 +46,9 @@ impl<S: Session> SqlSink<S> {
             return Err(late(self.deadline));
         }
         let all = committed == parts.len();
-        if let Some((_, after)) = parts.into_iter().take(committed).next_back() {
-            state.mark = after;
-            if !all {
-                self.make_durable().await?;
-            }
+        parts.into_iter().take(committed).for_each(|(_, change)| state.committed(change));
+        if committed > 0 && !all {
+            self.make_durable().await?;
         }
         Ok(steps.len().min(committed * size))
     }
@@ -68,11 +56,11 @@ impl<S: Session> SqlSink<S> {
     /// A commit that changes nothing but the time of the ledger's row: what was committed before is durable with it.
     pub(super) async fn make_durable(&mut self) -> Result<(), Unavailable> {
         let Some(state) = &mut self.ledger else { return Ok(()) };
-        let guards = [state.ledger.hold(&state.mark)];
+        let guards = [state.hold()];
         let work = Work { steps: &[], guards: &guards };
         match tokio::time::timeout(self.deadline, self.session.apply(&work)).await {
             Ok(Ok(())) => {
-                state.committed(Change::Held);
+                state.committed(Change::Hold);
                 Ok(())
             }
             Ok(Err(failure)) => Err(self.explain_ledger_failure(failure).await),

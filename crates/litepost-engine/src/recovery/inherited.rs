@@ -6,21 +6,20 @@ use std::collections::HashSet;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, FormerLanes, Millis, Seq, SeqRanges, Split};
-use litepost_engine::sink::Uncertain;
-use litepost_store::clock;
 
-use crate::ledger::gaps::insert_span;
-use crate::ledger::hash;
+use super::gaps::span;
+use super::hash;
+use crate::sink::Uncertain;
 
 /// A lane assignment, and the index of a lane in it.
-pub(crate) type Place = (Split, usize);
+pub(super) type Place = (Split, usize);
 
 /// The events of one lane at some positions.
 #[derive(Debug)]
-pub(crate) struct Span {
+pub(super) struct Span {
     /// `None` stands for any lane.
-    pub(crate) place: Option<Place>,
-    pub(crate) positions: SeqRanges,
+    pub(super) place: Option<Place>,
+    pub(super) positions: SeqRanges,
 }
 
 impl Span {
@@ -32,7 +31,7 @@ impl Span {
 
 /// The events that one ledger row may have applied.
 #[derive(Debug)]
-pub(crate) struct Unproven {
+pub(super) struct Unproven {
     pub(super) span: Span,
     /// Limits it to the events that are delivered in this order. It then says nothing about dead letters.
     pub(super) order: Option<DeliveryOrder>,
@@ -45,6 +44,10 @@ pub(crate) struct Unproven {
 }
 
 impl Unproven {
+    pub(super) fn new(span: Span, until: Millis) -> Self {
+        Self { span, order: None, until, created_until: None, is_ahead: false }
+    }
+
     fn contains(&self, event: &Event, seq: Seq) -> bool {
         event.deliver_after.is_none_or(|due| due <= self.until)
             && self.created_until.is_none_or(|until| event.created_at <= until)
@@ -54,17 +57,17 @@ impl Unproven {
 
 /// What was applied before the outbox was adopted or failed over.
 #[derive(Debug, Default)]
-pub(crate) struct Inherited {
+pub(super) struct Inherited {
     /// The watermarks, which answer for the events that are delivered in order.
-    pub(crate) lanes: Vec<FormerLanes>,
+    pub(super) lanes: Vec<FormerLanes>,
     /// Applied in order, even if the outbox has them in a blocked key.
-    pub(crate) in_order: Vec<Span>,
+    pub(super) in_order: Vec<Span>,
     /// Applied out of order, at the positions that they have in the log.
-    pub(crate) events: Vec<Seq>,
+    pub(super) events: Vec<Seq>,
     /// Of applied events, whatever their positions were.
-    pub(crate) hashes: HashSet<String>,
+    pub(super) hashes: HashSet<String>,
     /// Whether any of that is beyond the lane's settled position, which is all that its own row starts with.
-    pub(crate) is_unrecorded: bool,
+    pub(super) is_unrecorded: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
     unproven: Vec<Unproven>,
@@ -78,26 +81,19 @@ impl Inherited {
         }
     }
 
-    pub(crate) fn has_unproven(&self) -> bool {
+    pub(super) fn has_unproven(&self) -> bool {
         !self.unproven.is_empty()
     }
 
     /// Notes that a copy of the outbox has the events up to `last` too, and may have replayed their dead letters.
-    pub(crate) fn share_with_copy(&mut self, last: i64) {
+    pub(super) fn share_with_copy(&mut self, last: i64, now: Millis) {
         if last > 0 {
-            let mut positions = SeqRanges::default();
-            insert_span(&mut positions, 1, last);
-            self.unproven.push(Unproven {
-                span: Span { place: None, positions },
-                order: None,
-                until: clock::wall(),
-                created_until: None,
-                is_ahead: true,
-            });
+            let unproven = Unproven::new(Span { place: None, positions: span(1, last) }, now);
+            self.unproven.push(Unproven { is_ahead: true, ..unproven });
         }
     }
 
-    pub(crate) fn has_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
+    pub(super) fn has_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
         let is_covered = match order {
             DeliveryOrder::InOrder => self.lanes.iter().any(|lanes| lanes.covers(event)),
             DeliveryOrder::OutOfOrder => {

@@ -1,39 +1,27 @@
 //! Records the positions that a watermark has passed without applying the lane's events there.
 //!
-//! The outbox knows those events as dead, blocked or scheduled, but a copy of it may not. A gap is a row of
-//! `litepost_ledger_event` whose `seq` is negative. Invariants: a gap commits with the watermark that passes it; the newest one is
-//! never deleted, and names the term in which the watermark last moved.
+//! The outbox knows those events as dead, blocked or scheduled, but a copy of it may not. Invariants: a gap commits with the
+//! watermark that passes it; the newest one is never deleted, and names the term in which the watermark last moved.
 //!
 //! Each position up to the watermark is applied, passed or unknown. It is unknown if version 0.1.1, which records no gaps, moved the
 //! watermark there, or if the gaps around it were deleted.
 
-use litepost_core::{EventRef, Seq, SeqRanges, Value};
-use litepost_engine::sink::SinkContext;
-use litepost_store::lineage::term_of;
+use litepost_core::{EventRef, Seq, SeqRanges};
 
-use super::{Guard, Ledger, Mark, REMEMBER_MS};
-
-/// The least `updated_at` in microseconds. See [`stamp`].
-pub(super) const STAMP_MIN: i64 = 100_000_000_000_000;
-
-/// The `updated_at` of a watermark that moves at `at` (milliseconds). Version 0.1.1 stores milliseconds and this one microseconds,
-/// which shows whether that version has moved the watermark since the newest gap, for example in a rolling upgrade.
-pub(super) const fn stamp(at: i64) -> i64 {
-    at.saturating_mul(1_000)
-}
+use super::ledger::Mark;
 
 /// The positions from `first` to just before `next`, the next event that was applied. It is empty if it only names a new term, or
 /// begins the record.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Gap {
-    first: i64,
-    next: i64,
+    pub(super) first: i64,
+    pub(super) next: i64,
     /// The lane's events from here to just before `first` were applied: the `next` of the gap before it, or 1. It is 0 if they
     /// are unknown.
-    previous: i64,
-    term: i64,
+    pub(super) previous: i64,
+    pub(super) term: i64,
     /// If it begins the record: the position after the outbox's cursor when the unknown events before it were accepted, or 0.
-    accepted_from: i64,
+    pub(super) accepted_from: i64,
 }
 
 /// The gaps of one lane.
@@ -44,24 +32,19 @@ pub(super) struct Gaps {
     /// The newest gap was followed only by applied events up to here, when it was read.
     recorded: i64,
     newest: Gap,
-    has_written: bool,
+    pub(super) has_written: bool,
     /// For the gap that begins the record; see [`Gaps::accept`].
     accepted_from: i64,
 }
 
 impl Gaps {
-    /// Finds the gaps among the `seq` and `hash` of a lane's rows.
-    pub(super) fn read(rows: &[(i64, String)], mark: &Mark) -> Self {
+    /// The gaps of the row with this `mark`.
+    pub(super) fn new(mut stored: Vec<Gap>, mark: &Mark) -> Self {
         let watermark = mark.watermark();
-        let gap = |(seq, text): &(i64, String)| {
-            let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(0));
-            let [first, previous, term, accepted_from] = [(); 4].map(|()| numbers.next().unwrap_or(0));
-            Gap { first, next: -seq, previous, term, accepted_from }
-        };
-        let mut stored: Vec<Gap> = rows.iter().filter(|(seq, _)| (-watermark..0).contains(seq)).map(gap).collect();
+        stored.retain(|gap| gap.next <= watermark);
         stored.sort_unstable_by_key(|gap| gap.next);
         let newest = stored.last().copied().unwrap_or_default();
-        let recorded = if newest.next > 0 && mark.updated_at >= STAMP_MIN { watermark } else { newest.next };
+        let recorded = if newest.next > 0 && !mark.is_moved_by_0_1_1() { watermark } else { newest.next };
         Self { stored, recorded, newest, has_written: false, accepted_from: 0 }
     }
 
@@ -122,16 +105,16 @@ impl Gaps {
 
     /// The passed positions whose events the outbox may have lost its record of. What it has confirmed proves nothing, because
     /// a relay saves the watermark as soon as it connects.
-    pub(super) fn passed(&self, who: &SinkContext) -> SeqRanges {
-        positions(self.stored.iter().filter(|gap| gap.next > who.acked + 1))
+    pub(super) fn passed(&self, settled: i64) -> SeqRanges {
+        positions(self.stored.iter().filter(|gap| gap.next > settled + 1))
     }
 
     /// The gaps that applying `events` in order leaves behind `mark`.
-    pub(super) fn before(&self, events: &[&EventRef], mark: &Mark, who: &SinkContext) -> Vec<Gap> {
-        let (passed, term, mut newest) = (who.passed(), term_of(who.token), self.newest);
+    pub(super) fn before(&self, events: &[&EventRef], mark: &Mark, passed: &SeqRanges, term: i64) -> Vec<Gap> {
+        let mut newest = self.newest;
         // A new row starts at the cursor, and has applied nothing before it.
         let mut first = mark.watermark() + 1;
-        let begins_record = mark.watermark() == 0 || mark.updated_at < STAMP_MIN || newest.next == 0;
+        let begins_record = mark.watermark() == 0 || mark.is_moved_by_0_1_1() || newest.next == 0;
         if begins_record {
             newest.next = i64::from(mark.watermark() == 0);
         }
@@ -155,21 +138,11 @@ impl Gaps {
         gaps
     }
 
-    /// The writes that store `gaps` at the time `at`. A connection's first ones also delete the old gaps.
-    pub(super) fn writes(&self, gaps: &[Gap], ledger: &Ledger, mark: &Mark, at: i64) -> Vec<Guard> {
-        let delete = (!self.has_written && !gaps.is_empty()).then(|| {
-            let values = ledger.with([at.saturating_sub(REMEMBER_MS), -mark.seq].map(Value::Integer));
-            ledger.forget_gaps.guard(&values, None)
-        });
-        let insert = |&Gap { first, next, previous, term, accepted_from }: &Gap| {
-            ledger.remember(-next, &format!("{first} {previous} {term} {accepted_from}"), at)
-        };
-        delete.into_iter().chain(gaps.iter().map(insert)).collect()
-    }
-
-    /// The writes that end with `newest` are committed.
-    pub(super) fn committed(&mut self, newest: Gap) {
-        (self.newest, self.has_written) = (newest, true);
+    /// The result of [`Gaps::before`] is committed.
+    pub(super) fn committed(&mut self, gaps: &[Gap]) {
+        if let Some(newest) = gaps.last() {
+            (self.newest, self.has_written) = (*newest, true);
+        }
     }
 }
 
@@ -189,6 +162,13 @@ pub fn complement(ranges: &SeqRanges, after: i64, last: i64) -> SeqRanges {
     }
     insert_span(&mut others, first, last);
     others
+}
+
+/// The positions `first..=last`, of which there may be none.
+pub(super) fn span(first: i64, last: i64) -> SeqRanges {
+    let mut ranges = SeqRanges::default();
+    insert_span(&mut ranges, first, last);
+    ranges
 }
 
 /// Adds `first..=last`, which may be empty.

@@ -1,0 +1,115 @@
+//! Carries out a [`Verdict`] for a lane.
+//!
+//! Invariant: a stop is recorded in the outbox, so that the command which ends it knows what to do.
+
+use std::sync::Arc;
+
+use litepost_core::{Seq, Stop, Unavailable};
+use litepost_store::clock;
+use litepost_store::lineage::FormerName;
+use litepost_store::loss::LossReport;
+
+use super::conflict::{Conflict, identity};
+use super::decide::{Verdict, decide};
+use super::gather::{peek_log, read_ledger};
+use super::ledger::Ledger;
+use super::outbox::Outbox;
+use super::progress::Progress;
+use crate::sink::{LedgerOf, SinkContext, SinkFactory, Uncertain};
+use crate::{loss, out_of_order};
+
+/// Records a conflict, and returns the error to stop with.
+#[must_use]
+pub fn refuse(who: &SinkContext, conflict: &Conflict) -> Unavailable {
+    if conflict.is_loss() {
+        loss::report(who, LossReport::Stopped);
+    }
+    if let Some(epoch) = conflict.disputed_epoch(who.epoch) {
+        who.log.record_dispute(epoch);
+    }
+    conflict.error(who)
+}
+
+/// For a destination without a [`Ledger`]: records that the next adoption must pass `epoch`, and returns how a stop names it.
+#[must_use]
+pub fn dispute(who: &SinkContext, epoch: i64) -> String {
+    who.log.record_dispute(epoch);
+    identity(who, epoch)
+}
+
+/// Stops a lane whose ledger contradicts the outbox, as far as that shows without the log. Must precede any write to the ledger,
+/// because a new row would hide a loss, and the lane's row may be that of a copy.
+pub fn require_no_conflict(who: &SinkContext, ledger: &Ledger) -> Result<(), Unavailable> {
+    decide(&Outbox::of_lane(who), ledger, None)
+        .conflicts()
+        .first()
+        .map_or(Ok(()), |conflict| Err(refuse(who, conflict)))
+}
+
+/// Compares the ledger of a claimed lane with everything that the outbox knows, and returns what the lane has applied.
+pub async fn admit(who: &SinkContext, ledger: &Ledger) -> Result<Progress, Unavailable> {
+    let mut outbox = Outbox::of_lane(who);
+    if !who.log.is_available() {
+        return carry_out(who, decide(&outbox, ledger, None)).await;
+    }
+    let record = out_of_order::read(who).await?;
+    outbox.out_of_order = Some(&record);
+    let log = peek_log(who, &outbox, ledger).await?;
+    let mut progress = carry_out(who, decide(&outbox, ledger, Some(&log))).await?;
+    let inherited = &progress.inherited;
+    who.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn Uncertain>));
+    let of_recovery = out_of_order::catch_up(who, &record, std::mem::take(&mut progress.transactions)).await?;
+    let of_ledger = progress.is_unrecorded.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
+    progress.due_stamp = of_ledger.or(of_recovery);
+    Ok(progress)
+}
+
+async fn carry_out(who: &SinkContext, verdict: Verdict) -> Result<Progress, Unavailable> {
+    match verdict {
+        Verdict::Stop(conflict, _) => Err(refuse(who, &conflict)),
+        Verdict::Continue { losses, progress } => {
+            for report in losses {
+                loss::write(who, report).await?;
+            }
+            Ok(*progress)
+        }
+    }
+}
+
+/// The checks that a destination does not make when it connects: those across a rename or a new epoch. A ledger that was restored to
+/// before a rename is renamed again.
+pub(crate) async fn before_connecting(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
+    let (lineage, who) = (context.lineage(), context.ledger_of());
+    let carried_over = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0);
+    if carried_over.is_none() && lineage.takeover.is_none() && lineage.former_names.is_empty() {
+        return Ok(());
+    }
+    let outbox = Outbox { carried_over, ..Outbox::of_lane(context) };
+    let ledger = read_ledger(factory, &who, &outbox, false).await?;
+    let Some(ledger) = ledger.filter(|ledger| !ledger.is_partial || carried_over.is_some()) else { return Ok(()) };
+    if let Some(FormerName { name, is_reused: false }) = &ledger.former_name {
+        factory.rename_ledger(&LedgerOf { destination: name.clone(), ..who }, &context.destination).await?;
+    }
+    carry_out(context, decide(&outbox, &ledger, None)).await.map(drop)
+}
+
+/// Describes what the destination of an idle lane has lost, if anything. The next connection decides whether the lane stops.
+pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) -> Result<Option<String>, Unavailable> {
+    // The outbox is read first, because the ledger is written first.
+    let record = out_of_order::read(context).await?;
+    let outbox = Outbox { out_of_order: Some(&record), ..Outbox::of_lane(context) };
+    let has_confirmed = Seq(context.confirmed) > Seq::ZERO;
+    if (has_confirmed || !record.is_empty())
+        && let Some(ledger) = read_ledger(factory, &context.ledger_of(), &outbox, false).await?
+    {
+        if ledger.former_name.is_some() {
+            return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
+        }
+        let loss = decide(&outbox, &ledger, None).conflicts().into_iter().find(Conflict::is_loss);
+        return Ok(loss.and_then(|loss| Stop::read(&loss.error(context).message).map(|stop| stop.cause.to_owned())));
+    }
+    if !has_confirmed && !factory.is_exclusive() {
+        return Ok(None);
+    }
+    Ok(factory.recheck(context).await?.map(|loss| loss.message))
+}

@@ -1,0 +1,214 @@
+//! The ways in which an outbox and a ledger can contradict each other, and what an operator is told about each.
+
+use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
+use litepost_store::operations::LostLane;
+use litepost_store::verify::LedgerProblem;
+
+use crate::sink::{LedgerOf, SinkContext};
+
+const AFTER_FAILOVER: &str =
+    "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
+const AFTER_LOST_PROGRESS: &str = "Bring back the newer outbox, or run `litepost adopt` to continue with this one";
+const LOST_RETRIES: &str = "the destination has lost data: its ledger lacks transactions that were out of log order, such as \
+    retries and scheduled events";
+const FOREIGN_ROWS: &str = "the destination may have lost data: it was restored from a backup older than its rename to a name \
+    that was in use before";
+
+/// A reason not to deliver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the variants describe their fields")]
+pub enum Conflict {
+    /// The rows are those of an earlier destination with the same name.
+    ForeignRows,
+    /// A watermark is behind the position that was `confirmed`.
+    LostWatermark { lane: LostLane, confirmed: Seq },
+    /// A lane's stamp is behind the outbox's.
+    LostRetries { lane: u32 },
+    /// An adoption that the outbox does not know may have applied events that `lane` has not settled. The last one began `epoch`.
+    UnknownAdoption { lane: u32, epoch: i64 },
+    /// The present lane assignment has this number of lanes in the ledger.
+    OtherLanes { lanes: u32 },
+    /// The ledger has a later lane assignment.
+    NewerLanes { generation: i64 },
+    /// The ledger has seen a later lease than the outbox.
+    NewerToken { lane: u32, remote: i64, here: i64 },
+    /// The log ends at `head`, before an event that was `applied`.
+    LogBehind { lane: u32, applied: i64, head: i64 },
+    /// The event that was applied at `seq` is not the log's.
+    AnotherEvent { lane: u32, seq: i64 },
+    /// The watermark is beyond the outbox's, and the ledger cannot show which of the events between them it applied.
+    UnknownProgress { watermark: i64 },
+    /// The watermark has passed a pending event without applying it, and the outbox no longer knows why.
+    Passed { seq: i64 },
+}
+
+impl Conflict {
+    /// Whether the destination lacks something, as opposed to the outbox.
+    #[must_use]
+    pub const fn is_loss(&self) -> bool {
+        matches!(self, Self::ForeignRows | Self::LostWatermark { .. } | Self::LostRetries { .. })
+    }
+
+    /// The epoch that the next adoption must pass, for an outbox in `epoch`.
+    pub(super) const fn disputed_epoch(&self, epoch: i64) -> Option<i64> {
+        match self {
+            Self::UnknownAdoption { epoch, .. } => Some(*epoch),
+            Self::LogBehind { .. } | Self::AnotherEvent { .. } | Self::UnknownProgress { .. } | Self::Passed { .. } => {
+                Some(epoch)
+            }
+            _ => None,
+        }
+    }
+
+    /// The lane and the finding for `verify --remote`; `None` if only a relay can meet the conflict.
+    #[must_use]
+    pub fn problem(&self, who: &LedgerOf) -> Option<(u32, LedgerProblem)> {
+        let lost = |cause: &str, remedy| LedgerProblem::DataLost { cause: cause.to_owned(), remedy };
+        Some(match *self {
+            Self::ForeignRows => (0, lost(FOREIGN_ROWS, after_foreign_rows(&who.destination))),
+            Self::LostWatermark { lane, confirmed } => {
+                (lane.lane, LedgerProblem::TargetBehind { confirmed, remembered: lane.remembered.unwrap_or_default() })
+            }
+            Self::LostRetries { lane } => (lane, lost(LOST_RETRIES, after_loss(&who.destination))),
+            Self::UnknownAdoption { lane, epoch } => (lane, LedgerProblem::UnknownEpoch { epoch }),
+            Self::NewerToken { lane, remote, here } => (lane, LedgerProblem::NewerLease { remote, here }),
+            Self::LogBehind { lane, applied, head } => {
+                (lane, LedgerProblem::LogBehind { applied: Seq(applied), newest: Seq(head) })
+            }
+            Self::AnotherEvent { lane, seq } => (lane, LedgerProblem::AnotherEvent { seq: Seq(seq) }),
+            Self::OtherLanes { .. } | Self::NewerLanes { .. } | Self::UnknownProgress { .. } | Self::Passed { .. } => {
+                return None;
+            }
+        })
+    }
+
+    /// The error of a lane that meets the conflict. [`super::refuse`] also records it.
+    #[must_use]
+    pub fn error(&self, who: &SinkContext) -> Unavailable {
+        match *self {
+            Self::ForeignRows => {
+                Unavailable::stopped(StopReason::ForeignLedger, FOREIGN_ROWS, &after_foreign_rows(&who.destination))
+            }
+            Self::LostWatermark { lane, confirmed } => {
+                let remembers = lane.remembered.map_or("no position".into(), |seq| format!("position {seq}"));
+                let loss =
+                    format!("it acknowledged events up to position {confirmed}, but its ledger records {remembers}");
+                destination_behind(who, &format!("the destination has lost data: {loss}"))
+            }
+            Self::LostRetries { .. } => destination_behind(who, LOST_RETRIES),
+            Self::UnknownAdoption { epoch, .. } => unknown_adoption(who, epoch),
+            Self::OtherLanes { lanes } => other_lanes(who, lanes),
+            Self::NewerLanes { generation } => newer_lanes(who, generation),
+            Self::NewerToken { lane, remote, here } => Unavailable::new(
+                UnavailableKind::Fenced,
+                format!(
+                    "another relay has taken over lane {lane} (its fencing token is {remote}, this relay's is {here})"
+                ),
+            ),
+            Self::LogBehind { applied, .. } => other_log(who, applied, "the log ends before that position"),
+            Self::AnotherEvent { seq, .. } => other_log(who, seq, "the log has a different event at that position"),
+            Self::UnknownProgress { watermark } => {
+                let cause = format!(
+                    "the destination's ledger {} has reached position {watermark} without a record of which events it \
+                     applied, and that progress is missing from the outbox, which was failed over or restored",
+                    identity(who, who.epoch)
+                );
+                outbox_behind(
+                    &cause,
+                    &format!("{AFTER_LOST_PROGRESS}; events that may have been applied then become dead letters"),
+                )
+            }
+            Self::Passed { seq } => {
+                let cause = format!(
+                    "the destination has applied later events than {seq}, which was dead-lettered, blocked or paused; that \
+                     record is missing from the outbox, which was failed over or restored"
+                );
+                outbox_behind(&cause, &format!("{AFTER_LOST_PROGRESS} and deliver the event"))
+            }
+        }
+    }
+}
+
+pub(super) fn identity(who: &SinkContext, epoch: i64) -> String {
+    format!("(origin {}, epoch {epoch})", who.origin)
+}
+
+fn outbox_behind(cause: &str, remedy: &str) -> Unavailable {
+    Unavailable::stopped(StopReason::OutboxBehind, cause, remedy)
+}
+
+fn destination_behind(who: &SinkContext, loss: &str) -> Unavailable {
+    let cause = format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica");
+    Unavailable::stopped(StopReason::DestinationBehind, &cause, &after_loss(&who.destination))
+}
+
+fn after_loss(destination: &str) -> String {
+    format!(
+        "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
+         `litepost skip {destination} --lost` to continue without them"
+    )
+}
+
+fn after_foreign_rows(destination: &str) -> String {
+    format!(
+        "Restore a newer backup, run `litepost rewind {destination} --to SEQ --reapply` with the event after the newest one \
+         that it has, or run `litepost skip {destination} --lost` to continue as it is"
+    )
+}
+
+fn unknown_adoption(who: &SinkContext, epoch: i64) -> Unavailable {
+    let cause = format!(
+        "the destination's ledger records an adoption {} that is missing from the outbox, which was failed over, restored or \
+         copied",
+        identity(who, epoch)
+    );
+    let remedy = "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
+        have been applied then become dead letters";
+    outbox_behind(&cause, remedy)
+}
+
+fn other_lanes(who: &SinkContext, lanes: u32) -> Unavailable {
+    let cause = format!(
+        "the destination's ledger was written with lanes = {lanes}, but the relay has lanes = {} and the outbox records no such \
+         change; its cursors may have been recreated",
+        who.lane.count
+    );
+    let remedy = format!("Set lanes = {lanes} and start the relay before changing it again");
+    Unavailable::stopped(StopReason::OtherLanes, &cause, &remedy)
+}
+
+fn newer_lanes(who: &SinkContext, generation: i64) -> Unavailable {
+    let (destination, own) = (&who.destination, who.generation);
+    let cause =
+        format!("the ledger of {destination} has a newer lane assignment ({generation}) than this relay ({own})");
+    let remedy = "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from a \
+        backup, run `litepost adopt` or `litepost fast-forward`";
+    Unavailable::stopped(StopReason::NewerLanes, &cause, remedy)
+}
+
+/// The position `seq` held another event when it was applied.
+fn other_log(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
+    lost_in_failover(who, seq).unwrap_or_else(|| {
+        let cause = format!(
+            "the destination's ledger records position {seq} of this outbox {} as applied, but {found}: the outbox was \
+             restored from a backup or copied",
+            identity(who, who.epoch)
+        );
+        let remedy = "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are \
+            possible), or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the \
+            outbox was restored in place";
+        outbox_behind(&cause, remedy)
+    })
+}
+
+/// The error for a destination that has an event at `seq` which the log lacks, if a failover explains that.
+pub fn lost_in_failover(who: &SinkContext, seq: i64) -> Option<Unavailable> {
+    let mut forks = who.lineage().forks.iter().filter(|fork| fork.epoch == who.epoch);
+    let head = forks.rfind(|fork| fork.head < seq)?.head;
+    let cause = format!(
+        "the destination has applied events up to position {seq}, but the log ends at {head} on the server that took over: \
+         positions {} to {seq} are missing from the outbox, which was failed over or restored",
+        head + 1
+    );
+    Some(outbox_behind(&cause, AFTER_FAILOVER))
+}

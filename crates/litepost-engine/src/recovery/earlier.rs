@@ -1,0 +1,212 @@
+//! Finds the events that were or may have been applied in other epochs, before the outbox was adopted, restored or repaired.
+//!
+//! Invariant: an event counts as applied only where the ledger's history is proven to be the log's: up to an event with the
+//! same hash, or up to the fork that ended the ledger's term. Even there, the watermark proves only what its gaps show.
+
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{FormerLanes, Millis, Ordering, Seq, SeqRanges, Split};
+use litepost_store::lineage::{EpochEnd, Fork, LaneEnd, Lineage, Repair};
+
+use super::gaps::{complement, insert_span, span};
+use super::inherited::{Inherited, Place, Span, Unproven};
+use super::ledger::{Ledger, Row, Stray};
+use super::outbox::{Lane, Log, Outbox, Scope};
+use super::stored::{REMEMBER_MS, Retried};
+
+/// A row of another epoch that may have applied events of the lane.
+pub(super) struct Earlier<'a, 'l> {
+    pub(super) row: &'l Row,
+    end: &'a EpochEnd,
+    /// Where its term ended.
+    fork: Option<&'a Fork>,
+    /// How to find its events, if it is of this lane or of a former lane assignment that still counts.
+    place: Option<Place>,
+    /// Whether its lane assignment was made in a history that the outbox has lost.
+    is_foreign: bool,
+    /// Whether it may have applied any lane's events.
+    is_any_lane: bool,
+    /// Set if its epoch began with an adoption that the outbox does not know: where the log ended then.
+    unknown_after: Option<i64>,
+    /// How much of it the outbox knew when the epoch ended.
+    pub(super) known: LaneEnd,
+    /// [`Row::forgotten`], or 0 if all those events are finished.
+    forgotten: i64,
+}
+
+/// The rows that matter to the lane.
+pub(super) fn rows<'a, 'l>(outbox: &Outbox<'a>, lane: &Lane<'_>, ledger: &'l Ledger) -> Vec<Earlier<'a, 'l>> {
+    let Some(finished) = outbox.inherits_after() else { return Vec::new() };
+    // Another copy of the outbox may have reached a later epoch.
+    let others = ledger.rows.iter().filter(|row| row.epoch != outbox.epoch);
+    others.filter_map(|row| Earlier::new(row, outbox.lineage, lane, finished)).collect()
+}
+
+/// See [`super::decide::comparisons`].
+pub(super) fn comparisons<'l>(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
+    let mut lists = vec![own_strays(lane, ledger).map(|stray| (stray.seq, &*stray.hash)).collect()];
+    for earlier in rows(outbox, lane, ledger) {
+        lists.push(earlier.row.last_event().filter(|(seq, _)| *seq <= earlier.end.head).into_iter().collect());
+        lists.push(earlier.pending_retries(lane).iter().rev().map(|event| (event.seq, &*event.hash)).collect());
+    }
+    lists
+}
+
+/// Compares the rows of other epochs, and those that a repair has lost track of, with the log.
+pub(super) fn inherit(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger, log: &Log) -> Inherited {
+    let mut inherited = Inherited::default();
+    if let Some(repair) = outbox.unfinished_repair() {
+        add_strays(&mut inherited, repair, lane, ledger, log);
+    }
+    for earlier in rows(outbox, lane, ledger) {
+        earlier.add_to(&mut inherited, outbox.lineage, lane, log);
+    }
+    inherited
+}
+
+impl<'a, 'l> Earlier<'a, 'l> {
+    fn new(row: &'l Row, lineage: &'a Lineage, lane: &Lane<'_>, finished: i64) -> Option<Self> {
+        let end = lineage.end_of(row.epoch)?;
+        // A destination that was rewound or forgotten since is meant to get events again.
+        let counts = match end.generation.map(|last| last.min(row.generation)) {
+            Some(generation) => generation == lane.generation || lane.former(generation).is_some(),
+            None => lane.restarts == 0,
+        };
+        let is_foreign = end.generation.is_none_or(|generation| row.generation > generation);
+        // Without an order, an event that gets another position also gets another lane.
+        let is_any_lane = is_foreign || lane.ordering == Ordering::None;
+        let place = place(lane, row).filter(|_| !is_foreign);
+        if !counts || (place.is_none() && !is_any_lane) {
+            return None;
+        }
+        let unknown_after = row.signature.filter(|signature| !lineage.knows(signature)).map(|signature| signature.head);
+        let is_unknown = is_foreign || row.epoch > end.epoch || unknown_after.is_some();
+        let known = if is_unknown { LaneEnd::default() } else { known(row, end) };
+        let (fork, forgotten) =
+            (lineage.fork(row.epoch, row.gaps.term()), if row.forgotten > finished { row.forgotten } else { 0 });
+        Some(Self { row, end, fork, place, is_foreign, is_any_lane, unknown_after, known, forgotten })
+    }
+
+    /// What it has applied out of order at the positions of the lane's pending events.
+    fn pending_retries(&self, lane: &Lane<'_>) -> &'l [Retried] {
+        let up_to = |last: i64| self.row.retried.partition_point(|event| event.seq <= last);
+        self.row.retried.get(up_to(lane.settled)..up_to(self.end.head)).unwrap_or_default()
+    }
+
+    fn unproven(&self, positions: SeqRanges) -> Unproven {
+        Unproven::new(Span { place: self.place.clone(), positions }, self.end.at)
+    }
+
+    fn add_to(&self, inherited: &mut Inherited, lineage: &Lineage, lane: &Lane<'_>, log: &Log) {
+        let (row, end, known, seq) = (self.row, self.end, self.known, self.row.mark.watermark());
+        inherited.head = inherited.head.max(Seq(end.head));
+        inherited.hashes.extend(row.named_events().map(|(_, hash)| hash.to_owned()));
+
+        let logged = if seq > end.head { Some(false) } else { log.agrees(seq, &row.mark.last_hash) };
+        let is_pruned = logged.is_none() && (seq <= known.reached || self.fork.is_some_and(|fork| seq <= fork.head));
+        let is_ours = !self.is_foreign && (logged == Some(true) || is_pruned);
+        let is_ahead = (seq > known.reached && !is_ours) || self.forgotten > end.head;
+        if is_ahead {
+            self.doubt_all(inherited, lineage);
+        } else if self.place.is_some() || self.is_foreign {
+            let mut positions = row.gaps.not_passed(known.reached, seq);
+            insert_span(&mut positions, known.settled + 1, self.forgotten);
+            inherited.doubt(self.unproven(positions));
+            self.doubt_retries_of_0_1_1(inherited);
+        }
+
+        let Some((split, index)) = self.place.clone() else { return };
+        let proven =
+            if is_ours { seq } else { self.fork.map(|fork| fork.head).filter(|head| *head < seq).unwrap_or(0) };
+        // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
+        let unknown = self.unproven(row.gaps.unknown(known.settled, proven));
+        inherited.doubt(Unproven { order: Some(DeliveryOrder::InOrder), is_ahead, ..unknown });
+        let positions = row.gaps.applied(lineage.filter_changed_at.0, proven);
+        inherited.in_order.push(Span { place: self.place.clone(), positions });
+        if !is_pruned {
+            let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
+            marks.push(Seq(proven));
+            holes.push(complement(&row.gaps.applied(0, proven), 0, seq - 1));
+            inherited.lanes.push(FormerLanes::new(split, marks).with_gaps(holes));
+        }
+        let retries = self.pending_retries(lane);
+        let shared =
+            retries.iter().rposition(|event| event.seq <= proven || log.agrees(event.seq, &event.hash) == Some(true));
+        inherited.is_unrecorded |= seq > known.reached.min(lane.settled) || shared.is_some();
+        inherited.events.extend(retries.iter().take(shared.map_or(0, |last| last + 1)).map(|event| Seq(event.seq)));
+    }
+
+    /// The row has applied events that the log lacks, so its watermark proves nothing.
+    fn doubt_all(&self, inherited: &mut Inherited, lineage: &Lineage) {
+        // A file's events keep their positions. Those of a server's intake do not.
+        let last = if lineage.forks.is_empty() { self.row.mark.watermark().max(self.forgotten) } else { self.end.head };
+        // Once the shared events are settled, none of them can be waiting at a later position.
+        let last = self.unknown_after.filter(|shared| *shared <= settled_by_all(self.end)).unwrap_or(last);
+        let positions = span(1, self.fork.map_or(last, |fork| fork.with_intake).min(self.end.head));
+        let span = Span { place: self.place.clone().filter(|_| !self.is_any_lane), positions };
+        inherited.doubt(Unproven { is_ahead: true, ..Unproven::new(span, self.end.at) });
+    }
+
+    /// Version 0.1.1 deletes the record of a retry after a day, and leaves no sign of that.
+    fn doubt_retries_of_0_1_1(&self, inherited: &mut Inherited) {
+        let day_before = self.end.at.0 - REMEMBER_MS;
+        if self.known.saved_at.is_some_and(|at| at < day_before) {
+            let last = self.row.gaps.end_of_0_1_1(self.row.mark.watermark()).min(self.end.head);
+            let unproven = self.unproven(span(self.known.settled + 1, last));
+            inherited.doubt(Unproven { created_until: Some(Millis(day_before)), ..unproven });
+        }
+    }
+}
+
+fn settled_by_all(end: &EpochEnd) -> i64 {
+    end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0)
+}
+
+fn known(row: &Row, end: &EpochEnd) -> LaneEnd {
+    let is_last = (row.epoch, Some(row.generation)) == (end.epoch, end.generation);
+    let lane = end.lanes.get(row.lane as usize).filter(|_| is_last);
+    // Any other row had stopped moving in the outbox's own history.
+    lane.copied().unwrap_or(LaneEnd {
+        settled: settled_by_all(end),
+        reached: row.mark.watermark(),
+        ..LaneEnd::default()
+    })
+}
+
+fn place(lane: &Lane<'_>, row: &Row) -> Option<Place> {
+    if row.generation == lane.generation {
+        return ((row.lane, row.lanes) == (lane.index, Some(lane.count))).then(|| (Split::from(1), 0));
+    }
+    let split = &lane.former(row.generation)?.split;
+    (row.lane < split.lanes && row.lanes == Some(split.lanes)).then(|| (split.clone(), row.lane as usize))
+}
+
+impl Outbox<'_> {
+    /// The last repair, unless the lane is past it or is meant to get events again.
+    #[must_use]
+    pub fn unfinished_repair(&self) -> Option<Repair> {
+        let Scope::Lane(lane) = &self.scope else { return None };
+        self.lineage
+            .repair
+            .filter(|repair| lane.settled < repair.head && lane.former.iter().all(|former| former.counts))
+    }
+}
+
+fn own_strays<'l>(lane: &Lane<'_>, ledger: &'l Ledger) -> impl Iterator<Item = &'l Stray> + use<'l> {
+    let (split, index) = ((lane.generation, i64::from(lane.count)), i64::from(lane.index));
+    ledger.strays.iter().filter(move |stray| (stray.generation, stray.lanes) != split || stray.lane == index)
+}
+
+/// Only a hash proves anything here, because the repair may have lost the filters and lanes under which a watermark moved.
+fn add_strays(inherited: &mut Inherited, repair: Repair, lane: &Lane<'_>, ledger: &Ledger, log: &Log) {
+    inherited.head = inherited.head.max(Seq(repair.head));
+    inherited.hashes.extend(ledger.strays.iter().map(|stray| stray.hash.clone()));
+    let Some(last) = own_strays(lane, ledger).find(|stray| log.agrees(stray.seq, &stray.hash) == Some(true)) else {
+        return;
+    };
+    inherited.is_unrecorded = true;
+    // An event that was already blocked has been applied only if the ledger has its hash.
+    for (order, first) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, repair.cursor + 1)] {
+        let unproven = Unproven::new(Span { place: None, positions: span(first, last.seq) }, repair.at);
+        inherited.doubt(Unproven { order: Some(order), ..unproven });
+    }
+}

@@ -1,0 +1,89 @@
+//! Reads the evidence that [`super::decide`] needs.
+//!
+//! Invariant: nothing is written, in the outbox or at the destination.
+
+use litepost_core::{Seq, Unavailable, UnavailableKind};
+use litepost_store::{Snapshot, StoreError, clock, operations};
+
+use super::decide::{comparisons, rows_with_unknown_progress};
+use super::ledger::{Ledger, Row};
+use super::outbox::{Log, Outbox, Scope};
+use crate::sink::{LedgerOf, SinkContext, SinkFactory};
+
+/// Asks a destination for its ledger, on a connection of its own; `None` if it keeps none. See [`SinkFactory::whole_ledger`] for
+/// `with_events`.
+pub async fn read_ledger(
+    factory: &dyn SinkFactory,
+    who: &LedgerOf,
+    outbox: &Outbox<'_>,
+    with_events: bool,
+) -> Result<Option<Ledger>, Unavailable> {
+    let earlier = outbox.carried_over.map(|earlier| earlier.epoch);
+    let Some(mut ledger) = factory.whole_ledger(who, with_events).await? else {
+        return read_custom(factory, who, earlier).await;
+    };
+    let has_earlier = |ledger: &Ledger| ledger.rows.iter().any(|row| Some(row.epoch) <= earlier);
+    let mut may_be_restored = ledger.rows.is_empty();
+    for former in &outbox.lineage.former_names {
+        if !may_be_restored && (earlier.is_none() || ledger.is_known || has_earlier(&ledger)) {
+            break;
+        }
+        let old = LedgerOf { destination: former.name.clone(), ..who.clone() };
+        let old = factory.whole_ledger(&old, with_events).await?.unwrap_or_default();
+        ledger.is_known |= has_earlier(&old);
+        if may_be_restored && !old.rows.is_empty() {
+            (ledger.former_name, may_be_restored) = (Some(former.clone()), false);
+            // Rows under a name that is in use may be another destination's.
+            if !former.is_reused {
+                ledger.rows = old.rows;
+            }
+        }
+    }
+    Ok(Some(ledger))
+}
+
+/// A destination that only answers [`SinkFactory::ledger`].
+async fn read_custom(
+    factory: &dyn SinkFactory,
+    who: &LedgerOf,
+    earlier: Option<i64>,
+) -> Result<Option<Ledger>, Unavailable> {
+    let mut rows = Vec::new();
+    for epoch in earlier.into_iter().chain([who.epoch]) {
+        let Some(found) = factory.ledger(&LedgerOf { epoch, ..who.clone() }).await? else { return Ok(None) };
+        rows.extend(found.into_iter().map(|row| Row::of_custom(epoch, row)));
+    }
+    Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
+}
+
+/// For a command: reads every event that the ledger names in the present epoch, and those of all watermarks.
+pub fn read_log(snapshot: &dyn Snapshot, outbox: &Outbox<'_>, ledger: &Ledger) -> Result<Log, StoreError> {
+    let mut log = Log::new(Some(operations::head(snapshot)?), clock::wall());
+    log.may_be_forked = snapshot.has_failed_over()?;
+    for (seq, _) in
+        comparisons(outbox, ledger).into_iter().flatten().chain(ledger.rows.iter().filter_map(Row::last_event))
+    {
+        log.insert(seq, snapshot.event(Seq(seq))?.as_deref());
+    }
+    Ok(log)
+}
+
+/// For a lane that connects.
+pub(super) async fn peek_log(who: &SinkContext, outbox: &Outbox<'_>, ledger: &Ledger) -> Result<Log, Unavailable> {
+    let unreadable = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
+    let mut log = Log::new(who.log.head().await.transpose().map_err(unreadable)?, clock::wall());
+    for candidates in comparisons(outbox, ledger) {
+        for (seq, hash) in candidates {
+            log.insert(seq, who.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
+            if log.agrees(seq, hash) == Some(true) {
+                break;
+            }
+        }
+    }
+    if let Scope::Lane(lane) = &outbox.scope
+        && !rows_with_unknown_progress(outbox, lane, ledger).is_empty()
+    {
+        log.cursor = Some(who.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor()));
+    }
+    Ok(log)
+}

@@ -1,0 +1,174 @@
+//! What a destination knows about one outbox.
+
+use litepost_store::lineage::{FormerName, Signature, Watermark};
+use litepost_store::out_of_order::Stamp;
+
+use super::gaps::Gaps;
+use super::stored::Retried;
+use crate::sink::LedgerRow;
+
+/// A lane's position and fence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// The last position that was applied in order. A new row starts at the lane's settled position.
+    pub seq: i64,
+    /// The newest fencing token.
+    pub token: i64,
+    /// The [`super::hash`] of the event at `seq`; empty in a new row.
+    pub last_hash: String,
+    /// Changes with every claim, and when a copy of the outbox connects. Each transaction requires it to be as it was left.
+    pub updated_at: i64,
+}
+
+impl Mark {
+    /// `seq`, or 0 if the row has applied nothing in order.
+    #[must_use]
+    pub fn watermark(&self) -> i64 {
+        if self.last_hash.is_empty() { 0 } else { self.seq }
+    }
+}
+
+/// What a ledger holds for one epoch, lane assignment and lane.
+#[derive(Clone, Debug, Default)]
+pub struct Row {
+    /// The outbox's epoch.
+    pub epoch: i64,
+    /// The lane assignment.
+    pub generation: i64,
+    /// The lane.
+    pub lane: u32,
+    /// Its position.
+    pub mark: Mark,
+    /// The number of lanes, if the destination tells.
+    pub(super) lanes: Option<u32>,
+    /// Ascending by position.
+    pub(super) retried: Vec<Retried>,
+    /// Entries of `retried` were deleted up to here.
+    pub(super) forgotten: i64,
+    pub(super) gaps: Gaps,
+    pub(super) signature: Option<Signature>,
+    pub(super) stamp: Option<i64>,
+    pub(super) recoveries: Vec<i64>,
+}
+
+impl Row {
+    /// A row of which only the position is known.
+    #[must_use]
+    pub fn new(epoch: i64, generation: i64, lane: u32, mark: Mark) -> Self {
+        Self { epoch, generation, lane, mark, ..Self::default() }
+    }
+
+    pub(super) fn of_custom(epoch: i64, row: LedgerRow) -> Self {
+        let mark = Mark { seq: row.seq, token: row.token, last_hash: row.hash, updated_at: 0 };
+        let mut retried: Vec<_> = row.events.into_iter().map(|(seq, hash)| Retried { seq, hash, stamp: 0 }).collect();
+        retried.sort_unstable_by_key(|event| event.seq);
+        Self { retried, ..Self::new(epoch, row.generation, row.lane, mark) }
+    }
+
+    /// Its newest transaction out of log order.
+    pub(super) fn stamp(&self) -> Stamp {
+        let at = self.stamp.unwrap_or(if self.mark.is_moved_by_0_1_1() { Stamp::UNSTAMPED } else { 0 });
+        Stamp { epoch: self.epoch, generation: self.generation, lane: self.lane, at }
+    }
+
+    /// The position and hash of the watermark's event.
+    pub(super) fn last_event(&self) -> Option<(i64, &str)> {
+        (self.mark.watermark() > 0).then_some((self.mark.seq, &self.mark.last_hash))
+    }
+
+    /// The positions and hashes of the events that it names: the watermark's, then those out of log order, newest first.
+    pub(super) fn named_events(&self) -> impl Iterator<Item = (i64, &str)> {
+        self.last_event().into_iter().chain(self.retried.iter().rev().map(|event| (event.seq, &*event.hash)))
+    }
+
+    /// The highest position of an event that it has applied out of log order, or 0.
+    pub(super) fn last_retried(&self) -> i64 {
+        self.retried.last().map_or(0, |event| event.seq)
+    }
+}
+
+/// An event in a ledger row that a repaired outbox no longer knows as its own.
+#[derive(Clone, Debug)]
+pub struct Stray {
+    /// Its position.
+    pub seq: i64,
+    /// Its [`super::hash`].
+    pub hash: String,
+    /// The row's lane assignment.
+    pub generation: i64,
+    /// The row's lane.
+    pub lane: i64,
+    /// The row's number of lanes.
+    pub lanes: i64,
+}
+
+/// The rows of one destination, in all epochs.
+#[derive(Clone, Debug, Default)]
+pub struct Ledger {
+    /// Sorted by epoch, lane assignment and lane.
+    pub rows: Vec<Row>,
+    /// Descending by position.
+    pub strays: Vec<Stray>,
+    /// Whether the destination keeps no stamps, and may have rows of further epochs.
+    pub is_partial: bool,
+    /// Whether anything but its rows shows that the outbox delivered to this database in an earlier epoch.
+    pub is_known: bool,
+    /// Set if the rows are not under the present name, because the ledger was restored to before a rename.
+    pub former_name: Option<FormerName>,
+}
+
+impl Ledger {
+    /// A ledger with these rows.
+    #[must_use]
+    pub fn new(mut rows: Vec<Row>) -> Self {
+        rows.sort_unstable_by_key(|row| (row.epoch, row.generation, row.lane));
+        Self { rows, ..Self::default() }
+    }
+
+    /// The row of one lane.
+    #[must_use]
+    pub fn row(&self, epoch: i64, generation: i64, lane: u32) -> Option<&Row> {
+        self.rows.iter().find(|row| (row.epoch, row.generation, row.lane) == (epoch, generation, lane))
+    }
+
+    pub(super) fn of_epoch(&self, epoch: i64) -> impl DoubleEndedIterator<Item = &Row> + Clone {
+        self.rows.iter().filter(move |row| row.epoch == epoch)
+    }
+
+    /// The answer to [`crate::sink::SinkFactory::ledger`].
+    #[must_use]
+    pub fn summary(&self, epoch: i64) -> Vec<LedgerRow> {
+        let summary = |row: &Row| LedgerRow {
+            generation: row.generation,
+            lane: row.lane,
+            seq: row.mark.seq,
+            token: row.mark.token,
+            hash: row.mark.last_hash.clone(),
+            events: row.retried.iter().map(|event| (event.seq, event.hash.clone())).collect(),
+        };
+        self.of_epoch(epoch).map(summary).collect()
+    }
+
+    /// The watermarks of the newest epoch, in order.
+    #[must_use]
+    pub fn watermarks(&self) -> Vec<Watermark> {
+        let rows = self.of_epoch(self.rows.last().map_or(0, |row| row.epoch));
+        rows.map(|row| (row.generation, row.lane, row.mark.seq, row.mark.last_hash.clone())).collect()
+    }
+
+    pub(super) fn stamps(&self) -> Vec<Stamp> {
+        self.rows.iter().map(Row::stamp).collect()
+    }
+
+    /// The adoptions from `epoch` on. Version 0.1.1 did not sign, so a later epoch without a signature counts as shared up to what
+    /// it applied.
+    pub(super) fn signatures(&self, epoch: i64) -> Vec<Signature> {
+        let signed: Vec<_> =
+            self.rows.iter().filter(|row| row.epoch >= epoch).filter_map(|row| row.signature).collect();
+        let unsigned =
+            self.rows.iter().filter(|row| row.epoch > epoch && signed.iter().all(|one| one.epoch != row.epoch));
+        let unsigned =
+            unsigned.map(|row| Signature::unrecorded(row.epoch, row.mark.watermark().max(row.last_retried())));
+        signed.iter().copied().chain(unsigned.filter(|signature| signature.head > 0)).collect()
+    }
+}

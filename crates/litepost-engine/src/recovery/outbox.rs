@@ -1,0 +1,172 @@
+//! What an outbox knows about one destination.
+
+use std::collections::HashMap;
+
+use litepost_core::{Event, Millis, Ordering, Seq};
+use litepost_store::lanes::FormerSplit;
+use litepost_store::ledger::{CarriedOver, LaneHistory};
+use litepost_store::lineage::Lineage;
+use litepost_store::out_of_order::Record;
+
+use super::hash;
+use super::ledger::Row;
+use super::stored::Entry;
+use crate::sink::SinkContext;
+
+/// The outbox's side of the evidence.
+#[derive(Clone, Debug)]
+pub struct Outbox<'a> {
+    /// Its epoch.
+    pub epoch: i64,
+    /// Its adoptions and failovers.
+    pub lineage: &'a Lineage,
+    /// The lane, lane assignment and position of what the destination has confirmed in this epoch.
+    pub confirmed: Vec<(u32, i64, Seq)>,
+    /// What it confirmed in an earlier epoch, if that is still to be checked.
+    pub carried_over: Option<&'a CarriedOver>,
+    /// Its transactions out of log order; `None` if they were not read.
+    pub out_of_order: Option<&'a Record>,
+    /// Who is asking.
+    pub scope: Scope<'a>,
+}
+
+/// The lanes that a verdict is about.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope<'a> {
+    /// One lane, for the relay that holds it.
+    Lane(Lane<'a>),
+    /// All lanes, for a command.
+    Destination {
+        /// The present and earlier lanes.
+        history: &'a LaneHistory,
+        /// The lowest settled position, and its lane.
+        slowest: (Seq, u32),
+    },
+}
+
+/// A lane that a relay holds. The fields are those of [`SinkContext`].
+#[derive(Clone, Copy, Debug)]
+pub struct Lane<'a> {
+    pub(super) index: u32,
+    pub(super) count: u32,
+    pub(super) generation: i64,
+    pub(super) former: &'a [FormerSplit],
+    pub(super) ordering: Ordering,
+    pub(super) restarts: i64,
+    pub(super) token: i64,
+    pub(super) settled: i64,
+    pub(super) confirmed: i64,
+}
+
+impl<'a> Lane<'a> {
+    /// The earlier lane assignment with this number, unless a rewind has invalidated it.
+    pub(super) fn former(&self, generation: i64) -> Option<&'a FormerSplit> {
+        self.former.iter().find(|former| former.counts && former.generation == generation)
+    }
+
+    /// Whether `row` is this lane's, in any epoch.
+    pub(super) fn owns(&self, row: &Row) -> bool {
+        (row.generation, row.lane) == (self.generation, self.index)
+    }
+}
+
+impl<'a> Outbox<'a> {
+    /// What the relay knows when a lane connects.
+    #[must_use]
+    pub fn of_lane(who: &'a SinkContext) -> Self {
+        let lane = Lane {
+            index: who.lane.index,
+            count: who.lane.count,
+            generation: who.generation,
+            former: &who.former,
+            ordering: who.ordering,
+            restarts: who.restarts(),
+            token: who.token,
+            settled: who.acked,
+            confirmed: who.confirmed,
+        };
+        Self::new(who.epoch, who.lineage(), lane)
+    }
+
+    pub(super) fn new(epoch: i64, lineage: &'a Lineage, lane: Lane<'a>) -> Self {
+        let former = lane.former.iter().filter(|former| former.counts);
+        let former =
+            former.flat_map(|former| (0..).zip(&former.reached).map(|(at, seq)| (at, former.generation, *seq)));
+        let confirmed = [(lane.index, lane.generation, Seq(lane.confirmed))].into_iter().chain(former).collect();
+        Self { epoch, lineage, confirmed, carried_over: None, out_of_order: None, scope: Scope::Lane(lane) }
+    }
+
+    /// What a command knows. See [`Scope::Destination`].
+    #[must_use]
+    pub fn of_destination(epoch: i64, lineage: &'a Lineage, history: &'a LaneHistory, slowest: (Seq, u32)) -> Self {
+        let (confirmed, carried_over) = (history.confirmed(), history.carried_over());
+        Self {
+            epoch,
+            lineage,
+            confirmed,
+            carried_over,
+            out_of_order: None,
+            scope: Scope::Destination { history, slowest },
+        }
+    }
+
+    /// The lowest settled position, and its lane.
+    pub(super) fn slowest(&self) -> (i64, u32) {
+        match self.scope {
+            Scope::Lane(lane) => (lane.settled, lane.index),
+            Scope::Destination { slowest: (settled, lane), .. } => (settled.0, lane),
+        }
+    }
+
+    /// The position up to which no event is pending or a dead letter, if the log was longer when the epoch began. Only then do
+    /// the rows of other epochs matter.
+    #[must_use]
+    pub fn inherits_after(&self) -> Option<i64> {
+        let (settled, _) = self.slowest();
+        let finished = self.lineage.first_dead.map_or(settled, |dead| settled.min(dead.0 - 1));
+        self.lineage.ends.last().is_some_and(|end| end.head > finished).then_some(finished)
+    }
+
+    /// What a lane must add to its `row` before it applies anything: the adoption that began the epoch, and the last recovery.
+    #[must_use]
+    pub fn missing_entries(&self, row: &Row) -> Vec<Entry> {
+        let signature = self.lineage.signature(self.epoch).filter(|_| row.signature.is_none());
+        let recovery = self.lineage.recoveries.last().copied().filter(|at| !row.recoveries.contains(at));
+        signature.map(Entry::Signature).into_iter().chain(recovery.map(Entry::Recovery)).collect()
+    }
+}
+
+/// What was read from the outbox because of the ledger.
+#[derive(Clone, Debug, Default)]
+pub struct Log {
+    /// When it was read.
+    pub(super) read_at: Millis,
+    /// The newest position, if it is known.
+    pub(super) head: Option<i64>,
+    /// The lane's saved cursor, if the ledger has positions whose fate it cannot tell.
+    pub(super) cursor: Option<Seq>,
+    /// Whether any unconfirmed position may have been given to another event by a failover.
+    pub(super) may_be_forked: bool,
+    /// `None` for an event that the log lacks.
+    hashes: HashMap<i64, Option<String>>,
+}
+
+impl Log {
+    pub(super) fn new(head: Option<Seq>, read_at: Millis) -> Self {
+        Self { head: head.map(|head| head.0), read_at, ..Self::default() }
+    }
+
+    pub(super) fn insert(&mut self, seq: i64, event: Option<&Event>) {
+        self.hashes.insert(seq, event.map(hash));
+    }
+
+    /// Whether the event at `seq` has this hash; `None` if it is pruned, or was not read.
+    pub(super) fn agrees(&self, seq: i64, hash: &str) -> Option<bool> {
+        Some(self.hashes.get(&seq)?.as_ref()? == hash)
+    }
+
+    /// Whether the event at `seq` was looked for in vain.
+    pub(super) fn lacks(&self, seq: i64) -> bool {
+        self.hashes.get(&seq).is_some_and(Option::is_none)
+    }
+}

@@ -1,0 +1,264 @@
+//! What a connected lane has applied, and what its next transaction changes in the ledger.
+//!
+//! Invariants: what is known as applied is never sent again, and nothing is known as applied whose event is another one now. A stamp
+//! commits with its events, and only grows.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split};
+use litepost_store::lineage::term_of;
+use litepost_store::out_of_order::{self, Stamp};
+
+use super::conflict::Conflict;
+use super::decide::judged_rows;
+use super::gaps::{Gap, Gaps};
+use super::hash;
+use super::inherited::{Inherited, Span};
+use super::ledger::{Ledger, Mark, Row};
+use super::outbox::{Lane, Outbox};
+use super::stored::{Entry, Retried};
+
+/// The state of a connected lane.
+#[derive(Clone, Debug, Default)]
+pub struct Progress {
+    mark: Mark,
+    /// Applied out of order, with their hashes; by lanes of earlier assignments too.
+    retried: HashMap<i64, String>,
+    /// How far the lanes of earlier assignments are.
+    former: Vec<FormerLanes>,
+    gaps: Gaps,
+    /// See [`Gaps::passed`].
+    passed: SeqRanges,
+    pub(super) inherited: Arc<Inherited>,
+    /// Of the last transaction out of log order, or 0.
+    stamp: Option<Stamp>,
+    /// Whether the ledger has work that the outbox has no record of: that of version 0.1.1, or of an epoch that went on after
+    /// the outbox's backup. A ledger from before then may lack any of it, so the lane stamps an empty transaction.
+    pub(super) is_unrecorded: bool,
+    /// The stamp of the empty transaction that must come next.
+    pub(super) due_stamp: Option<i64>,
+    /// The transactions out of log order that the ledger has and the outbox may lack.
+    pub(super) transactions: Vec<out_of_order::Applied>,
+}
+
+/// What a transaction changes in the ledger.
+#[derive(Clone, Debug)]
+pub enum Change {
+    /// Events are applied in order.
+    Advance {
+        /// The lane's row afterwards.
+        mark: Mark,
+        /// What the watermark passes.
+        gaps: Vec<Gap>,
+    },
+    /// Events are applied out of order.
+    Retry {
+        /// Identifies the transaction.
+        stamp: i64,
+        /// Its events.
+        events: Vec<Retried>,
+    },
+    /// The row is only locked.
+    Hold,
+}
+
+impl Change {
+    /// The entries that it adds. A stamp replaces the one before.
+    #[must_use]
+    pub fn entries(&self) -> Vec<Entry> {
+        match self {
+            Self::Advance { gaps, .. } => gaps.iter().copied().map(Entry::Gap).collect(),
+            Self::Retry { stamp, events } => {
+                [Entry::Stamp(*stamp)].into_iter().chain(events.iter().cloned().map(Entry::Event)).collect()
+            }
+            Self::Hold => Vec::new(),
+        }
+    }
+}
+
+impl Progress {
+    pub(super) fn new(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Self {
+        let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
+        let rows = judged_rows(outbox, ledger);
+        let retried = rows.clone().rev().flat_map(|row| &row.retried).map(|event| (event.seq, event.hash.clone()));
+        let stamp = Stamp { at: own.stamp().at.max(0), ..own.stamp() };
+        let is_unstamped = |event: &Retried| stamp.at == 0 || event.stamp > stamp.at;
+        Self {
+            mark: own.mark.clone(),
+            retried: retried.collect(),
+            former: former_lanes(outbox, lane, ledger),
+            gaps: own.gaps.clone(),
+            passed: own.gaps.passed(lane.settled),
+            stamp: Some(stamp),
+            is_unrecorded: (own.mark.is_moved_by_0_1_1() && stamp.at <= own.mark.updated_at)
+                || own.retried.iter().any(is_unstamped),
+            transactions: transactions(rows),
+            ..Self::default()
+        }
+    }
+
+    /// Adds what other epochs have applied. `cursor` is the outbox's, which has accepted the events whose fate is unknown.
+    pub(super) fn inherit(
+        &mut self,
+        outbox: &Outbox<'_>,
+        ledger: &Ledger,
+        mut inherited: Inherited,
+        cursor: Option<Seq>,
+    ) {
+        // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
+        let positions = self.gaps.applied(outbox.lineage.filter_changed_at.0, self.mark.seq);
+        inherited.in_order.push(Span { place: None, positions });
+        if outbox.lineage.failed_over_in(outbox.epoch) {
+            let retried = judged_rows(outbox, ledger).flat_map(|row| &row.retried);
+            inherited.hashes.extend(retried.map(|event| event.hash.clone()));
+        }
+        self.is_unrecorded |= inherited.is_unrecorded && self.stamp.is_none_or(|stamp| stamp.at == 0);
+        self.inherited = Arc::new(inherited);
+        if let Some(cursor) = cursor {
+            self.gaps.accept(cursor);
+        }
+    }
+
+    /// The lane's row, as the last transaction has left it.
+    #[must_use]
+    pub fn mark(&self) -> &Mark {
+        &self.mark
+    }
+
+    /// Whether the lane must first commit a transaction out of order that has no events.
+    #[must_use]
+    pub fn needs_stamp(&self) -> bool {
+        self.due_stamp.is_some()
+    }
+
+    /// Whether this connection has written a gap.
+    #[must_use]
+    pub fn has_written_gaps(&self) -> bool {
+        self.gaps.has_written
+    }
+
+    /// What is applied, without the hashes.
+    #[must_use]
+    pub fn remembered(&self) -> Applied {
+        // `in_order` cannot have gaps.
+        let (in_order, with_gaps) = match Seq(self.mark.seq) {
+            mark if self.passed.is_empty() => (mark, None),
+            mark => {
+                (Seq::ZERO, Some(FormerLanes::new(Split::from(1), vec![mark]).with_gaps(vec![self.passed.clone()])))
+            }
+        };
+        Applied {
+            in_order,
+            one_by_one: self.retried.keys().copied().map(Seq).chain(self.inherited.events.iter().copied()).collect(),
+            former: self.former.iter().chain(&self.inherited.lanes).cloned().chain(with_gaps).collect(),
+        }
+    }
+
+    /// Whether the destination has applied this event already.
+    pub fn has_applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, Conflict> {
+        let (seq, in_order) = (event.seq.0, order == DeliveryOrder::InOrder);
+        let last = (in_order && seq == self.mark.watermark()).then_some(&self.mark.last_hash);
+        match self.retried.get(&seq).or(last) {
+            Some(applied) if *applied != hash(event) => {
+                Err(Conflict::AnotherEvent { lane: self.stamp.map_or(0, |stamp| stamp.lane), seq })
+            }
+            Some(_) => Ok(true),
+            None if self.inherited.has_applied(event, order) => Ok(true),
+            None if !in_order => Ok(false),
+            None if self.former.iter().any(|lanes| lanes.covers(event)) => Ok(true),
+            None if self.passed.contains(event.seq) => Err(Conflict::Passed { seq }),
+            // Below the watermark everything else that is in order was applied: the log was compared at connect.
+            None => Ok(seq <= self.mark.seq),
+        }
+    }
+
+    /// The transaction that applies `events` at the time `now`. `passed` is [`crate::sink::SinkContext::passed`].
+    #[must_use]
+    pub fn change(&self, events: &[&EventRef], order: DeliveryOrder, passed: &SeqRanges, now: i64) -> Change {
+        if order == DeliveryOrder::InOrder && !events.is_empty() {
+            return advance(&self.mark, events, self.gaps_before(events, passed), now);
+        }
+        let stamp = self.due_stamp.unwrap_or(now).max(self.stamp.map_or(0, |stamp| stamp.at) + 1);
+        Change::Retry {
+            stamp,
+            events: events.iter().map(|event| Retried { seq: event.seq.0, hash: hash(event), stamp }).collect(),
+        }
+    }
+
+    /// Consecutive transactions of `size` events in order; `None` if they would leave a gap.
+    #[must_use]
+    pub fn changes(&self, events: &[&EventRef], size: usize, passed: &SeqRanges, now: i64) -> Option<Vec<Change>> {
+        let mut from = self.mark.clone();
+        let next = |events: &[&EventRef]| {
+            let change = advance(&from, events, Vec::new(), now);
+            if let Change::Advance { mark, .. } = &change {
+                from.clone_from(mark);
+            }
+            change
+        };
+        self.gaps_before(events, passed).is_empty().then(|| events.chunks(size).map(next).collect())
+    }
+
+    fn gaps_before(&self, events: &[&EventRef], passed: &SeqRanges) -> Vec<Gap> {
+        self.gaps.before(events, &self.mark, passed, term_of(self.mark.token))
+    }
+
+    /// The transaction is committed. Returns it if the outbox must record it.
+    pub fn committed(&mut self, change: Change) -> Option<out_of_order::Applied> {
+        match change {
+            Change::Advance { mark, gaps } => {
+                self.gaps.committed(&gaps);
+                self.mark = mark;
+                None
+            }
+            Change::Retry { stamp: at, events } => {
+                self.mark.updated_at += 1;
+                (self.stamp, self.due_stamp) = (self.stamp.map(|stamp| Stamp { at, ..stamp }), None);
+                let mut positions = SeqRanges::default();
+                for event in events {
+                    positions.insert(Seq(event.seq));
+                    self.retried.insert(event.seq, event.hash);
+                }
+                Some((self.stamp?, positions))
+            }
+            Change::Hold => {
+                self.mark.updated_at += 1;
+                None
+            }
+        }
+    }
+}
+
+fn advance(from: &Mark, events: &[&EventRef], gaps: Vec<Gap>, now: i64) -> Change {
+    let Some(last) = events.last() else { return Change::Hold };
+    let mark = Mark { seq: last.seq.0, token: from.token, last_hash: hash(last), updated_at: Mark::moved_at(now) };
+    Change::Advance { mark, gaps }
+}
+
+/// The watermarks of each earlier lane assignment that counts, without what they have [passed](Gaps::passed).
+fn former_lanes(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Vec<FormerLanes> {
+    let splits = lane.former.iter().filter(|former| former.counts);
+    let lanes = splits.map(|former| {
+        let rows = (0..former.split.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
+        let (marks, gaps) = rows
+            .map(|row| row.map(|row| (Seq(row.mark.seq), row.gaps.passed(lane.settled))).unwrap_or_default())
+            .unzip();
+        FormerLanes::new(former.split.clone(), marks).with_gaps(gaps)
+    });
+    lanes.collect()
+}
+
+/// The stamped transactions of `rows`, with those of their events that are not forgotten.
+fn transactions<'l>(rows: impl Iterator<Item = &'l Row>) -> Vec<out_of_order::Applied> {
+    let mut all = BTreeMap::<Stamp, SeqRanges>::new();
+    for (row, newest) in rows.map(|row| (row, row.stamp())).filter(|(_, newest)| newest.at > 0) {
+        all.entry(newest).or_default();
+        // Version 0.1.1 applies events without moving the stamp.
+        for event in row.retried.iter().filter(|event| (1..=newest.at).contains(&event.stamp)) {
+            all.entry(Stamp { at: event.stamp, ..newest }).or_default().insert(Seq(event.seq));
+        }
+    }
+    all.into_iter().collect()
+}

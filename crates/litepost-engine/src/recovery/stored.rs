@@ -1,0 +1,160 @@
+//! Decodes and encodes the rows of a ledger, as every release has written them.
+//!
+//! `litepost_ledger` has one row per epoch, lane assignment and lane. What else is known about that lane is in
+//! `litepost_ledger_event`, whose `seq` gives the kind of [`Entry`]:
+//!
+//! | `seq` | Entry | `hash` | `applied_at` |
+//! |---|---|---|---|
+//! | Positive | An event that was applied out of log order | Its hash | Its stamp; 0 if the entries before it were deleted |
+//! | 0 | The adoption that began the epoch | Its signature | The time |
+//! | Negative | A gap that ends before `-seq` | Four numbers | The time |
+//! | [`STAMP_SEQ`] | The newest stamp | The stamp | The largest integer, so that no release deletes it |
+//! | Below that | A recovery, at the time `STAMP_SEQ - seq` | Empty | The same |
+
+use std::collections::BTreeMap;
+
+use litepost_core::Value;
+use litepost_store::lineage::Signature;
+
+use super::gaps::{Gap, Gaps};
+use super::ledger::{Ledger, Mark, Row};
+
+/// The `seq` of a lane's stamp, which is below every gap.
+pub const STAMP_SEQ: i64 = -(1 << 62);
+
+/// Every release keeps an event's entry and a gap for at least this long.
+pub const REMEMBER_MS: i64 = 86_400_000;
+
+/// The least `updated_at` in microseconds. Version 0.1.1 stores milliseconds.
+const MICROSECONDS_MIN: i64 = 100_000_000_000_000;
+
+/// A row of `litepost_ledger_event`.
+#[derive(Clone, Debug)]
+pub enum Entry {
+    /// An event that was applied out of log order.
+    Event(Retried),
+    /// The adoption that began the epoch.
+    Signature(Signature),
+    /// Positions that the watermark has passed.
+    Gap(Gap),
+    /// Identifies the lane's last transaction out of log order.
+    Stamp(i64),
+    /// When an operator recovered or accepted a loss of the destination's data.
+    Recovery(i64),
+}
+
+/// An event that was applied out of log order.
+#[derive(Clone, Debug)]
+pub struct Retried {
+    /// Its position.
+    pub seq: i64,
+    /// Its [`super::hash`].
+    pub hash: String,
+    /// The stamp of its transaction; 0 if it only marks how many entries were deleted.
+    pub stamp: i64,
+}
+
+impl Entry {
+    fn read(epoch: i64, seq: i64, text: String, applied_at: i64) -> Option<Self> {
+        Some(match seq {
+            1.. => Self::Event(Retried { seq, hash: text, stamp: applied_at }),
+            0 => Self::Signature(Signature::read(epoch, &text)),
+            STAMP_SEQ => Self::Stamp(text.parse().ok()?),
+            ..STAMP_SEQ => Self::Recovery(STAMP_SEQ - seq),
+            _ => {
+                let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(0));
+                let [first, previous, term, accepted_from] = [(); 4].map(|()| numbers.next().unwrap_or(0));
+                Self::Gap(Gap { first, next: -seq, previous, term, accepted_from })
+            }
+        })
+    }
+
+    /// Its `seq`, `hash` and `applied_at`, if it is written at the time `now`.
+    #[must_use]
+    pub fn columns(&self, now: i64) -> (i64, String, i64) {
+        match self {
+            Self::Event(event) => (event.seq, event.hash.clone(), event.stamp),
+            Self::Signature(signature) => (0, signature.to_string(), now),
+            Self::Gap(Gap { first, next, previous, term, accepted_from }) => {
+                (-next, format!("{first} {previous} {term} {accepted_from}"), now)
+            }
+            Self::Stamp(stamp) => (STAMP_SEQ, stamp.to_string(), i64::MAX),
+            Self::Recovery(at) => (STAMP_SEQ - at, String::new(), i64::MAX),
+        }
+    }
+}
+
+impl Mark {
+    /// Reads `seq, last_hash, updated_at, token`.
+    #[must_use]
+    pub fn read(row: &[Value]) -> Self {
+        let number = |at: usize| integer(row.get(at));
+        Self { seq: number(0), last_hash: text(row.get(1)), updated_at: number(2), token: number(3) }
+    }
+
+    /// The `updated_at` of a watermark that moves at `now` (milliseconds).
+    pub(super) const fn moved_at(now: i64) -> i64 {
+        now.saturating_mul(1_000)
+    }
+
+    /// Whether version 0.1.1, which records no gaps and no stamps, has moved the watermark last.
+    pub(super) fn is_moved_by_0_1_1(&self) -> bool {
+        self.watermark() > 0 && self.updated_at < MICROSECONDS_MIN
+    }
+}
+
+impl Ledger {
+    /// Reads rows of `litepost_ledger` as `epoch, generation, lane, lanes, seq, last_hash, updated_at, token`, and those of
+    /// `litepost_ledger_event` as `epoch, generation, lane, -1, seq, hash, applied_at`.
+    #[must_use]
+    pub fn read(stored: &[Vec<Value>]) -> Self {
+        let key = |row: &[Value]| [0, 1, 2].map(|at| integer(row.get(at)));
+        let (marks, entries): (Vec<_>, Vec<_>) = stored.iter().partition(|row| integer(row.get(3)) >= 0);
+        let mut by_lane = BTreeMap::<_, Vec<Entry>>::new();
+        for row in entries {
+            let entry = Entry::read(integer(row.first()), integer(row.get(4)), text(row.get(5)), integer(row.get(6)));
+            by_lane.entry(key(row)).or_default().extend(entry);
+        }
+        let rows = marks.into_iter().map(|row| read_row(row, by_lane.remove(&key(row)).unwrap_or_default()));
+        Self::new(rows.collect())
+    }
+}
+
+fn read_row(stored: &[Value], entries: Vec<Entry>) -> Row {
+    let small = |at: usize| u32::try_from(integer(stored.get(at))).unwrap_or(u32::MAX);
+    let mark = Mark::read(stored.get(4..).unwrap_or_default());
+    let mut row =
+        Row { lanes: Some(small(3)), ..Row::new(integer(stored.first()), integer(stored.get(1)), small(2), mark) };
+    let mut gaps = Vec::new();
+    for entry in entries {
+        match entry {
+            Entry::Event(event) => row.retried.push(event),
+            Entry::Signature(signature) => row.signature = Some(signature),
+            Entry::Gap(gap) => gaps.push(gap),
+            Entry::Stamp(stamp) => row.stamp = Some(stamp),
+            Entry::Recovery(at) => row.recoveries.push(at),
+        }
+    }
+    row.retried.sort_unstable_by_key(|event| event.seq);
+    row.forgotten = row.retried.iter().rfind(|event| event.stamp == 0).map_or(0, |event| event.seq);
+    row.gaps = Gaps::new(gaps, &row.mark);
+    row
+}
+
+/// An integer of a query's answer, or 0.
+#[must_use]
+pub fn integer(value: Option<&Value>) -> i64 {
+    match value {
+        Some(Value::Integer(i)) => *i,
+        _ => 0,
+    }
+}
+
+/// A text of a query's answer, or an empty one.
+#[must_use]
+pub fn text(value: Option<&Value>) -> String {
+    match value {
+        Some(Value::Text(text)) => text.clone(),
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,88 @@
+//! Takes a lane in a SQL destination's ledger, and reads that ledger.
+//!
+//! Invariant: nothing is written to a ledger that contradicts the outbox, as far as that shows without the log.
+
+use litepost_core::{RetryHint, Unavailable, UnavailableKind};
+use litepost_engine::recovery::{self, Ledger, Outbox};
+use litepost_sql::Fault;
+use litepost_sql::ledger::{self, Guard, Statements};
+
+use super::session::{Request, Rows};
+use super::{Options, Speak, unavailable};
+use crate::clock;
+use crate::sink::{LedgerOf, SinkContext};
+
+/// Afterwards no older lease can commit.
+pub(crate) async fn claim(
+    target: &mut impl Speak,
+    who: &SinkContext,
+    options: &Options,
+) -> Result<Ledger, Unavailable> {
+    let (statements, outbox, now) = (Statements::new(who, target.dialect()), Outbox::of_lane(who), clock::wall().0);
+    let before = find_or_create(target, who, options).await?;
+    recovery::require_no_conflict(who, &before)?;
+    if before.row(who.epoch, who.generation, who.lane.index).is_none() {
+        run(target, &[statements.insert(now)?], &[]).await.map_err(unavailable)?;
+    }
+    // The claim also syncs a transaction of ours that did not wait for the disk.
+    let writes = [statements.claim()?, statements.forget(now)?].concat();
+    let mut ledger = write_and_read(target, &writes, statements.read(None)?).await?;
+    recovery::require_no_conflict(who, &ledger)?;
+
+    let own = ledger.row(who.epoch, who.generation, who.lane.index).ok_or_else(ledger::changed)?;
+    let writes = outbox.missing_entries(own).into_iter().map(|entry| statements.add(&entry, now));
+    let writes = writes.chain(outbox.inherits_after().map(|_| statements.fence_earlier_epochs()));
+    let writes = writes.collect::<Result<Vec<_>, _>>()?;
+    if !writes.is_empty() {
+        ledger = write_and_read(target, &writes, statements.read(outbox.inherits_after())?).await?;
+    }
+    if let Some(query) = statements.strays()? {
+        Statements::add_strays(&mut ledger, &target.ask(&query.sql, &query.values).await.map_err(unavailable)?);
+    }
+    Ok(ledger)
+}
+
+/// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
+pub(crate) async fn read_ledger(
+    target: &mut impl Speak,
+    who: &LedgerOf,
+    with_events: bool,
+) -> Result<Ledger, Unavailable> {
+    let query = ledger::whole(who, with_events, target.dialect())?;
+    match target.ask(&query.sql, &query.values).await {
+        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Ledger::default()),
+        rows => Ok(Ledger::read(&rows.map_err(unavailable)?)),
+    }
+}
+
+/// Reads the ledger, and creates it if a table is missing.
+async fn find_or_create(target: &mut impl Speak, who: &SinkContext, options: &Options) -> Result<Ledger, Unavailable> {
+    let query = ledger::whole(&who.ledger_of(), false, target.dialect())?;
+    let rows = match target.ask(&query.sql, &query.values).await {
+        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold && options.may_create_ledger() => {
+            target.define(ledger::schema(target.dialect())).await.map_err(unavailable)?;
+            target.ask(&query.sql, &query.values).await
+        }
+        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => {
+            let message = format!(
+                "the destination has no ledger ({}); set auto_schema = true, or run the SQL from `litepost schema --target {}`",
+                r.message, who.destination
+            );
+            return Err(Unavailable::new(UnavailableKind::Denied, message));
+        }
+        rows => rows,
+    };
+    Ok(Ledger::read(&rows.map_err(unavailable)?))
+}
+
+async fn write_and_read(target: &mut impl Speak, writes: &[Guard], query: Guard) -> Result<Ledger, Unavailable> {
+    Ok(Ledger::read(&run(target, writes, &[query]).await.map_err(unavailable)?))
+}
+
+/// Runs `writes` and then `queries`, in one round trip where the target allows. Returns the last answer.
+async fn run(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Rows, Fault> {
+    let writes = writes.iter().map(|write| Request::Execute((&write.sql, write.values.clone())));
+    let requests: Vec<_> =
+        writes.chain(queries.iter().map(|query| Request::Query((&query.sql, query.values.clone())))).collect();
+    Ok(target.ask_all(&requests).await?.pop().unwrap_or_default())
+}

@@ -1,0 +1,167 @@
+//! The statements with which a lane claims and reads its ledger. The queries answer in the form of [`Ledger::read`].
+//!
+//! Two relays can meet here, and their order of steps makes one see the other:
+//!
+//! - Of different lane assignments: each first commits its own row, then fences the rows of earlier assignments, then reads.
+//! - Of different epochs: the later one signs, then changes the rows of earlier epochs, then reads. The earlier one either sees the
+//!   signature, or its next transaction finds its row changed and it connects again.
+
+use litepost_core::{Unavailable, Value};
+use litepost_engine::recovery::{Entry, Ledger, Outbox, REMEMBER_MS, STAMP_SEQ, Stray};
+use litepost_engine::sink::{LedgerOf, SinkContext};
+
+use super::{Guard, integer, once, text};
+use crate::dialect::Dialect;
+
+pub(super) const WHO: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
+const WHOSE: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3";
+pub(super) const TOUCH: &str = "updated_at = updated_at + 1";
+
+pub(super) const INSERT_ENTRY: &str =
+    "INSERT INTO litepost_ledger_event (origin, epoch, destination, generation, lane, seq, hash, applied_at)
+     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
+
+/// Selects a destination's rows of all epochs. See [`litepost_engine::sink::SinkFactory::whole_ledger`].
+pub fn whole(who: &LedgerOf, with_events: bool, dialect: Dialect) -> Result<Guard, Unavailable> {
+    select(who, &if with_events { format!(" OR epoch = {}", who.epoch) } else { String::new() }, dialect)
+}
+
+/// The rows, with their signatures, stamps and recoveries, the events of later epochs, and the entries that `more` adds.
+fn select(who: &LedgerOf, more: &str, dialect: Dialect) -> Result<Guard, Unavailable> {
+    let sql = format!(
+        "SELECT epoch, generation, lane, lanes, seq, last_hash, updated_at, token FROM litepost_ledger \
+         WHERE origin = ?1 AND destination = ?2 \
+         UNION ALL SELECT epoch, generation, lane, -1, seq, hash, applied_at, 0 FROM litepost_ledger_event \
+         WHERE origin = ?1 AND destination = ?2 AND (seq = 0 OR seq <= {STAMP_SEQ} OR (epoch > {} AND seq > 0){more})",
+        who.epoch
+    );
+    once(&sql, &[Value::Text(who.origin.clone()), Value::Text(who.destination.clone())], dialect)
+}
+
+/// The values of [`WHO`].
+pub(super) fn key(who: &SinkContext) -> Vec<Value> {
+    vec![
+        Value::Text(who.origin.to_string()),
+        Value::Integer(who.epoch),
+        Value::Text(who.destination.to_string()),
+        Value::Integer(who.generation),
+        Value::Integer(i64::from(who.lane.index)),
+    ]
+}
+
+/// The statements of one lane. An error would be a mistake in this file.
+#[derive(Clone, Copy, Debug)]
+pub struct Statements<'a> {
+    who: &'a SinkContext,
+    dialect: Dialect,
+}
+
+impl<'a> Statements<'a> {
+    /// For `who`'s lane.
+    #[must_use]
+    pub fn new(who: &'a SinkContext, dialect: Dialect) -> Self {
+        Self { who, dialect }
+    }
+
+    /// `sql` takes the first `columns` of the lane's key, and then `more`.
+    fn with<const N: usize>(&self, sql: &str, columns: usize, more: [i64; N]) -> Result<Guard, Unavailable> {
+        let values: Vec<Value> = key(self.who).into_iter().take(columns).chain(more.map(Value::Integer)).collect();
+        once(sql, &values, self.dialect)
+    }
+
+    /// Selects the ledger with the entries of this lane and of earlier lane assignments. With `inherits_after`, it adds the gaps of other
+    /// epochs, and their events after that position.
+    pub fn read(&self, inherits_after: Option<i64>) -> Result<Guard, Unavailable> {
+        let (epoch, generation, lane) = (self.who.epoch, self.who.generation, self.who.lane.index);
+        let earlier = inherits_after.map(|after| format!(" OR (epoch <> {epoch} AND (seq < 0 OR seq > {after}))"));
+        let more = format!(
+            " OR (epoch = {epoch} AND (generation < {generation} OR (generation = {generation} AND lane = {lane}))){}",
+            earlier.unwrap_or_default()
+        );
+        select(&self.who.ledger_of(), &more, self.dialect)
+    }
+
+    /// Creates the lane's row.
+    pub fn insert(&self, now: i64) -> Result<Guard, Unavailable> {
+        let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
+            VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
+        let numbers = [self.who.lane.count.into(), self.who.acked, self.who.token, now].map(Value::Integer);
+        let values: Vec<Value> = key(self.who).into_iter().chain(numbers).chain([Value::Text(String::new())]).collect();
+        once(sql, &values, self.dialect)
+    }
+
+    /// Keeps older leases and earlier lane assignments from committing, and waits for the transactions that they have under way.
+    pub fn claim(&self) -> Result<[Guard; 2], Unavailable> {
+        let own = format!("UPDATE litepost_ledger SET token = ?6, {TOUCH} WHERE {WHO} AND token <= ?6");
+        let former = format!("UPDATE litepost_ledger SET token = ?5 WHERE {WHOSE} AND generation < ?4 AND token < ?5");
+        Ok([self.with(&own, 5, [self.who.token])?, self.with(&former, 4, [self.who.token])?])
+    }
+
+    /// Makes the relays that still deliver in an earlier epoch connect again. After a failover, it stops them.
+    pub fn fence_earlier_epochs(&self) -> Result<Guard, Unavailable> {
+        let earlier = "origin = ?1 AND epoch < ?2 AND destination = ?3";
+        if self.who.lineage().failed_over_in(self.who.epoch - 1) {
+            return self.with(
+                &format!("UPDATE litepost_ledger SET token = ?4 WHERE {earlier} AND token < ?4"),
+                3,
+                [self.who.token],
+            );
+        }
+        self.with(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {earlier}"), 3, [])
+    }
+
+    /// Adds an entry to the lane's row.
+    pub fn add(&self, entry: &Entry, now: i64) -> Result<Guard, Unavailable> {
+        once(INSERT_ENTRY, &[key(self.who), entry_values(entry, now).into()].concat(), self.dialect)
+    }
+
+    /// Deletes the entries of old, settled events, in this lane and in earlier lane assignments. The last one of each lane stays as
+    /// a marker, so that a restored outbox can tell how much is forgotten.
+    pub fn forget(&self, now: i64) -> Result<[Guard; 2], Unavailable> {
+        let old = format!(
+            "{WHOSE} AND seq > 0 AND applied_at < ?8 \
+             AND ((generation = ?4 AND lane = ?5 AND seq <= ?6) OR (generation < ?4 AND seq <= ?7))"
+        );
+        // MySQL reads the table that it changes only through a derived table.
+        let last = format!(
+            "(generation, lane, seq) IN (SELECT * FROM (SELECT generation, lane, max(seq) AS seq FROM litepost_ledger_event \
+             WHERE {old} GROUP BY generation, lane) AS newest)"
+        );
+        let values = [self.who.acked, self.who.settled_by_all, now.saturating_sub(REMEMBER_MS)];
+        let mark = format!("UPDATE litepost_ledger_event SET applied_at = 0 WHERE {old} AND applied_at > 0 AND {last}");
+        let delete = format!("DELETE FROM litepost_ledger_event WHERE {old} AND NOT ({last})");
+        Ok([self.with(&mark, 5, values)?, self.with(&delete, 5, values)?])
+    }
+
+    /// Selects what the rows that a repair has lost track of have applied at the lane's pending positions.
+    pub fn strays(&self) -> Result<Option<Guard>, Unavailable> {
+        let who = self.who;
+        let Some(repair) = Outbox::of_lane(who).unfinished_repair() else { return Ok(None) };
+        let unknown = "(l.origin <> ?1 OR l.generation < ?5) AND l.destination = ?2";
+        let sql = format!(
+            "SELECT seq, last_hash, lane, lanes, generation FROM litepost_ledger l WHERE {unknown} AND seq > ?3 AND seq <= ?4 \
+             UNION ALL SELECT e.seq, e.hash, l.lane, l.lanes, l.generation FROM litepost_ledger l JOIN litepost_ledger_event e \
+             ON e.origin = l.origin AND e.epoch = l.epoch AND e.destination = l.destination AND e.generation = l.generation \
+             AND e.lane = l.lane WHERE {unknown} AND e.seq > ?3 AND e.seq <= ?4 ORDER BY 1 DESC"
+        );
+        let first_known = who.former.iter().map(|former| former.generation).fold(who.generation, i64::min);
+        let names = [&who.origin, &who.destination].map(|name| Value::Text(name.to_string()));
+        let values: Vec<Value> =
+            names.into_iter().chain([who.acked, repair.head, first_known].map(Value::Integer)).collect();
+        once(&sql, &values, self.dialect).map(Some)
+    }
+
+    /// Adds the answer to [`Statements::strays`].
+    pub fn add_strays(ledger: &mut Ledger, rows: &[Vec<Value>]) {
+        ledger.strays.extend(rows.iter().map(|row| {
+            let [seq, lane, lanes, generation] = [0, 2, 3, 4].map(|at| integer(row.get(at)));
+            Stray { seq, hash: text(row.get(1)), generation, lane, lanes }
+        }));
+    }
+}
+
+/// The last three values of [`INSERT_ENTRY`].
+pub(super) fn entry_values(entry: &Entry, now: i64) -> [Value; 3] {
+    let (seq, text, applied_at) = entry.columns(now);
+    [Value::Integer(seq), Value::Text(text), Value::Integer(applied_at)]
+}
