@@ -243,6 +243,12 @@ pub trait SinkFactory: Send + Sync {
 /// The events that a destination may have applied before the outbox was adopted, although its ledger cannot prove it.
 #[doc(hidden)]
 pub trait Uncertain: Send + Sync {
+    /// The highest position that one of them can have.
+    fn last(&self) -> Seq;
+
+    /// Whether the ledger proves that `event` was applied before the adoption.
+    fn is_applied(&self, event: &Event, order: DeliveryOrder) -> bool;
+
     /// Whether `event` is one of them.
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool;
 

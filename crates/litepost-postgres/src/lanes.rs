@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use litepost_core::pipeline::Settlement;
 use litepost_core::{Applied, Millis, Seq, Split};
+use litepost_store::horizon::Horizon;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::Shown;
 use litepost_store::lineage::Lineage;
@@ -230,6 +231,14 @@ impl LaneWrite for Lanes {
 
     fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
         out_of_order::record(&self.db, lease, applied)
+    }
+
+    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
+        Horizon::read(&self.db, destination, lane)
+    }
+
+    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
+        horizon.save(&self.db, destination, lane)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

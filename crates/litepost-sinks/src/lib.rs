@@ -107,7 +107,7 @@ pub fn ledger_ddl(name: &str) -> Option<(&'static str, &'static str)> {
         "mysql" => Dialect::MySql(MySqlModes::default()),
         _ => return None,
     };
-    Some((ledger::schema(dialect), ledger::DROP))
+    Some((ledger::schema_with_records(dialect), ledger::DROP))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use litepost_core::pipeline::{BlockedLine, LaneState, ScheduledRows, Settlement}
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 
 use crate::StoreError;
+use crate::horizon::Horizon;
 use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use crate::lineage::Lineage;
 use crate::loss::LossReport;
@@ -180,6 +181,12 @@ pub trait LaneWrite: Send {
 
     /// Adds transactions to that record, unless the lease is lost. Those of one lane are ascending.
     fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError>;
+
+    /// See [`Horizon::read`].
+    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError>;
+
+    /// See [`Horizon::save`].
+    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError>;
 
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;

@@ -19,6 +19,8 @@ mod error;
 pub mod failpoint;
 pub mod health;
 mod holder;
+#[doc(hidden)]
+pub mod horizon;
 pub mod lanes;
 pub mod lease;
 pub mod ledger;

@@ -82,6 +82,10 @@ pub struct LaneEnd {
     pub reached: i64,
     /// When its cursor was last saved.
     pub saved_at: Option<i64>,
+    /// Its cursor. Releases up to 0.1.2 recorded neither this nor the token.
+    pub cursor: Option<i64>,
+    /// Its fencing token.
+    pub token: Option<i64>,
 }
 
 /// The end of an epoch, as far as one destination is concerned.
@@ -235,7 +239,13 @@ pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot, was_copy: b
         let settled = settled(state, &lane)?;
         let name = state_name(store, &lane.destination)?;
         let (_, ends) = destinations.entry(name).or_insert((lane.generation, Vec::new()));
-        ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0, saved_at: Some(lane.updated_at.0) });
+        ends.push(LaneEnd {
+            settled: settled.0,
+            reached: lane.reached.0,
+            saved_at: Some(lane.updated_at.0),
+            cursor: Some(lane.acked.0),
+            token: Some(lane.token),
+        });
     }
     let (epoch, head) = (read::<i64>(store, "epoch")? - 1, store.newest_position()?.0);
     let mut adoptions: Vec<Adoption> = read(store, ADOPTIONS)?;
@@ -296,10 +306,10 @@ pub fn registered_at(store: &dyn crate::Store, destination: &str) -> Result<Opti
     Ok(Some(recorded.map_or(saved_at, Millis)))
 }
 
-fn read<T: DeserializeOwned + Default>(store: &dyn RouteState, name: &str) -> Result<T, StoreError> {
+pub(crate) fn read<T: DeserializeOwned + Default>(store: &dyn RouteState, name: &str) -> Result<T, StoreError> {
     store.setting(name)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| UNREADABLE))
 }
 
-fn save(store: &dyn RouteState, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), StoreError> {
+pub(crate) fn save(store: &dyn RouteState, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), StoreError> {
     store.save_setting(name, &serde_json::to_string(value).map_err(|_| UNREADABLE)?)
 }

@@ -3,6 +3,7 @@
 mod epochs;
 mod gaps;
 mod ledger;
+mod records;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

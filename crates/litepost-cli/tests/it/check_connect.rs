@@ -43,7 +43,7 @@ fn what_a_relay_would_do_is_told_and_nothing_is_changed() {
     assert_eq!(
         at(&answer, "shop.copy"),
         [
-            "creates: the ledger: litepost_ledger, litepost_ledger_event",
+            "creates: the ledger: litepost_ledger, litepost_ledger_event, litepost_relay_applied",
             "broken: the destination has no table gone: its statements stay pending until it exists",
         ]
     );
@@ -166,7 +166,10 @@ mod system {
         postgres.psql("CREATE TABLE stock (id bigint)");
         let answer = plan(&place, 1, &[]);
         let copy = at(&answer, "shop.copy");
-        assert_eq!(copy[0], "creates: the ledger: litepost_ledger, litepost_ledger_event", "{answer:#}");
+        assert_eq!(
+            copy[0], "creates: the ledger: litepost_ledger, litepost_ledger_event, litepost_relay_applied",
+            "{answer:#}"
+        );
         let gone = |line: &&String| line.starts_with("broken: the destination has no table gone");
         assert_eq!(copy.iter().filter(|line| line.starts_with("broken")).count(), 1, "{copy:?}");
         assert!(copy.iter().any(|line| gone(&line)), "{copy:?}");

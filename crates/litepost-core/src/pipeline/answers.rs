@@ -166,7 +166,9 @@ impl Pipeline {
 
     /// Whether a dead letter for this rejection would hold the later events of its key.
     fn holds_key(&self, line: &Line, rejection: &Rejection) -> bool {
-        self.config.on_dead == OnDead::Hold
+        let is_last_in_doubt =
+            rejection.code == super::Decisions::MAY_BE_APPLIED && rejection.retry_after_ms != Some(0);
+        (self.config.on_dead == OnDead::Hold || is_last_in_doubt)
             && line.kind != LineKind::Event
             && &*rejection.code != super::Decisions::SUPERSEDED
     }

@@ -148,6 +148,11 @@ impl Decisions {
     #[doc(hidden)]
     pub const SUPERSEDED: &'static str = "superseded";
 
+    /// The error code of an event that a destination may have applied before the outbox was restored. Its dead letter holds the key,
+    /// whatever `on_dead` says, unless the rejection asks for no pause: that means that the key's next event is in doubt too.
+    #[doc(hidden)]
+    pub const MAY_BE_APPLIED: &'static str = "may_be_applied";
+
     /// Whether `event` waits until an operator resumes its topic or key.
     #[must_use]
     pub fn pauses(&self, event: &Event) -> bool {

@@ -229,6 +229,7 @@ impl<'a> LeaseSession<'a> {
             self.standing.share_passed(&mut self.pipeline);
         }
         let connection = self.slots.get_mut(delivery.slot).and_then(Option::take);
+        let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
         let factory = Arc::clone(&self.task.factory);
         let (mut context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
         let outbox = (connection.is_none() && slot::asks_what_is_settled(&*factory))

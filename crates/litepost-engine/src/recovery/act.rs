@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use litepost_core::{Seq, Stop, Unavailable};
 use litepost_store::clock;
+use litepost_store::horizon::Horizon;
 use litepost_store::lineage::FormerName;
 use litepost_store::loss::LossReport;
 
+use super::cleanup::Cleanup;
 use super::conflict::{Conflict, identity};
 use super::decide::{Verdict, decide};
-use super::gather::{peek_log, read_ledger};
+use super::gather::{peek_log, read_horizon, read_ledger};
 use super::ledger::Ledger;
 use super::outbox::Outbox;
 use super::progress::Progress;
@@ -46,14 +48,19 @@ pub fn require_no_conflict(who: &SinkContext, ledger: &Ledger) -> Result<(), Una
         .map_or(Ok(()), |conflict| Err(refuse(who, conflict)))
 }
 
-/// Compares the ledger of a claimed lane with everything that the outbox knows, and returns what the lane has applied.
-pub async fn admit(who: &SinkContext, ledger: &Ledger) -> Result<Progress, Unavailable> {
+/// Compares the ledger of a claimed lane with everything that the outbox knows. Returns what the lane has applied, and what it may
+/// delete if it keeps records for `period_ms`.
+pub async fn admit(
+    who: &SinkContext,
+    ledger: &Ledger,
+    period_ms: i64,
+) -> Result<(Progress, Option<Cleanup>), Unavailable> {
     let mut outbox = Outbox::of_lane(who);
     if !who.log.is_available() {
-        return carry_out(who, decide(&outbox, ledger, None)).await;
+        return Ok((carry_out(who, decide(&outbox, ledger, None)).await?, None));
     }
     let record = out_of_order::read(who).await?;
-    outbox.out_of_order = Some(&record);
+    (outbox.out_of_order, outbox.horizon) = (Some(&record), read_horizon(who).await?);
     let log = peek_log(who, &outbox, ledger).await?;
     let mut progress = carry_out(who, decide(&outbox, ledger, Some(&log))).await?;
     let inherited = &progress.inherited;
@@ -61,7 +68,16 @@ pub async fn admit(who: &SinkContext, ledger: &Ledger) -> Result<Progress, Unava
     let of_recovery = out_of_order::catch_up(who, &record, std::mem::take(&mut progress.transactions)).await?;
     let of_ledger = progress.is_unrecorded.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
     progress.due_stamp = of_ledger.or(of_recovery);
-    Ok(progress)
+    let cleanup = Cleanup::plan(&outbox, ledger, clock::wall().0, period_ms);
+    let is_stored = outbox.horizon == Some(cleanup.horizon) || save_horizon(who, cleanup.horizon).await;
+    Ok((progress, is_stored.then_some(cleanup)))
+}
+
+/// False if the outbox cannot be written. The lane then delivers without deleting anything.
+async fn save_horizon(who: &SinkContext, horizon: Horizon) -> bool {
+    let Some(writer) = &who.log.writer else { return false };
+    let (destination, lane) = (Arc::clone(&who.destination), who.lane.index);
+    writer.call(move |store| store.save_horizon(&destination, lane, &horizon)).await.is_ok()
 }
 
 async fn carry_out(who: &SinkContext, verdict: Verdict) -> Result<Progress, Unavailable> {

@@ -38,6 +38,8 @@ pub enum Conflict {
     AnotherEvent { lane: u32, seq: i64 },
     /// The watermark is beyond the outbox's, and the ledger cannot show which of the events between them it applied.
     UnknownProgress { watermark: i64 },
+    /// The ledger has forgotten an event at `seq`, which the outbox has never settled.
+    Forgotten { seq: i64 },
     /// The watermark has passed a pending event without applying it, and the outbox no longer knows why.
     Passed { seq: i64 },
 }
@@ -53,9 +55,11 @@ impl Conflict {
     pub(super) const fn disputed_epoch(&self, epoch: i64) -> Option<i64> {
         match self {
             Self::UnknownAdoption { epoch, .. } => Some(*epoch),
-            Self::LogBehind { .. } | Self::AnotherEvent { .. } | Self::UnknownProgress { .. } | Self::Passed { .. } => {
-                Some(epoch)
-            }
+            Self::LogBehind { .. }
+            | Self::AnotherEvent { .. }
+            | Self::UnknownProgress { .. }
+            | Self::Forgotten { .. }
+            | Self::Passed { .. } => Some(epoch),
             _ => None,
         }
     }
@@ -76,7 +80,11 @@ impl Conflict {
                 (lane, LedgerProblem::LogBehind { applied: Seq(applied), newest: Seq(head) })
             }
             Self::AnotherEvent { lane, seq } => (lane, LedgerProblem::AnotherEvent { seq: Seq(seq) }),
-            Self::OtherLanes { .. } | Self::NewerLanes { .. } | Self::UnknownProgress { .. } | Self::Passed { .. } => {
+            Self::OtherLanes { .. }
+            | Self::NewerLanes { .. }
+            | Self::UnknownProgress { .. }
+            | Self::Forgotten { .. }
+            | Self::Passed { .. } => {
                 return None;
             }
         })
@@ -111,6 +119,17 @@ impl Conflict {
                 let cause = format!(
                     "the destination's ledger {} has reached position {watermark} without a record of which events it \
                      applied, and that progress is missing from the outbox, which was failed over or restored",
+                    identity(who, who.epoch)
+                );
+                outbox_behind(
+                    &cause,
+                    &format!("{AFTER_LOST_PROGRESS}; events that may have been applied then become dead letters"),
+                )
+            }
+            Self::Forgotten { seq } => {
+                let cause = format!(
+                    "the destination's ledger {} shows that events up to {seq} were settled long ago, but some are pending in the \
+                     outbox, which was failed over or restored",
                     identity(who, who.epoch)
                 );
                 outbox_behind(

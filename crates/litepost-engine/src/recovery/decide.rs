@@ -67,6 +67,7 @@ pub fn decide(outbox: &Outbox<'_>, ledger: &Ledger, log: Option<&Log>) -> Verdic
     if let Some(log) = log {
         conflicts.extend(judged_rows(outbox, ledger).flat_map(|row| compare_with_log(outbox, row, log)));
         conflicts.extend(unknown_progress(outbox, ledger, log));
+        conflicts.extend(forgotten(outbox, ledger));
     }
     conflicts.extend(lost_retries(outbox, ledger));
     if !conflicts.is_empty() {
@@ -225,6 +226,18 @@ fn compare_with_log(outbox: &Outbox<'_>, row: &Row, log: &Log) -> Vec<Conflict> 
         conflicts.push(Conflict::AnotherEvent { lane, seq });
     }
     conflicts
+}
+
+/// An event can be pending below the outbox's own horizon, because a replay in order or a new filter has made it so.
+fn forgotten(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
+    let Scope::Lane(lane) = &outbox.scope else { return None };
+    let row = ledger.row(outbox.epoch, lane.generation, lane.index)?;
+    let is_allowed = match outbox.horizon {
+        Some(horizon) => row.forgotten <= horizon.forgettable.lane,
+        // Earlier releases stored none. Their outbox is not behind if it knows the last transaction out of log order.
+        None => outbox.out_of_order.is_some_and(|record| record.has(&row.stamp())),
+    };
+    (row.forgotten > lane.settled && !is_allowed).then_some(Conflict::Forgotten { seq: row.forgotten })
 }
 
 /// The judged rows that are beyond the outbox without showing what they applied there, each with its confirmed watermark.

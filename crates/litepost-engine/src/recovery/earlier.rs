@@ -2,16 +2,22 @@
 //!
 //! Invariant: an event counts as applied only where the ledger's history is proven to be the log's: up to an event with the
 //! same hash, or up to the fork that ended the ledger's term. Even there, the watermark proves only what its gaps show.
+//! Beyond it, an event was applied if the ledger has its hash, and was not if the ledger's hashes are complete.
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{FormerLanes, Millis, Ordering, Seq, SeqRanges, Split};
 use litepost_store::lineage::{EpochEnd, Fork, LaneEnd, Lineage, Repair};
 
 use super::gaps::{complement, insert_span, span};
+use super::hashes::Position;
 use super::inherited::{Inherited, Place, Span, Unproven};
 use super::ledger::{Ledger, Row, Stray};
 use super::outbox::{Lane, Log, Outbox, Scope};
+use super::records::Wanted;
 use super::stored::{REMEMBER_MS, Retried};
+
+/// A watermark that 0.1.1 moved within this time of the outbox's last save was left by a kill.
+const UNSAVED_MS: i64 = 60_000;
 
 /// A row of another epoch that may have applied events of the lane.
 pub(super) struct Earlier<'a, 'l> {
@@ -38,7 +44,9 @@ pub(super) fn rows<'a, 'l>(outbox: &Outbox<'a>, lane: &Lane<'_>, ledger: &'l Led
     let Some(finished) = outbox.inherits_after() else { return Vec::new() };
     // Another copy of the outbox may have reached a later epoch.
     let others = ledger.rows.iter().filter(|row| row.epoch != outbox.epoch);
-    others.filter_map(|row| Earlier::new(row, outbox.lineage, lane, finished)).collect()
+    others
+        .filter_map(|row| Earlier::new(row, outbox.lineage.end_of(row.epoch)?, outbox.lineage, lane, finished))
+        .collect()
 }
 
 /// See [`super::decide::comparisons`].
@@ -64,8 +72,7 @@ pub(super) fn inherit(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger, log
 }
 
 impl<'a, 'l> Earlier<'a, 'l> {
-    fn new(row: &'l Row, lineage: &'a Lineage, lane: &Lane<'_>, finished: i64) -> Option<Self> {
-        let end = lineage.end_of(row.epoch)?;
+    fn new(row: &'l Row, end: &'a EpochEnd, lineage: &'a Lineage, lane: &Lane<'_>, finished: i64) -> Option<Self> {
         // A destination that was rewound or forgotten since is meant to get events again.
         let counts = match end.generation.map(|last| last.min(row.generation)) {
             Some(generation) => generation == lane.generation || lane.former(generation).is_some(),
@@ -96,30 +103,64 @@ impl<'a, 'l> Earlier<'a, 'l> {
         Unproven::new(Span { place: self.place.clone(), positions }, self.end.at)
     }
 
+    /// The position after which the ledger has the hash of every event that the row has applied, if the outbox knew the row that far.
+    fn complete_from(&self) -> Option<i64> {
+        let start = self.row.records.complete_from(&self.row.mark)?;
+        (start <= self.known.reached && self.forgotten <= self.known.settled).then_some(start)
+    }
+
+    /// `shared` is the last position that is known to hold the same event in both histories.
+    fn add_hashes(&self, inherited: &mut Inherited, lineage: &Lineage, shared: i64) {
+        let shared = shared.max(self.fork.map_or(0, |fork| fork.head));
+        let position = |seq: i64, may_be_replay: bool| match (seq > shared, lineage.forks.is_empty(), may_be_replay) {
+            (true, false, _) => Position::Any,
+            (true, true, true) => Position::SameOrEarlier,
+            _ => Position::Same,
+        };
+        let recorded = &self.row.records.events;
+        for event in recorded {
+            inherited.hashes.add(event.seq, event.hash, position(event.seq, event.is_replay));
+        }
+        for (seq, hash) in
+            self.row.named_events().filter(|(seq, _)| recorded.last().is_none_or(|last| last.seq != *seq))
+        {
+            inherited.hashes.add_text(seq, hash, position(seq, true));
+        }
+    }
+
     fn add_to(&self, inherited: &mut Inherited, lineage: &Lineage, lane: &Lane<'_>, log: &Log) {
         let (row, end, known, seq) = (self.row, self.end, self.known, self.row.mark.watermark());
-        inherited.head = inherited.head.max(Seq(end.head));
-        inherited.hashes.extend(row.named_events().map(|(_, hash)| hash.to_owned()));
-
         let logged = if seq > end.head { Some(false) } else { log.agrees(seq, &row.mark.last_hash) };
         let is_pruned = logged.is_none() && (seq <= known.reached || self.fork.is_some_and(|fork| seq <= fork.head));
         let is_ours = !self.is_foreign && (logged == Some(true) || is_pruned);
         let is_ahead = (seq > known.reached && !is_ours) || self.forgotten > end.head;
-        if is_ahead {
+        let complete_from = self.complete_from();
+        let before_fork = self.fork.map(|fork| fork.head).filter(|head| *head < seq);
+        let proven = if is_ours { seq } else { before_fork.max(complete_from).unwrap_or(0) };
+        let retries = self.pending_retries(lane);
+        let shared =
+            retries.iter().rposition(|event| event.seq <= proven || log.agrees(event.seq, &event.hash) == Some(true));
+        let retries = retries.get(..shared.map_or(0, |last| last + 1)).unwrap_or_default();
+        inherited.head = inherited.head.max(Seq(end.head));
+        self.add_hashes(inherited, lineage, retries.last().map_or(0, |event| event.seq).max(proven).max(known.reached));
+
+        if is_ahead && complete_from.is_none() {
             self.doubt_all(inherited, lineage);
         } else if self.place.is_some() || self.is_foreign {
-            let mut positions = row.gaps.not_passed(known.reached, seq);
+            let mut positions = row.gaps.not_passed(known.reached, complete_from.unwrap_or(seq));
             insert_span(&mut positions, known.settled + 1, self.forgotten);
             inherited.doubt(self.unproven(positions));
-            self.doubt_retries_of_0_1_1(inherited);
+            self.doubt_retries_of_0_1_1(inherited, lineage);
         }
 
         let Some((split, index)) = self.place.clone() else { return };
-        let proven =
-            if is_ours { seq } else { self.fork.map(|fork| fork.head).filter(|head| *head < seq).unwrap_or(0) };
         // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
-        let unknown = self.unproven(row.gaps.unknown(known.settled, proven));
-        inherited.doubt(Unproven { order: Some(DeliveryOrder::InOrder), is_ahead, ..unknown });
+        let last = complete_from.map_or(proven, |start| start.min(proven));
+        let unknown = self.unproven(row.gaps.unknown(known.settled, last));
+        inherited.doubt(Unproven { order: Some(DeliveryOrder::InOrder), ..unknown });
+        // An event that was not blocked then stays in doubt when it waits behind another one.
+        let unknown = self.unproven(row.gaps.unknown(known.cursor.unwrap_or(last), last));
+        inherited.doubt(Unproven { order: Some(DeliveryOrder::OutOfOrder), ..unknown });
         let positions = row.gaps.applied(lineage.filter_changed_at.0, proven);
         inherited.in_order.push(Span { place: self.place.clone(), positions });
         if !is_pruned {
@@ -128,11 +169,8 @@ impl<'a, 'l> Earlier<'a, 'l> {
             holes.push(complement(&row.gaps.applied(0, proven), 0, seq - 1));
             inherited.lanes.push(FormerLanes::new(split, marks).with_gaps(holes));
         }
-        let retries = self.pending_retries(lane);
-        let shared =
-            retries.iter().rposition(|event| event.seq <= proven || log.agrees(event.seq, &event.hash) == Some(true));
-        inherited.is_unrecorded |= seq > known.reached.min(lane.settled) || shared.is_some();
-        inherited.events.extend(retries.iter().take(shared.map_or(0, |last| last + 1)).map(|event| Seq(event.seq)));
+        inherited.is_unrecorded |= seq > known.reached.min(lane.settled) || !retries.is_empty();
+        inherited.events.extend(retries.iter().map(|event| Seq(event.seq)));
     }
 
     /// The row has applied events that the log lacks, so its watermark proves nothing.
@@ -146,11 +184,21 @@ impl<'a, 'l> Earlier<'a, 'l> {
         inherited.doubt(Unproven { is_ahead: true, ..Unproven::new(span, self.end.at) });
     }
 
-    /// Version 0.1.1 deletes the record of a retry after a day, and leaves no sign of that.
-    fn doubt_retries_of_0_1_1(&self, inherited: &mut Inherited) {
+    /// Whether no later lease has used the row, and its watermark has not moved since the outbox was last written.
+    fn is_where_it_was_left(&self, lineage: &Lineage) -> bool {
+        let (mark, known) = (&self.row.mark, self.known);
+        // The epoch after a failover raises the tokens of earlier rows.
+        let has_same_lease =
+            known.token.is_some_and(|token| mark.token <= token || lineage.failed_over_in(self.row.epoch));
+        has_same_lease
+            && (mark.watermark() <= known.reached || known.saved_at.is_some_and(|at| mark.updated_at < at + UNSAVED_MS))
+    }
+
+    /// Version 0.1.1 deletes the entry of a retry after a day, and leaves no sign of that.
+    fn doubt_retries_of_0_1_1(&self, inherited: &mut Inherited, lineage: &Lineage) {
         let day_before = self.end.at.0 - REMEMBER_MS;
-        if self.known.saved_at.is_some_and(|at| at < day_before) {
-            let last = self.row.gaps.end_of_0_1_1(self.row.mark.watermark()).min(self.end.head);
+        if self.known.saved_at.is_some_and(|at| at < day_before) && !self.is_where_it_was_left(lineage) {
+            let last = self.row.gaps.end_of_0_1_1(&self.row.mark).min(self.end.head);
             let unproven = self.unproven(span(self.known.settled + 1, last));
             inherited.doubt(Unproven { created_until: Some(Millis(day_before)), ..unproven });
         }
@@ -181,6 +229,24 @@ fn place(lane: &Lane<'_>, row: &Row) -> Option<Place> {
 }
 
 impl Outbox<'_> {
+    /// The records that a lane must add to `ledger` before it is judged.
+    #[must_use]
+    pub fn wanted_records(&self, ledger: &Ledger) -> Vec<Wanted> {
+        let (Scope::Lane(lane), Some(finished)) = (&self.scope, self.inherits_after()) else { return Vec::new() };
+        let wanted = |(index, row): (usize, &Row)| {
+            let Earlier { end, known, .. } =
+                Earlier::new(row, self.lineage.end_of(row.epoch)?, self.lineage, lane, finished)?;
+            // In a file, only a replay can repeat an event that the outbox has at a lower position.
+            let before = if self.lineage.forks.is_empty() { end.head } else { i64::MAX };
+            (end.head > finished && row.mark.watermark() > known.reached).then_some(Wanted {
+                row: index,
+                after: known.reached,
+                before,
+            })
+        };
+        ledger.rows.iter().enumerate().filter(|(_, row)| row.epoch != self.epoch).filter_map(wanted).collect()
+    }
+
     /// The last repair, unless the lane is past it or is meant to get events again.
     #[must_use]
     pub fn unfinished_repair(&self) -> Option<Repair> {
@@ -199,7 +265,9 @@ fn own_strays<'l>(lane: &Lane<'_>, ledger: &'l Ledger) -> impl Iterator<Item = &
 /// Only a hash proves anything here, because the repair may have lost the filters and lanes under which a watermark moved.
 fn add_strays(inherited: &mut Inherited, repair: Repair, lane: &Lane<'_>, ledger: &Ledger, log: &Log) {
     inherited.head = inherited.head.max(Seq(repair.head));
-    inherited.hashes.extend(ledger.strays.iter().map(|stray| stray.hash.clone()));
+    for stray in &ledger.strays {
+        inherited.hashes.add_text(stray.seq, &stray.hash, Position::SameOrEarlier);
+    }
     let Some(last) = own_strays(lane, ledger).find(|stray| log.agrees(stray.seq, &stray.hash) == Some(true)) else {
         return;
     };

@@ -32,7 +32,8 @@ pub(super) struct Gaps {
     /// The newest gap was followed only by applied events up to here, when it was read.
     recorded: i64,
     newest: Gap,
-    pub(super) has_written: bool,
+    /// Whether the ledger has gaps beyond the watermark.
+    has_leftovers: bool,
     /// For the gap that begins the record; see [`Gaps::accept`].
     accepted_from: i64,
 }
@@ -41,11 +42,18 @@ impl Gaps {
     /// The gaps of the row with this `mark`.
     pub(super) fn new(mut stored: Vec<Gap>, mark: &Mark) -> Self {
         let watermark = mark.watermark();
+        let has_leftovers = stored.iter().any(|gap| gap.next > watermark);
         stored.retain(|gap| gap.next <= watermark);
         stored.sort_unstable_by_key(|gap| gap.next);
         let newest = stored.last().copied().unwrap_or_default();
         let recorded = if newest.next > 0 && !mark.is_moved_by_0_1_1() { watermark } else { newest.next };
-        Self { stored, recorded, newest, has_written: false, accepted_from: 0 }
+        Self { stored, recorded, newest, has_leftovers, accepted_from: 0 }
+    }
+
+    /// If any gap may be deleted: the last position, up to `settled`, at which one may end.
+    pub(super) fn deletable(&self, settled: i64) -> Option<i64> {
+        let last = settled.min(self.newest.next - 1).max(0);
+        (self.has_leftovers || self.stored.first().is_some_and(|gap| gap.next <= last)).then_some(last)
     }
 
     /// The term in which the watermark last moved.
@@ -95,9 +103,9 @@ impl Gaps {
         self.stored.iter().rfind(|gap| (1..=cursor.0 + 1).contains(&gap.accepted_from)).map_or(0, |gap| gap.next)
     }
 
-    /// The last position at which version 0.1.1 may have applied an event out of order, if the watermark is at `watermark`.
-    pub(super) fn end_of_0_1_1(&self, watermark: i64) -> i64 {
-        if self.stored.is_empty() || self.recorded < watermark {
+    /// The last position at which version 0.1.1 may have applied an event out of order, in the row with this `mark`.
+    pub(super) fn end_of_0_1_1(&self, mark: &Mark) -> i64 {
+        if (self.stored.is_empty() && !mark.is_new()) || self.recorded < mark.watermark() {
             return i64::MAX;
         }
         self.stored.iter().rfind(|gap| gap.previous == 0).map_or(0, |gap| gap.next - 1)
@@ -141,7 +149,7 @@ impl Gaps {
     /// The result of [`Gaps::before`] is committed.
     pub(super) fn committed(&mut self, gaps: &[Gap]) {
         if let Some(newest) = gaps.last() {
-            (self.newest, self.has_written) = (*newest, true);
+            self.newest = *newest;
         }
     }
 }

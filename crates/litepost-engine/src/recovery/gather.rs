@@ -2,7 +2,10 @@
 //!
 //! Invariant: nothing is written, in the outbox or at the destination.
 
+use std::sync::Arc;
+
 use litepost_core::{Seq, Unavailable, UnavailableKind};
+use litepost_store::horizon::Horizon;
 use litepost_store::{Snapshot, StoreError, clock, operations};
 
 use super::decide::{comparisons, rows_with_unknown_progress};
@@ -86,4 +89,14 @@ pub(super) async fn peek_log(who: &SinkContext, outbox: &Outbox<'_>, ledger: &Le
         log.cursor = Some(who.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor()));
     }
     Ok(log)
+}
+
+/// The horizon of the lane's present row.
+pub(super) async fn read_horizon(who: &SinkContext) -> Result<Option<Horizon>, Unavailable> {
+    let Some(writer) = &who.log.writer else { return Ok(None) };
+    let (destination, lane) = (Arc::clone(&who.destination), who.lane.index);
+    let stored = writer.call(move |store| store.horizon(&destination, lane)).await;
+    let stored = stored
+        .map_err(|error| Unavailable::new(UnavailableKind::Busy, format!("the outbox cannot be read: {error}")))?;
+    Ok(stored.filter(|horizon| horizon.row == (who.epoch, who.generation)))
 }

@@ -2,13 +2,11 @@
 //!
 //! Invariant: an event that is neither was not applied.
 
-use std::collections::HashSet;
-
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, FormerLanes, Millis, Seq, SeqRanges, Split};
 
 use super::gaps::span;
-use super::hash;
+use super::hashes::Hashes;
 use crate::sink::Uncertain;
 
 /// A lane assignment, and the index of a lane in it.
@@ -64,8 +62,7 @@ pub(super) struct Inherited {
     pub(super) in_order: Vec<Span>,
     /// Applied out of order, at the positions that they have in the log.
     pub(super) events: Vec<Seq>,
-    /// Of applied events, whatever their positions were.
-    pub(super) hashes: HashSet<String>,
+    pub(super) hashes: Hashes,
     /// Whether any of that is beyond the lane's settled position, which is all that its own row starts with.
     pub(super) is_unrecorded: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
@@ -105,11 +102,24 @@ impl Inherited {
 
     fn has_hash_of(&self, event: &Event) -> bool {
         let may_repeat = event.seq <= self.head || event.only_for.is_some();
-        may_repeat && !self.hashes.is_empty() && self.hashes.contains(&hash(event))
+        may_repeat && self.hashes.settles(event)
     }
 }
 
 impl Uncertain for Inherited {
+    fn last(&self) -> Seq {
+        self.unproven
+            .iter()
+            .filter_map(|row| row.span.positions.as_slice().last())
+            .map(|range| range.1)
+            .max()
+            .unwrap_or_default()
+    }
+
+    fn is_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
+        self.has_applied(event, order)
+    }
+
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool {
         let contains = |row: &Unproven| row.order.is_none_or(|only| only == order) && row.contains(event, event.seq);
         self.unproven.iter().any(contains) && !self.has_applied(event, order)

@@ -4,6 +4,7 @@ use litepost_store::lineage::{FormerName, Signature, Watermark};
 use litepost_store::out_of_order::Stamp;
 
 use super::gaps::Gaps;
+use super::records::Records;
 use super::stored::Retried;
 use crate::sink::LedgerRow;
 
@@ -39,6 +40,8 @@ pub struct Row {
     pub lane: u32,
     /// Its position.
     pub mark: Mark,
+    /// Those of its records that were read.
+    pub records: Records,
     /// The number of lanes, if the destination tells.
     pub(super) lanes: Option<u32>,
     /// Ascending by position.

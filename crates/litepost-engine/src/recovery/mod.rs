@@ -7,21 +7,27 @@
 //! Only `gather` and `act` do I/O. `litepost-sql` has the statements that read and write a ledger.
 
 mod act;
+mod cleanup;
 mod conflict;
 mod decide;
 mod earlier;
 mod gaps;
 mod gather;
 mod hash;
+mod hashes;
 mod inherited;
 mod ledger;
+#[cfg(test)]
+mod model;
 mod outbox;
 mod progress;
+mod records;
 mod restored;
 mod stored;
 
 pub use self::act::{admit, dispute, refuse, require_no_conflict};
 pub(crate) use self::act::{before_connecting, recheck};
+pub use self::cleanup::Cleanup;
 pub use self::conflict::{Conflict, lost_in_failover};
 pub use self::decide::{Verdict, decide};
 pub use self::gaps::{Gap, complement};
@@ -30,5 +36,6 @@ pub use self::hash::hash;
 pub use self::ledger::{Ledger, Mark, Row, Stray};
 pub use self::outbox::{Lane, Log, Outbox, Scope};
 pub use self::progress::{Change, Progress};
+pub use self::records::{Record, Records, Wanted};
 pub use self::restored::lost;
-pub use self::stored::{Entry, REMEMBER_MS, Retried, STAMP_SEQ, integer, text};
+pub use self::stored::{Entry, Retried, STAMP_SEQ, integer, text};

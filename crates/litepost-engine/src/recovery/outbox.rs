@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use litepost_core::{Event, Millis, Ordering, Seq};
+use litepost_store::horizon::Horizon;
 use litepost_store::lanes::FormerSplit;
 use litepost_store::ledger::{CarriedOver, LaneHistory};
 use litepost_store::lineage::Lineage;
@@ -26,6 +27,8 @@ pub struct Outbox<'a> {
     pub carried_over: Option<&'a CarriedOver>,
     /// Its transactions out of log order; `None` if they were not read.
     pub out_of_order: Option<&'a Record>,
+    /// What the lane's row was allowed to forget; `None` if it was not read, or is not stored yet.
+    pub horizon: Option<Horizon>,
     /// Who is asking.
     pub scope: Scope<'a>,
 }
@@ -55,6 +58,7 @@ pub struct Lane<'a> {
     pub(super) restarts: i64,
     pub(super) token: i64,
     pub(super) settled: i64,
+    pub(super) settled_by_all: i64,
     pub(super) confirmed: i64,
 }
 
@@ -83,6 +87,7 @@ impl<'a> Outbox<'a> {
             restarts: who.restarts(),
             token: who.token,
             settled: who.acked,
+            settled_by_all: who.settled_by_all,
             confirmed: who.confirmed,
         };
         Self::new(who.epoch, who.lineage(), lane)
@@ -93,7 +98,15 @@ impl<'a> Outbox<'a> {
         let former =
             former.flat_map(|former| (0..).zip(&former.reached).map(|(at, seq)| (at, former.generation, *seq)));
         let confirmed = [(lane.index, lane.generation, Seq(lane.confirmed))].into_iter().chain(former).collect();
-        Self { epoch, lineage, confirmed, carried_over: None, out_of_order: None, scope: Scope::Lane(lane) }
+        Self {
+            epoch,
+            lineage,
+            confirmed,
+            carried_over: None,
+            out_of_order: None,
+            horizon: None,
+            scope: Scope::Lane(lane),
+        }
     }
 
     /// What a command knows. See [`Scope::Destination`].
@@ -106,6 +119,7 @@ impl<'a> Outbox<'a> {
             confirmed,
             carried_over,
             out_of_order: None,
+            horizon: None,
             scope: Scope::Destination { history, slowest },
         }
     }

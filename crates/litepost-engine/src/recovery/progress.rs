@@ -15,9 +15,11 @@ use super::conflict::Conflict;
 use super::decide::judged_rows;
 use super::gaps::{Gap, Gaps};
 use super::hash;
+use super::hashes::Position;
 use super::inherited::{Inherited, Span};
 use super::ledger::{Ledger, Mark, Row};
 use super::outbox::{Lane, Outbox};
+use super::records::Record;
 use super::stored::{Entry, Retried};
 
 /// The state of a connected lane.
@@ -41,6 +43,7 @@ pub struct Progress {
     pub(super) due_stamp: Option<i64>,
     /// The transactions out of log order that the ledger has and the outbox may lack.
     pub(super) transactions: Vec<out_of_order::Applied>,
+    keeps_records: bool,
 }
 
 /// What a transaction changes in the ledger.
@@ -52,6 +55,8 @@ pub enum Change {
         mark: Mark,
         /// What the watermark passes.
         gaps: Vec<Gap>,
+        /// Its events, if the lane keeps records.
+        record: Option<Record>,
     },
     /// Events are applied out of order.
     Retry {
@@ -111,9 +116,11 @@ impl Progress {
         let positions = self.gaps.applied(outbox.lineage.filter_changed_at.0, self.mark.seq);
         inherited.in_order.push(Span { place: None, positions });
         if outbox.lineage.failed_over_in(outbox.epoch) {
-            let retried = judged_rows(outbox, ledger).flat_map(|row| &row.retried);
-            inherited.hashes.extend(retried.map(|event| event.hash.clone()));
+            for event in judged_rows(outbox, ledger).flat_map(|row| &row.retried) {
+                inherited.hashes.add_text(event.seq, &event.hash, Position::Same);
+            }
         }
+        inherited.hashes.finish();
         self.is_unrecorded |= inherited.is_unrecorded && self.stamp.is_none_or(|stamp| stamp.at == 0);
         self.inherited = Arc::new(inherited);
         if let Some(cursor) = cursor {
@@ -133,10 +140,9 @@ impl Progress {
         self.due_stamp.is_some()
     }
 
-    /// Whether this connection has written a gap.
-    #[must_use]
-    pub fn has_written_gaps(&self) -> bool {
-        self.gaps.has_written
+    /// Sets whether each transaction in log order gets a [`Record`].
+    pub fn keep_records(&mut self, keeps_records: bool) {
+        self.keeps_records = keeps_records;
     }
 
     /// What is applied, without the hashes.
@@ -178,7 +184,7 @@ impl Progress {
     #[must_use]
     pub fn change(&self, events: &[&EventRef], order: DeliveryOrder, passed: &SeqRanges, now: i64) -> Change {
         if order == DeliveryOrder::InOrder && !events.is_empty() {
-            return advance(&self.mark, events, self.gaps_before(events, passed), now);
+            return self.advance(&self.mark, events, self.gaps_before(events, passed), now);
         }
         let stamp = self.due_stamp.unwrap_or(now).max(self.stamp.map_or(0, |stamp| stamp.at) + 1);
         Change::Retry {
@@ -192,13 +198,19 @@ impl Progress {
     pub fn changes(&self, events: &[&EventRef], size: usize, passed: &SeqRanges, now: i64) -> Option<Vec<Change>> {
         let mut from = self.mark.clone();
         let next = |events: &[&EventRef]| {
-            let change = advance(&from, events, Vec::new(), now);
+            let change = self.advance(&from, events, Vec::new(), now);
             if let Change::Advance { mark, .. } = &change {
                 from.clone_from(mark);
             }
             change
         };
         self.gaps_before(events, passed).is_empty().then(|| events.chunks(size).map(next).collect())
+    }
+
+    fn advance(&self, from: &Mark, events: &[&EventRef], gaps: Vec<Gap>, now: i64) -> Change {
+        let Some(last) = events.last() else { return Change::Hold };
+        let mark = Mark { last_hash: hash(last), ..Mark::new(last.seq.0, from.token, now) };
+        Change::Advance { mark, gaps, record: self.keeps_records.then(|| Record::new(from.watermark(), events)) }
     }
 
     fn gaps_before(&self, events: &[&EventRef], passed: &SeqRanges) -> Vec<Gap> {
@@ -208,7 +220,7 @@ impl Progress {
     /// The transaction is committed. Returns it if the outbox must record it.
     pub fn committed(&mut self, change: Change) -> Option<out_of_order::Applied> {
         match change {
-            Change::Advance { mark, gaps } => {
+            Change::Advance { mark, gaps, .. } => {
                 self.gaps.committed(&gaps);
                 self.mark = mark;
                 None
@@ -229,12 +241,6 @@ impl Progress {
             }
         }
     }
-}
-
-fn advance(from: &Mark, events: &[&EventRef], gaps: Vec<Gap>, now: i64) -> Change {
-    let Some(last) = events.last() else { return Change::Hold };
-    let mark = Mark { seq: last.seq.0, token: from.token, last_hash: hash(last), updated_at: Mark::moved_at(now) };
-    Change::Advance { mark, gaps }
 }
 
 /// The watermarks of each earlier lane assignment that counts, without what they have [passed](Gaps::passed).

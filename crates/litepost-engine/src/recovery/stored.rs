@@ -23,7 +23,7 @@ use super::ledger::{Ledger, Mark, Row};
 pub const STAMP_SEQ: i64 = -(1 << 62);
 
 /// Every release keeps an event's entry and a gap for at least this long.
-pub const REMEMBER_MS: i64 = 86_400_000;
+pub(super) const REMEMBER_MS: i64 = 86_400_000;
 
 /// The least `updated_at` in microseconds. Version 0.1.1 stores milliseconds.
 const MICROSECONDS_MIN: i64 = 100_000_000_000_000;
@@ -92,9 +92,15 @@ impl Mark {
         Self { seq: number(0), last_hash: text(row.get(1)), updated_at: number(2), token: number(3) }
     }
 
-    /// The `updated_at` of a watermark that moves at `now` (milliseconds).
-    pub(super) const fn moved_at(now: i64) -> i64 {
-        now.saturating_mul(1_000)
+    /// A row that is created at `now` (milliseconds) for a lane that has settled every event up to `seq`.
+    #[must_use]
+    pub const fn new(seq: i64, token: i64, now: i64) -> Self {
+        Self { seq, token, last_hash: String::new(), updated_at: now.saturating_mul(1_000) }
+    }
+
+    /// Whether the row has applied nothing in order, and version 0.1.1 has not created it.
+    pub(super) fn is_new(&self) -> bool {
+        self.watermark() == 0 && self.updated_at >= MICROSECONDS_MIN
     }
 
     /// Whether version 0.1.1, which records no gaps and no stamps, has moved the watermark last.

@@ -8,8 +8,8 @@ use std::path::Path;
 
 use super::keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions,
-    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LimitOptions, ReplicaOptions, RetryOptions, ServerOptions,
-    SetKey, SinkOptions, UnroutedOptions,
+    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
+    ServerOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -277,7 +277,7 @@ masked! {
 options! {
     AdminBuilder: AdminOptions, AdminLimitOptions, HeartbeatOptions;
     AppBuilder: AppOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
-    TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
+    TargetBuilder: SinkOptions, EventsTableOptions, LedgerOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     ReplicaBuilder: ReplicaOptions, ConversionOptions;
     RetryBuilder: RetryOptions;

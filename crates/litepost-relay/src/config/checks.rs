@@ -49,6 +49,9 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
 /// What is wrong with a target beside its connection.
 pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) {
     super::events_table::check(target, problems);
+    if let Some(period) = target.ledger.retain_ledger.as_ref().filter(|_| target.writer_class.is_some()) {
+        problems.push(period.error(format!("{}: a writer_class keeps no ledger", period.key)).hint("remove it"));
+    }
     super::webhook::check_headers(target, problems);
     if target.takes_statements() {
         tables(target, problems);

@@ -280,6 +280,9 @@ fn options(app: &AppSpec, target: &TargetSpec) -> toml::Table {
         words.remove("dedupe");
         words.insert("events_table".into(), table.value.clone().into());
     }
+    if let Some(period) = &target.ledger.retain_ledger {
+        words.insert("retain_ledger_ms".into(), period.value.0.into());
+    }
     if let Some(class) = &target.writer_class {
         words.insert("writer_class".into(), class.value.clone().into());
     }

@@ -45,8 +45,8 @@ pub use admin_values::{Address, HeartbeatUrl, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions,
-    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LimitOptions, ReplicaOptions, RetryOptions, ServerOptions,
-    SetKey, SinkOptions, UnroutedOptions,
+    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
+    ServerOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use super::keys::{
     AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys,
-    HeartbeatKeys, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, Scope, ServerKeys, SinkKeys, UnroutedKeys,
+    HeartbeatKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, Scope, ServerKeys, SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -37,6 +37,7 @@ pub fn reference() -> String {
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.db.D]`", "In addition to `type` and `connection`.", &[]);
     page.push_str(STATEMENT_ROWS);
+    table(&mut page, "The ledger", "In `[app.NAME.db.D]`.", LedgerKeys::KEYS);
     table(&mut page, "Storing events in a SQL database", "In `[app.NAME.db.D]`.", EventsTableKeys::KEYS);
     table(
         &mut page,

@@ -144,7 +144,7 @@ fn family(statements: bool) -> Value {
                 "items": { "anyOf": [{ "type": "string", "minLength": 1 }, { "$ref": "#/definitions/table" }] },
             }),
         );
-        &[EventsTableKeys::KEYS, SinkKeys::KEYS, Delivery::KEYS]
+        &[EventsTableKeys::KEYS, super::keys::LedgerKeys::KEYS, SinkKeys::KEYS, Delivery::KEYS]
     } else {
         &[SinkKeys::KEYS, Delivery::KEYS]
     };

@@ -5,8 +5,8 @@
 use std::collections::HashMap;
 
 use super::keys::{
-    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys,
-    ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
+    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys, Given, KeySpec, LedgerKeys,
+    LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
@@ -66,6 +66,7 @@ pub(crate) struct TargetSpec {
     pub(crate) writer_class: Option<Given<String>>,
     pub(crate) keys: SinkKeys,
     pub(crate) events: EventsTableKeys,
+    pub(crate) ledger: LedgerKeys,
     /// Set for a replica.
     pub(crate) replica: Option<ReplicaKeys>,
     pub(crate) conversion: ConversionKeys,
@@ -241,16 +242,18 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
             "writer_class" if statements => spec.writer_class = read_key(entry, &path, problems),
             _ => {
                 let taken = (has_topics && spec.keys.take(entry, &path, problems))
-                    || (statements && spec.events.take(entry, &path, problems))
+                    || (statements
+                        && (spec.events.take(entry, &path, problems) || spec.ledger.take(entry, &path, problems)))
                     || spec.level.take(entry, &path, problems);
                 if !taken {
-                    let own: &[KeySpec] = if statements { EventsTableKeys::KEYS } else { &[] };
+                    let [events, ledger]: [&[KeySpec]; 2] =
+                        if statements { [EventsTableKeys::KEYS, LedgerKeys::KEYS] } else { [&[]; 2] };
                     let routing = if has_topics { SinkKeys::KEYS } else { &[] };
                     let list = if statements { "tables" } else { "topics" };
                     unknown(
                         entry,
                         &path,
-                        &[own, routing, Delivery::KEYS],
+                        &[events, ledger, routing, Delivery::KEYS],
                         &["type", "connection", "retry", list, "writer_class"][..if statements { 5 } else { 4 }],
                         problems,
                     );

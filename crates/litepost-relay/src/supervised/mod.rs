@@ -90,7 +90,7 @@ struct SupervisedSink {
 impl SupervisedSink {
     /// Delivers the events before the first one that an operator must decide about, or rejects that one.
     async fn deliver_certain(&mut self, batch: &Batch) -> Result<Vec<Outcome>, Unavailable> {
-        let mut refused = self.uncertain.first(batch).await?.map(|at| (at, uncertain::rejection()));
+        let mut refused = self.uncertain.first(batch).await?;
         let certain = &batch.events[..refused.as_ref().map_or(batch.events.len(), |(at, _)| *at)];
         let events: Vec<&Event> = certain.iter().map(|event| &**event).collect();
         let Found { applied, superseded } = self.moved.find(&events, || batch.is_late()).await?;

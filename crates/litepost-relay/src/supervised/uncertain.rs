@@ -1,46 +1,45 @@
 //! Finds the events that a destination may have applied before the outbox was restored, repaired or failed over.
 //!
-//! They become dead letters. Invariant: such an event is delivered only after an operator has replayed that dead letter.
+//! They become dead letters, and the last one of each key holds that key. Invariant: such an event is delivered only after an operator has replayed that dead letter.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Rejection, Seq, Unavailable};
+use litepost_core::pipeline::{Decisions, DeliveryOrder};
+use litepost_core::{Line, Rejection, Seq, Unavailable};
+use litepost_engine::sink::Uncertain;
 use litepost_store::dead::DeadSummary;
+use litepost_store::{Snapshot, StoreError, operations};
 
 use super::moved::in_outbox;
 use crate::sink::{Batch, SinkContext};
 use crate::stores::Location;
 
-const CODE: &str = "may_be_applied";
+const CODE: &str = Decisions::MAY_BE_APPLIED;
 
 /// No index finds a replay's dead letter, so one scan serves this many positions.
 const READ_AHEAD: i64 = 10_000;
 
-pub(super) fn rejection() -> Rejection {
-    Rejection::never(
-        CODE,
-        "the destination may have applied this event before the outbox was restored, repaired or failed over; check its \
-         data, then discard this dead letter if the change is there, or replay it if not",
-    )
-}
+const MESSAGE: &str = "the destination may have applied this event before the outbox was restored, repaired or failed over; check \
+    its data, then discard this dead letter if the change is there, or replay it if not";
 
 /// The check for one connection.
 pub(super) struct UncertainEvents {
     outbox: Location,
     context: SinkContext,
-    /// By the position of a replay: that of its dead letter, and whether the letter was a [`rejection`].
+    /// By the position of a replay: that of its dead letter, and whether the letter was in doubt.
     replays: HashMap<Seq, (Seq, bool)>,
+    /// See [`followed`].
+    followed: Option<HashSet<Seq>>,
 }
 
 impl UncertainEvents {
     pub(super) fn new(outbox: Location, context: SinkContext) -> Self {
-        Self { outbox, context, replays: HashMap::new() }
+        Self { outbox, context, replays: HashMap::new(), followed: None }
     }
 
-    /// The index of the first event that must be rejected.
-    pub(super) async fn first(&mut self, batch: &Batch) -> Result<Option<usize>, Unavailable> {
+    /// The index of the first event that must be rejected, and its rejection.
+    pub(super) async fn first(&mut self, batch: &Batch) -> Result<Option<(usize, Rejection)>, Unavailable> {
         let Some(uncertain) = self.context.uncertain() else { return Ok(None) };
         self.read_replays(batch).await?;
         for (at, event) in batch.events.iter().enumerate() {
@@ -53,10 +52,21 @@ impl UncertainEvents {
                         None => uncertain.contains_original(event, None),
                     });
             if is_suspect && !self.was_put_back(batch, at, CODE).await? {
-                return Ok(Some(at));
+                // The hold waits for the key's last event in doubt, so that an operator gets all of them at once.
+                let retry_after_ms = self.is_followed(event.seq, uncertain).await?.then_some(0);
+                return Ok(Some((at, Rejection { retry_after_ms, ..Rejection::never(CODE, MESSAGE) })));
             }
         }
         Ok(None)
+    }
+
+    async fn is_followed(&mut self, seq: Seq, uncertain: Arc<dyn Uncertain>) -> Result<bool, Unavailable> {
+        if self.followed.is_none() {
+            let (outbox, context) = (self.outbox.clone(), self.context.clone());
+            self.followed =
+                Some(in_outbox(move || outbox.store().read(|state| followed(state, &context, &*uncertain))).await?);
+        }
+        Ok(self.followed.as_ref().is_some_and(|followed| followed.contains(&seq)))
     }
 
     async fn read_replays(&mut self, batch: &Batch) -> Result<(), Unavailable> {
@@ -85,4 +95,32 @@ impl UncertainEvents {
         let letters = in_outbox(move || outbox.store().read(|state| state.dead_letters_at(&name, seq))).await?;
         Ok(letters.iter().any(|letter| letter.error_code.as_deref() == Some(code) && letter.replayed_as == Some(seq)))
     }
+}
+
+/// The lane's events in doubt whose key's next event, apart from those that are applied, is certain to be in doubt too.
+fn followed(
+    state: &dyn Snapshot,
+    context: &SinkContext,
+    uncertain: &dyn Uncertain,
+) -> Result<HashSet<Seq>, StoreError> {
+    let (destination, orders) = (&*context.destination, [DeliveryOrder::InOrder, DeliveryOrder::OutOfOrder]);
+    let (split, mut last_in_doubt, mut followed) = (state.split(destination)?, HashMap::new(), HashSet::new());
+    operations::each_pending(state, destination, (Seq(context.acked), uncertain.last()), &mut |envelope| {
+        let is_own = split.lane_of(&envelope) == context.lane.index;
+        let Some(event) = is_own.then(|| state.event(envelope.seq)).transpose()?.flatten() else { return Ok(()) };
+        if orders.iter().all(|order| uncertain.is_applied(&event, *order)) {
+            return Ok(());
+        }
+        let line = Line::of(&event, split.ordering);
+        let previous = last_in_doubt.remove(&line);
+        if orders.iter().all(|order| uncertain.contains(&event, *order)) {
+            // An event that the relay never sends would hold nothing.
+            let is_sent =
+                event.expires_at.is_none() && event.defect.is_none() && !state.is_skipped(destination, event.seq)?;
+            followed.extend(previous.filter(|_| is_sent));
+            last_in_doubt.insert(line, event.seq);
+        }
+        Ok(())
+    })?;
+    Ok(followed)
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use litepost::connection::{self, Access};
 use litepost::incarnation;
-use litepost::operate::{Incarnated, NewBody, Operator, Who};
+use litepost::operate::{Incarnated, Operator, Who};
 use litepost_core::{Outcome, Seq, Unavailable};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Drained, Relay, RunReport};
@@ -39,13 +39,6 @@ pub(crate) fn operator(path: &Path, dry_run: bool) -> Operator {
 
 pub(crate) fn adopt(path: &Path, dry_run: bool) -> Incarnated {
     operator(path, dry_run).adopt().unwrap()
-}
-
-/// Replays the dead letter of the event at `seq`, which the destination may have applied.
-pub(crate) fn replay_uncertain(desk: &Desk, seq: i64) {
-    let id =
-        desk.number(&format!("SELECT dead_id FROM litepost_dead WHERE seq = {seq} AND error_code = 'may_be_applied'"));
-    operator(&desk.path("shop.db"), false).replay_edited(id, &NewBody::default()).unwrap();
 }
 
 pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> Incarnated {
@@ -92,11 +85,9 @@ async fn a_restored_file_delivers_nothing_until_it_is_adopted() {
     refused(&desk.drain().await);
     assert_eq!(adopt(&desk.path("shop.db"), false), planned);
     assert_eq!(desk.text("SELECT actor || ' ' || action FROM litepost_audit"), "test adopt");
-    // The ledger has passed the positions 3 and 4, and cannot show which events were there.
+    // The ledger's records show that it had event 3, and another one at position 4.
     desk.drain_everything().await;
-    assert_eq!(desk.text("SELECT group_concat(seq) FROM litepost_dead WHERE error_code = 'may_be_applied'"), "3,4");
-    replay_uncertain(&desk, 4);
-    desk.drain_everything().await;
+    assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
     assert_eq!(desk.stock(), [(1, 1), (2, 1), (3, 1), (4, 1), (9, 1)]);
     desk.verify();
 }
@@ -211,10 +202,6 @@ async fn a_file_restored_in_place_under_a_running_relay_loses_nothing_that_is_wr
     assert_eq!(desk.stock().len(), 4, "nothing is applied before somebody says how to go on");
     let path = desk.path("shop.db");
     tokio::task::spawn_blocking(move || adopt(&path, false)).await.unwrap();
-    desk.until("those beyond the ledger are applied", |d| d.stock().len() == 6).await;
-    for seq in [4, 6, 8] {
-        replay_uncertain(&desk, seq);
-    }
     desk.until("the rest is applied", |d| d.stock().len() == 9).await;
     relay.stop().await;
     desk.verify();

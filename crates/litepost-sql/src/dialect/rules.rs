@@ -49,7 +49,8 @@ pub(super) fn join_trigger_body(tokens: &mut [Token<'_>]) {
 }
 
 /// The relay's own tables in a target. What is applied there is known from them alone.
-const OWN_TABLES: [&str; 3] = ["litepost_ledger", "litepost_ledger_event", "litepost_outbox_seq"];
+const OWN_TABLES: [&str; 4] =
+    ["litepost_ledger", "litepost_ledger_event", "litepost_relay_applied", "litepost_outbox_seq"];
 
 /// The relay's own table that the statement names, if it names one.
 pub fn own_table(sql: &str, dialect: Dialect) -> Option<&'static str> {

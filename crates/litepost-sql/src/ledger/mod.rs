@@ -3,6 +3,7 @@
 //! `litepost_engine::recovery` defines what the rows mean. Every statement stands here once, in SQLite's form of parameters, and is
 //! translated for the target. Invariants: a position is in the ledger if and only if its statement is committed; the token never falls.
 
+pub mod records;
 pub mod rename;
 mod state;
 mod statements;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use litepost_core::{Unavailable, UnavailableKind, Value};
 pub use litepost_engine::recovery::{integer, text};
 
-pub use self::state::State;
+pub use self::state::{Claim, State};
 pub use self::statements::{Statements, whole};
 use crate::dialect::{Arguments, Dialect, translate};
 
@@ -20,7 +21,7 @@ use crate::dialect::{Arguments, Dialect, translate};
 pub const TABLES: [&str; 2] = ["litepost_ledger", "litepost_ledger_event"];
 
 /// The DDL that drops them. litepost never runs it.
-pub const DROP: &str = "DROP TABLE IF EXISTS litepost_ledger_event;\nDROP TABLE IF EXISTS litepost_ledger;\n";
+pub const DROP: &str = "DROP TABLE IF EXISTS litepost_relay_applied;\nDROP TABLE IF EXISTS litepost_ledger_event;\nDROP TABLE IF EXISTS litepost_ledger;\n";
 
 const POSTGRES: &str = include_str!("postgres.sql");
 const MYSQL: &str = include_str!("mysql.sql");
@@ -33,6 +34,16 @@ pub fn schema(dialect: Dialect) -> &'static str {
         Dialect::Sqlite => SQLITE,
         Dialect::Postgres => POSTGRES,
         Dialect::MySql(_) => MYSQL,
+    }
+}
+
+/// The same with the table of [`records`].
+#[must_use]
+pub const fn schema_with_records(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Sqlite => concat!(include_str!("sqlite.sql"), include_str!("sqlite_records.sql")),
+        Dialect::Postgres => concat!(include_str!("postgres.sql"), include_str!("postgres_records.sql")),
+        Dialect::MySql(_) => concat!(include_str!("mysql.sql"), include_str!("mysql_records.sql")),
     }
 }
 

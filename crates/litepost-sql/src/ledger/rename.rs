@@ -16,16 +16,24 @@ pub fn pending(from: &LedgerOf, dialect: Dialect) -> Result<Guard, Unavailable> 
 
 /// The writes, to be run only if [`pending`] has found a row. Rows that `to` has are from an earlier destination of that
 /// name, or have applied nothing.
-pub fn writes(from: &LedgerOf, to: &str, dialect: Dialect) -> Result<Vec<Guard>, Unavailable> {
+pub fn writes(from: &LedgerOf, to: &str, with_records: bool, dialect: Dialect) -> Result<Vec<Guard>, Unavailable> {
     // Asked again, for a second command that has moved the rows since. The derived table is for MySQL.
     let still =
         "EXISTS (SELECT 1 FROM (SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2 LIMIT 1) one)";
     // First locks the rows, so that two commands take turns.
     let mut statements =
         vec![(2, "UPDATE litepost_ledger SET token = token WHERE origin = ?1 AND destination = ?2".into())];
-    for table in super::TABLES.iter().rev() {
+    for table in with_records.then_some(super::records::TABLE).into_iter().chain(super::TABLES.into_iter().rev()) {
         statements.push((3, format!("DELETE FROM {table} WHERE origin = ?1 AND destination = ?3 AND {still}")));
-        statements.push((3, format!("UPDATE {table} SET destination = ?3 WHERE origin = ?1 AND destination = ?2")));
+        if table == super::records::TABLE {
+            // The relay needs no other privilege on this table than to insert and delete.
+            let columns = "generation, lane, seq, previous_seq, replays, total_bytes, applied_at, events";
+            let own = format!("FROM {table} WHERE origin = ?1 AND destination = ?2 AND {still}");
+            statements.push((3, format!("INSERT INTO {table} SELECT origin, epoch, ?3, {columns} {own}")));
+            statements.push((2, format!("DELETE {own}")));
+        } else {
+            statements.push((3, format!("UPDATE {table} SET destination = ?3 WHERE origin = ?1 AND destination = ?2")));
+        }
     }
     let values = names(from, to);
     statements.iter().map(|(count, sql)| Ok(Text::new(sql, *count, dialect)?.guard(&values, None))).collect()

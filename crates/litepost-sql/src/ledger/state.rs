@@ -3,20 +3,32 @@
 //! Invariant: a transaction commits only if the lane's row is still as this connection has left it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Unavailable, Value};
 use litepost_engine::out_of_order::Unrecorded;
-use litepost_engine::recovery::{self, Change, Conflict, Ledger, Mark, Progress, REMEMBER_MS, STAMP_SEQ};
+use litepost_engine::recovery::{self, Change, Conflict, Ledger, Mark, Progress, Record, STAMP_SEQ};
 use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
-use super::statements::{INSERT_ENTRY, TOUCH, WHO, entry_values, key};
+use super::records::{self, Gauge, Kept};
+use super::statements::{INSERT_ENTRY, Statements, TOUCH, WHO, entry_values, key};
 use super::{Guard, Text};
 use crate::dialect::Dialect;
 
 const AS_LEFT: &str = "token = ?6 AND seq = ?7 AND updated_at = ?8";
+
+/// A lane that is claimed, and not compared with the log yet.
+#[derive(Debug)]
+pub struct Claim {
+    /// What was read afterwards.
+    pub ledger: Ledger,
+    /// `None` if the lane keeps no records.
+    pub records: Option<Kept>,
+    /// How long it keeps them, in milliseconds.
+    pub period_ms: i64,
+}
 
 /// The ledger of a connected lane.
 #[derive(Clone, Debug)]
@@ -24,27 +36,36 @@ pub struct State {
     who: SinkContext,
     key: Vec<Value>,
     progress: Progress,
-    /// The watermark's position, for whoever has no other way to ask.
-    reached: Arc<AtomicI64>,
+    gauge: Arc<Gauge>,
+    /// See [`State::take_cleanup`].
+    cleanup: Vec<Guard>,
     read: Text,
     advance: Text,
     hold: Text,
     fence: Text,
     insert_entry: Text,
     delete_stamp: Text,
-    delete_gaps: Text,
+    insert_record: Text,
 }
 
 impl State {
     /// Compares the ledger of a claimed lane with the outbox, and fails if the lane must stop.
-    pub async fn admit(who: &SinkContext, ledger: &Ledger, dialect: Dialect) -> Result<Self, Unavailable> {
-        let progress = recovery::admit(who, ledger).await?;
+    pub async fn admit(who: &SinkContext, claim: &Claim, dialect: Dialect) -> Result<Self, Unavailable> {
+        let (mut progress, plan) = recovery::admit(who, &claim.ledger, claim.period_ms).await?;
+        progress.keep_records(claim.records.is_some());
+        let mut cleanup = Vec::new();
+        if let Some(plan) = &plan {
+            cleanup = Statements::new(who, dialect).forget(plan, progress.mark().watermark())?;
+            cleanup.extend(
+                claim.records.map(|kept| kept.delete_old(who, plan, dialect)).transpose()?.into_iter().flatten(),
+            );
+        }
         let text = |sql: &str, values: usize| Text::new(sql, values, dialect);
-        let delete = format!("DELETE FROM litepost_ledger_event WHERE {WHO}");
         Ok(Self {
             who: who.clone(),
             key: key(who),
-            reached: Arc::new(AtomicI64::new(progress.mark().seq)),
+            gauge: Arc::new(Gauge::new(who, progress.mark().seq, claim.records.map_or(0, Kept::total_bytes))),
+            cleanup,
             progress,
             read: text(&format!("SELECT seq, last_hash, updated_at, token FROM litepost_ledger WHERE {WHO}"), 5)?,
             // `seq` always grows here, so a database that counts changed rows counts this one.
@@ -64,12 +85,8 @@ impl State {
                 8,
             )?,
             insert_entry: text(INSERT_ENTRY, 8)?,
-            delete_stamp: text(&format!("{delete} AND seq = {STAMP_SEQ}"), 5)?,
-            // Gaps beyond the watermark remain if someone has deleted the lane's row.
-            delete_gaps: text(
-                &format!("{delete} AND seq < 0 AND seq > {STAMP_SEQ} AND (applied_at < ?6 OR seq < ?7)"),
-                7,
-            )?,
+            delete_stamp: text(&format!("DELETE FROM litepost_ledger_event WHERE {WHO} AND seq = {STAMP_SEQ}"), 5)?,
+            insert_record: text(records::INSERT, 11)?,
         })
     }
 
@@ -79,10 +96,15 @@ impl State {
         self.progress.mark()
     }
 
-    /// Where the watermark stands after the last transaction that [committed](State::committed).
+    /// Follows the transactions that [commit](State::committed).
     #[must_use]
-    pub fn reached(&self) -> Arc<AtomicI64> {
-        Arc::clone(&self.reached)
+    pub fn gauge(&self) -> &Arc<Gauge> {
+        &self.gauge
+    }
+
+    /// The writes that delete old rows. They must run before the lane applies anything, and may be refused.
+    pub fn take_cleanup(&mut self) -> Vec<Guard> {
+        std::mem::take(&mut self.cleanup)
     }
 
     /// What is applied, without the hashes.
@@ -127,16 +149,16 @@ impl State {
     pub fn after(&self, events: &[&EventRef], order: DeliveryOrder) -> (Vec<Guard>, Change) {
         let now = clock::wall().0;
         let change = self.progress.change(events, order, &self.who.passed(), now);
-        (self.writes(self.mark(), &change, now), change)
+        (self.writes(self.mark(), &change, now, &mut self.total_bytes()), change)
     }
 
     /// The same for consecutive transactions of `size` events in order; `None` if they must commit one by one.
     #[must_use]
     pub fn after_each(&self, events: &[&EventRef], size: usize) -> Option<Vec<(Vec<Guard>, Change)>> {
-        let (now, mut from) = (clock::wall().0, self.mark().clone());
+        let (now, mut from, mut total_bytes) = (clock::wall().0, self.mark().clone(), self.total_bytes());
         let changes = self.progress.changes(events, size, &self.who.passed(), now)?;
         let with_writes = |change: Change| {
-            let writes = self.writes(&from, &change, now);
+            let writes = self.writes(&from, &change, now, &mut total_bytes);
             if let Change::Advance { mark, .. } = &change {
                 from.clone_from(mark);
             }
@@ -153,23 +175,23 @@ impl State {
 
     /// The transaction is committed.
     pub fn committed(&mut self, change: Change) {
+        let bytes = record_of(&change).map_or(0, bytes_of);
         if let Some(transaction) = self.progress.committed(change) {
             Unrecorded::of(&self.who).push(transaction);
         }
-        self.reached.store(self.mark().seq, Ordering::Relaxed);
+        self.gauge.advance(self.mark().seq, bytes);
     }
 
-    fn writes(&self, from: &Mark, change: &Change, now: i64) -> Vec<Guard> {
+    fn total_bytes(&self) -> i64 {
+        self.gauge.total_bytes.load(Ordering::Relaxed)
+    }
+
+    fn writes(&self, from: &Mark, change: &Change, now: i64, total_bytes: &mut i64) -> Vec<Guard> {
         let mut writes = match change {
-            Change::Advance { mark, gaps } => {
+            Change::Advance { mark, .. } => {
                 let to =
                     [Value::Integer(mark.seq), Value::Text(mark.last_hash.clone()), Value::Integer(mark.updated_at)];
-                let mut writes = vec![self.advance.guard(&[self.as_left(from), to.into()].concat(), Some(1))];
-                if !gaps.is_empty() && !self.progress.has_written_gaps() {
-                    let values = self.with([now.saturating_sub(REMEMBER_MS), -from.seq].map(Value::Integer));
-                    writes.push(self.delete_gaps.guard(&values, None));
-                }
-                writes
+                vec![self.advance.guard(&[self.as_left(from), to.into()].concat(), Some(1))]
             }
             Change::Retry { .. } => vec![self.hold(), self.delete_stamp.guard(&self.key, None)],
             Change::Hold => vec![self.hold()],
@@ -177,6 +199,13 @@ impl State {
         let entries = change.entries();
         writes
             .extend(entries.iter().map(|entry| self.insert_entry.guard(&self.with(entry_values(entry, now)), Some(1))));
+        if let Some(record) = record_of(change) {
+            *total_bytes += bytes_of(record);
+            let mut values =
+                self.with([record.seq, record.previous, record.replays, *total_bytes, now].map(Value::Integer));
+            values.push(Value::Text(record.events.clone()));
+            writes.push(self.insert_record.guard(&values, None));
+        }
         writes
     }
 
@@ -187,4 +216,12 @@ impl State {
     fn with<const N: usize>(&self, more: [Value; N]) -> Vec<Value> {
         self.key.iter().cloned().chain(more).collect()
     }
+}
+
+fn record_of(change: &Change) -> Option<&Record> {
+    if let Change::Advance { record, .. } = change { record.as_ref() } else { None }
+}
+
+fn bytes_of(record: &Record) -> i64 {
+    records::ROW_BYTES.saturating_add_unsigned(record.events.len() as u64)
 }

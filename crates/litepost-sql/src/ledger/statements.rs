@@ -7,7 +7,7 @@
 //!   signature, or its next transaction finds its row changed and it connects again.
 
 use litepost_core::{Unavailable, Value};
-use litepost_engine::recovery::{Entry, Ledger, Outbox, REMEMBER_MS, STAMP_SEQ, Stray};
+use litepost_engine::recovery::{Cleanup, Entry, Ledger, Mark, Outbox, STAMP_SEQ, Stray};
 use litepost_engine::sink::{LedgerOf, SinkContext};
 
 use super::{Guard, integer, once, text};
@@ -85,8 +85,10 @@ impl<'a> Statements<'a> {
     pub fn insert(&self, now: i64) -> Result<Guard, Unavailable> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-        let numbers = [self.who.lane.count.into(), self.who.acked, self.who.token, now].map(Value::Integer);
-        let values: Vec<Value> = key(self.who).into_iter().chain(numbers).chain([Value::Text(String::new())]).collect();
+        let mark = Mark::new(self.who.acked, self.who.token, now);
+        let numbers = [self.who.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(Value::Integer);
+        let values: Vec<Value> =
+            key(self.who).into_iter().chain(numbers).chain([Value::Text(mark.last_hash)]).collect();
         once(sql, &values, self.dialect)
     }
 
@@ -115,9 +117,9 @@ impl<'a> Statements<'a> {
         once(INSERT_ENTRY, &[key(self.who), entry_values(entry, now).into()].concat(), self.dialect)
     }
 
-    /// Deletes the entries of old, settled events, in this lane and in earlier lane assignments. The last one of each lane stays as
-    /// a marker, so that a restored outbox can tell how much is forgotten.
-    pub fn forget(&self, now: i64) -> Result<[Guard; 2], Unavailable> {
+    /// Deletes old entries. Of each row's events, the last one stays as a marker, so that a restored outbox can tell how much is
+    /// forgotten.
+    pub(super) fn forget(&self, cleanup: &Cleanup, watermark: i64) -> Result<Vec<Guard>, Unavailable> {
         let old = format!(
             "{WHOSE} AND seq > 0 AND applied_at < ?8 \
              AND ((generation = ?4 AND lane = ?5 AND seq <= ?6) OR (generation < ?4 AND seq <= ?7))"
@@ -127,10 +129,22 @@ impl<'a> Statements<'a> {
             "(generation, lane, seq) IN (SELECT * FROM (SELECT generation, lane, max(seq) AS seq FROM litepost_ledger_event \
              WHERE {old} GROUP BY generation, lane) AS newest)"
         );
-        let values = [self.who.acked, self.who.settled_by_all, now.saturating_sub(REMEMBER_MS)];
-        let mark = format!("UPDATE litepost_ledger_event SET applied_at = 0 WHERE {old} AND applied_at > 0 AND {last}");
-        let delete = format!("DELETE FROM litepost_ledger_event WHERE {old} AND NOT ({last})");
-        Ok([self.with(&mark, 5, values)?, self.with(&delete, 5, values)?])
+        let mut writes = Vec::new();
+        if let Some(up_to) = cleanup.events {
+            let values = [up_to.lane, up_to.all, cleanup.entries_before];
+            let mark =
+                format!("UPDATE litepost_ledger_event SET applied_at = 0 WHERE {old} AND applied_at > 0 AND {last}");
+            let delete = format!("DELETE FROM litepost_ledger_event WHERE {old} AND NOT ({last})");
+            writes.extend([self.with(&mark, 5, values)?, self.with(&delete, 5, values)?]);
+        }
+        if let Some(last) = cleanup.gaps {
+            let sql = format!(
+                "DELETE FROM litepost_ledger_event WHERE {WHO} AND seq < 0 AND seq > {STAMP_SEQ} \
+                 AND ((applied_at < ?6 AND seq >= ?7) OR seq < ?8)"
+            );
+            writes.push(self.with(&sql, 5, [cleanup.entries_before, -last, -watermark])?);
+        }
+        Ok(writes)
     }
 
     /// Selects what the rows that a repair has lost track of have applied at the lane's pending positions.

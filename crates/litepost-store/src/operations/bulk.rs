@@ -3,6 +3,7 @@
 //! Invariants: the selection is made once, without the write lock; each chunk checks its dead letters again and has its
 //! own audit entry. If a dead letter that is named by id is missing or resolved, nothing changes.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use litepost_core::{Millis, Seq};
@@ -32,11 +33,28 @@ impl Operator {
         &mut self,
         filter: &DeadFilter,
         interval: Option<Duration>,
-        each: impl FnMut(Vec<Replayed>),
+        mut each: impl FnMut(Vec<Replayed>),
     ) -> Result<(), StoreError> {
-        let mut appender = Appender::default();
+        let (mut filter, mut appender) = (unresolved(filter), Appender::default());
+        let in_order = self.replay_doubts(&filter)?;
+        let done: HashSet<i64> = in_order.iter().map(|letter| letter.dead_id).collect();
+        if !done.is_empty() {
+            each(in_order);
+            let is_by_id = !filter.ids.is_empty();
+            filter.ids.retain(|id| !done.contains(id));
+            // A dry run has not resolved them, so they are selected again.
+            filter.limit -=
+                if self.dry_run { 0 } else { u32::try_from(done.len()).unwrap_or(u32::MAX).min(filter.limit) };
+            if (is_by_id && filter.ids.is_empty()) || filter.limit == 0 {
+                return Ok(());
+            }
+        }
         let replay = |tx: Tx<'_>, letter: DeadSummary, bytes| appender.append(tx, &letter, bytes, &NewBody::default());
-        self.in_chunks("replay", &unresolved(filter), interval, replay, |done| json!({ "letters": done }), each)
+        let others = |mut chunk: Vec<Replayed>| {
+            chunk.retain(|letter| !done.contains(&letter.dead_id));
+            each(chunk);
+        };
+        self.in_chunks("replay", &filter, interval, replay, |done| json!({ "letters": done }), others)
     }
 
     /// Marks the selected dead letters as resolved, and keeps them. After an error, earlier chunks stay discarded.
@@ -53,7 +71,8 @@ impl Operator {
             |tx: Tx<'_>, letter: DeadSummary, _| tx.write(|tx| tx.discard(letter.dead_id, now)).map(|()| letter);
         let detail =
             |done: &[DeadSummary]| json!({ "dead_ids": done.iter().map(|letter| letter.dead_id).collect::<Vec<_>>() });
-        self.in_chunks("discard", &unresolved(filter), None, discard, detail, each)
+        self.in_chunks("discard", &unresolved(filter), None, discard, detail, each)?;
+        self.release_resolved(filter.destination.as_deref())
     }
 
     /// Deletes dead letters that are replayed or discarded and older than `older_than_ms`, at most

@@ -3,7 +3,7 @@
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{Event, Line, Seq, SeqRanges, Split};
 
-use super::Progress;
+use super::{Progress, Scope};
 use crate::StoreError;
 use crate::admin::{Blocked, KeyFilter};
 use crate::snapshot::{Cursor, Snapshot};
@@ -83,6 +83,31 @@ pub(super) fn each_logged(
     match state.bounds()? {
         Some((oldest, _)) => state.each_envelope(after.max(oldest.prev()), last, visit),
         None => Ok(()),
+    }
+}
+
+/// Visits the events in `after + 1..=last` that a destination takes and has not settled, without their ids and payloads. `visit` may use
+/// the store.
+pub fn each_pending(
+    state: &dyn Snapshot,
+    destination: &str,
+    (mut after, last): (Seq, Seq),
+    visit: &mut dyn FnMut(Event) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    const PAGE: u32 = 5_000;
+    let (pending, routing) = (Pending::read(state, destination)?, state.routing(destination, 0)?);
+    loop {
+        let page = state.positions(destination, &Scope::Destination, after, last, PAGE)?;
+        let Some(&end) = page.last() else { return Ok(()) };
+        for seq in page {
+            if let Some(event) = state.envelope(seq)?
+                && routing.as_ref().is_none_or(|routing| routing.takes(&event))
+                && pending.contains(state, &event)?
+            {
+                visit(event)?;
+            }
+        }
+        after = end;
     }
 }
 

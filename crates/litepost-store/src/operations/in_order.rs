@@ -37,6 +37,8 @@ pub struct InOrder {
 struct Request<'a> {
     destination: &'a str,
     scope: &'a Scope,
+    /// Limits it to the dead letters with this error code.
+    error_code: Option<&'a str>,
     /// The id and the new body of the dead letter that is edited.
     edit: Option<(i64, &'a NewBody)>,
 }
@@ -56,14 +58,24 @@ impl Operator {
 
     /// As [`Operator::replay_in_order`], for a key or for the ordering group of a topic.
     pub(super) fn replay_scope_in_order(&self, destination: &str, scope: &Scope) -> Result<InOrder, StoreError> {
-        self.run_in_order("replay in order", Request { destination, scope, edit: None })
+        self.run_in_order("replay in order", Request { destination, scope, error_code: None, edit: None })
+    }
+
+    /// The same for its dead letters with one error code.
+    pub(super) fn replay_code_in_order(
+        &self,
+        destination: &str,
+        scope: &Scope,
+        code: &str,
+    ) -> Result<InOrder, StoreError> {
+        self.run_in_order("replay in order", Request { destination, scope, error_code: Some(code), edit: None })
     }
 
     /// Replays in order the key of a dead letter, or its topic if it has no key, and gives that dead letter another body.
     pub(super) fn edit_in_order(&self, letter: &DeadSummary, body: &NewBody) -> Result<InOrder, StoreError> {
         let scope = letter.key.clone().map_or_else(|| Scope::Topic(letter.topic.clone()), Scope::Key);
         let edit = Some((letter.dead_id, body));
-        self.run_in_order("edit", Request { destination: &letter.destination, scope: &scope, edit })
+        self.run_in_order("edit", Request { destination: &letter.destination, scope: &scope, error_code: None, edit })
     }
 
     fn run_in_order(&self, action: &'static str, request: Request<'_>) -> Result<InOrder, StoreError> {
@@ -126,7 +138,7 @@ pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<Hol
     let held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
     let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(Decisions::PAUSED));
     let Some(scope) = oldest.map(|key| scope_of(&key.line)) else { return Ok(None) };
-    let request = Request { destination, scope: &scope, edit: None };
+    let request = Request { destination, scope: &scope, error_code: None, edit: None };
     let dry_run = groups::select(state, request).and_then(|mut all| replay_chunk(Tx::DryRun(state), request, &mut all));
     let refusal = match dry_run {
         Ok((done, _)) => (!done.put_back).then(|| "its dead letters are already resolved".to_owned()),
@@ -151,7 +163,7 @@ pub(super) fn filter(destination: &str, scope: &Scope) -> DeadFilter {
 }
 
 /// The events that may be in a key's or a topic's ordering group.
-fn scope_of(line: &Line) -> Scope {
+pub(super) fn scope_of(line: &Line) -> Scope {
     let name = line.name.to_string();
     if line.kind == LineKind::Key { Scope::Key(name) } else { Scope::Topic(name) }
 }

@@ -8,6 +8,7 @@ mod bulk;
 mod cancel;
 mod chunks;
 mod cursors;
+mod doubts;
 mod epoch;
 mod forget;
 mod gaps;
@@ -32,7 +33,7 @@ mod timeline;
 mod types;
 
 pub use backlog::{Backlog, backlog};
-pub use cursors::{destinations, head, progress};
+pub use cursors::{destinations, each_pending, head, progress};
 pub use epoch::{Incarnated, Moved};
 pub use forget::Forgotten;
 pub use in_order::{Hold, InOrder, has_dead_letters, oldest_hold};

@@ -236,6 +236,11 @@ pub(super) fn open(store: &dyn RouteState, destination: &str, lane: u32) -> Resu
     Ok(of_lane(store, destination, lane)?.pop().filter(|route| route.through.is_none()))
 }
 
+/// Whether the destination has `on_dead = "hold"`.
+pub(crate) fn holds_keys(store: &dyn RouteState, destination: &str) -> Result<bool, StoreError> {
+    Ok(open(store, destination, 0)?.is_some_and(|route| route.profile.holds))
+}
+
 /// The filter that a lane applies now, if it has recorded one.
 pub fn filter(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
     Ok(open(store, destination, lane)?.map(|route| route.routing))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
+use litepost_store::horizon::Horizon;
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
 use litepost_store::out_of_order;
@@ -184,6 +185,14 @@ impl LaneWrite for LaneStore {
 
     fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
         out_of_order::record(&Routes(&self.connection), lease, applied)
+    }
+
+    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
+        Horizon::read(&Routes(&self.connection), destination, lane)
+    }
+
+    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
+        horizon.save(&Routes(&self.connection), destination, lane)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

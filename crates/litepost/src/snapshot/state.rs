@@ -31,7 +31,7 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
     /// file belongs to the outboxes that deliver into it, so both are left out.
     pub(crate) fn tables_with(&self, column: &str) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT printf('main.\"%w\"', name) FROM main.sqlite_master t WHERE type = 'table' AND name GLOB 'litepost_*' \
-            AND name <> 'litepost_audit' AND name NOT GLOB 'litepost_ledger*' \
+            AND name NOT IN ('litepost_audit', 'litepost_relay_applied') AND name NOT GLOB 'litepost_ledger*' \
             AND EXISTS (SELECT 1 FROM pragma_table_info(t.name) c WHERE c.name = ?1)";
         self.connection.rows(STATE, sql, [column], |row| row.get(0))
     }

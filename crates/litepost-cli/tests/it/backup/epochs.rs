@@ -53,7 +53,7 @@ fn stops_until_adopted(place: &Place, epoch: i64) {
 
 #[test]
 fn an_outbox_that_has_lost_its_adoptions_stops_until_it_is_adopted_once() {
-    for (pending, expected) in [(&[("a", 2)][..], ("1 2 3 4", "2")), (&[], ("1 3 4", ""))] {
+    for (pending, expected) in [(&[("a", 2)][..], ("1 2 3 4", "")), (&[], ("1 3 4", ""))] {
         let place = backed_up("", pending);
         place.good(&["adopt", "--in-place"]);
         place.good(&["adopt", "--in-place"]);
@@ -76,7 +76,7 @@ fn an_outbox_that_has_lost_an_adoption_by_version_0_1_1_stops() {
     target(&place, "DELETE FROM litepost_ledger_event WHERE seq <= 0");
     restore_in_place(&place);
     stops_until_adopted(&place, 3);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), "2".into()));
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), String::new()));
 }
 
 #[test]
@@ -90,8 +90,8 @@ fn a_backup_that_is_restored_twice_gets_an_epoch_of_its_own() {
             run(&place);
         }
     }
-    stops_until_adopted(&place, 3);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), "2 3".into()));
+    run(&place);
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4".into(), String::new()));
 }
 
 #[test]
@@ -103,7 +103,6 @@ fn an_idle_epoch_of_a_newer_backup_does_not_make_an_older_one_skip_events() {
     run(&place);
     std::fs::remove_file(place.path("shop.db")).unwrap();
     place.good(&["restore", "backup.db", "--database", "shop.db"]);
-    stops_until_adopted(&place, 3);
     write(&place, &[("a", 3)]);
     run(&place);
     assert_eq!(applied(&place), "1 2 3");
@@ -116,7 +115,7 @@ fn an_original_stops_if_its_clone_may_have_applied_its_pending_events() {
     stops_until_adopted(&place, 3);
     write_to_clone(&place, 4);
     place.good(&["run", "--until-idle", "--config", clone]);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4".into(), "2".into()));
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4".into(), String::new()));
 }
 
 #[test]

@@ -4,8 +4,8 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::epochs::restore_in_place;
-use super::ledger::{WAITS, back_up, released_after_the_backup, replay_all, restore, retry, uncertain};
-use crate::recovery::{applied, configure, run, shop, target, write};
+use super::ledger::{WAITS, back_up, released_after_the_backup, replay_all, restore, retry, shop, uncertain};
+use crate::recovery::{applied, configure, run, target, write};
 use crate::support::Place;
 
 const ONCE: &str = "retry = { max_attempts = 1 }";
@@ -289,7 +289,6 @@ fn a_pending_event_whose_retry_version_0_1_1_may_have_forgotten_becomes_a_dead_l
     retry(&place);
     target(&place, "DELETE FROM litepost_ledger_event");
     applied_by_0_1_1(&place, 1);
-    under_one_lease(&place);
     age_backup(&place);
     place.good(&["enqueue", "--database", "backup.db", "--topic", "applied", "--type", "sql", "--payload", RECENT]);
     restore(&place);

@@ -1,11 +1,18 @@
-//! A restored outbox and a SQL destination that has moved on: no statement is applied twice unless an operator asks for it.
+//! A restored outbox and a SQL destination without records that has moved on: no statement is applied twice unless an operator asks for it.
 
 use rusqlite::Connection;
 
-use crate::recovery::{HOLD, applied, run, shop, target, write};
+use crate::recovery::{self, HOLD, applied, run, target, write};
 use crate::support::Place;
 
 pub(super) const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
+
+pub(super) const NO_RECORDS: &str = "retain_ledger = '0s'";
+
+/// Its ledger is like that of version 0.1.2.
+pub(super) fn shop(keys: &str) -> Place {
+    recovery::shop(&format!("{keys}\n{NO_RECORDS}"))
+}
 
 pub(super) fn back_up(place: &Place) {
     place.good(&["backup", "--database", "shop.db", "backup.db"]);
@@ -18,7 +25,7 @@ pub(super) fn restore(place: &Place) {
 /// The positions of the open dead letters that the destination may have applied.
 pub(super) fn uncertain(place: &Place) -> String {
     let sql = "SELECT coalesce(group_concat(seq, ' '), '') FROM litepost_dead \
-        WHERE error_code = 'may_be_applied' AND replayed_at IS NULL";
+        WHERE error_code = 'may_be_applied' AND replayed_at IS NULL AND discarded_at IS NULL";
     Connection::open(place.path("shop.db")).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
@@ -57,9 +64,9 @@ fn pending_events_become_dead_letters_if_the_ledger_is_ahead_of_the_backup() {
     write(&place, &[("a", 6)]);
     place.good(&["adopt", "--in-place"]);
     run(&place);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6".into(), "2 3".into()));
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5".into(), "2 3".into()));
     replay_all(&place);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 2 3".into(), String::new()));
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 2 3 6".into(), String::new()));
 }
 
 #[test]

@@ -53,3 +53,13 @@ keys! {
         time_zones: crate::config::replica::ColumnZones,
     }
 }
+
+keys! {
+    /// The keys of `[app.NAME.db.D]` for its ledger.
+    pub #[non_exhaustive] struct LedgerKeys / LedgerOptions {
+        /// How long the destination keeps the hashes of applied events. An outbox that is [restored](backup.md) from a younger
+        /// backup leaves no event in doubt. `"0s"` keeps none.
+        #[default = "\"2d\""]
+        retain_ledger: Time<0>,
+    }
+}

@@ -30,8 +30,9 @@ mod postgres;
 #[cfg(feature = "postgres")]
 mod postgres_deployed;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
-mod renamed;
+mod records;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
+mod renamed;
 mod restored;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod timeouts;

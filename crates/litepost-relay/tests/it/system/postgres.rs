@@ -282,8 +282,6 @@ async fn a_restored_file_is_recognised_by_its_mark_and_by_the_ledger_and_goes_on
     assert_eq!(rows(&server), "1=1 2=1");
     copies::adopt(&desk.path("shop.db"), false);
     desk.drain_everything().await;
-    copies::replay_uncertain(&desk, 2);
-    desk.drain_everything().await;
     assert_eq!(rows(&server), "1=1 2=1 3=1");
     desk.verify();
 }

@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
+use litepost_core::Value;
 use litepost_sql::dialect::MySqlModes;
+use litepost_sql::ledger::{self, Guard};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error, Row, Value as My};
 
@@ -22,6 +24,17 @@ pub(super) struct Brackets {
 }
 
 impl Brackets {
+    /// One message that runs `write` and commits; `None` if the connection takes one statement per message.
+    pub(super) fn commit_after(&self, write: &Guard, modes: MySqlModes) -> Option<String> {
+        let [commit] = &self.commit[..] else { return None };
+        let literals = write.values.iter().map(|value| match value {
+            Value::Integer(number) => number.to_string(),
+            text => My::from(ledger::text(Some(text))).as_sql(modes.no_backslash_escapes),
+        });
+        let parts = write.sql.split('?').zip(literals.chain([format!("; {commit}")]));
+        Some(parts.flat_map(|(sql, literal)| [sql.to_owned(), literal]).collect())
+    }
+
     /// The statement that makes lock waits fail well before `limit`, until the transaction ends. `None` if `limit` is too short for
     /// that: MySQL waits for at least a second, and notices the end up to a second late.
     pub(super) fn limited(&self, limit: Duration) -> Option<String> {

@@ -196,6 +196,11 @@ impl MySqlSession {
     /// One transaction, begun again for as long as a table turns out to have changed.
     async fn transaction(&mut self, work: &Work<'_>, join: bool, limit: Option<Duration>) -> Result<(), Failure> {
         let written = tables::written(work.steps);
+        // The record travels with the commit, so that it costs no round trip.
+        let record = work.guards.last().filter(|last| last.is_record());
+        let commit = record.and_then(|record| self.brackets.commit_after(record, self.modes));
+        let work =
+            &Work { steps: work.steps, guards: &work.guards[..work.guards.len() - usize::from(commit.is_some())] };
         for _ in 0..DEFINITIONS_MAX {
             self.begin().await.map_err(whole)?;
             let ran = match limit {
@@ -210,7 +215,9 @@ impl MySqlSession {
                 self.end(learnt.map_err(Failure::Unavailable), whole).await?;
                 continue;
             }
-            return self.end(ran.map(drop), whole).await;
+            let (Ok(_), Some(commit)) = (&ran, &commit) else { return self.end(ran.map(drop), whole).await };
+            let Err(error) = self.conn().map_err(whole)?.query_drop(commit.as_str()).await else { return Ok(()) };
+            return self.end(Err(whole(errors::sort(&error))), whole).await;
         }
         Err(Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, "a table's definition keeps changing")))
     }

@@ -5,19 +5,15 @@
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{self, Ledger, Outbox};
 use litepost_sql::Fault;
-use litepost_sql::ledger::{self, Guard, Statements};
+use litepost_sql::ledger::{self, Claim, Guard, Statements};
 
 use super::session::{Request, Rows};
-use super::{Options, Speak, unavailable};
+use super::{Options, Speak, records, unavailable};
 use crate::clock;
 use crate::sink::{LedgerOf, SinkContext};
 
 /// Afterwards no older lease can commit.
-pub(crate) async fn claim(
-    target: &mut impl Speak,
-    who: &SinkContext,
-    options: &Options,
-) -> Result<Ledger, Unavailable> {
+pub(crate) async fn claim(target: &mut impl Speak, who: &SinkContext, options: &Options) -> Result<Claim, Unavailable> {
     let (statements, outbox, now) = (Statements::new(who, target.dialect()), Outbox::of_lane(who), clock::wall().0);
     let before = find_or_create(target, who, options).await?;
     recovery::require_no_conflict(who, &before)?;
@@ -25,11 +21,11 @@ pub(crate) async fn claim(
         run(target, &[statements.insert(now)?], &[]).await.map_err(unavailable)?;
     }
     // The claim also syncs a transaction of ours that did not wait for the disk.
-    let writes = [statements.claim()?, statements.forget(now)?].concat();
-    let mut ledger = write_and_read(target, &writes, statements.read(None)?).await?;
+    let mut ledger = write_and_read(target, &statements.claim()?, statements.read(None)?).await?;
     recovery::require_no_conflict(who, &ledger)?;
 
     let own = ledger.row(who.epoch, who.generation, who.lane.index).ok_or_else(ledger::changed)?;
+    let watermark = own.mark.watermark();
     let writes = outbox.missing_entries(own).into_iter().map(|entry| statements.add(&entry, now));
     let writes = writes.chain(outbox.inherits_after().map(|_| statements.fence_earlier_epochs()));
     let writes = writes.collect::<Result<Vec<_>, _>>()?;
@@ -39,7 +35,23 @@ pub(crate) async fn claim(
     if let Some(query) = statements.strays()? {
         Statements::add_strays(&mut ledger, &target.ask(&query.sql, &query.values).await.map_err(unavailable)?);
     }
-    Ok(ledger)
+    records::read(target, who, &mut ledger).await?;
+    let records = records::prepare(target, who, options, watermark).await?;
+    Ok(Claim { ledger, records, period_ms: options.retain_ledger_ms })
+}
+
+/// Runs the result of [`ledger::State::take_cleanup`].
+pub(crate) async fn clean_up(target: &mut impl Speak, who: &SinkContext, writes: &[Guard]) -> Result<(), Unavailable> {
+    if writes.is_empty() {
+        return Ok(());
+    }
+    match run(target, writes, &[]).await.map_err(unavailable) {
+        Err(why) if why.kind == UnavailableKind::Denied => {
+            tracing::warn!(destination = %who.destination, "cannot delete old rows of the ledger; check the relay's privileges on its tables");
+            Ok(())
+        }
+        done => done.map(drop),
+    }
 }
 
 /// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
@@ -80,7 +92,7 @@ async fn write_and_read(target: &mut impl Speak, writes: &[Guard], query: Guard)
 }
 
 /// Runs `writes` and then `queries`, in one round trip where the target allows. Returns the last answer.
-async fn run(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Rows, Fault> {
+pub(super) async fn run(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Rows, Fault> {
     let writes = writes.iter().map(|write| Request::Execute((&write.sql, write.values.clone())));
     let requests: Vec<_> =
         writes.chain(queries.iter().map(|query| Request::Query((&query.sql, query.values.clone())))).collect();

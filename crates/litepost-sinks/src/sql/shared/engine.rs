@@ -21,9 +21,9 @@ use litepost_store::failpoint::{self, Point};
 
 use self::answer::{Answer, give_up};
 use super::beginning::{Beginnings, GROWN_MAX};
-use super::claim::claim;
+use super::claim::{claim, clean_up};
 use super::events_table::EventsTable;
-use super::ledger::State;
+use super::ledger::{State, records};
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
@@ -79,8 +79,10 @@ pub(crate) async fn open<S: Session + 'static>(
     };
     if options.keeps_ledger() {
         let claimed = tokio::time::timeout(deadline, claim(&mut sink.session, context, options)).await;
-        let ledger = claimed.unwrap_or_else(|_| Err(late(deadline)))?;
-        sink.ledger = Some(State::admit(context, &ledger, sink.session.dialect()).await?);
+        let claim = claimed.unwrap_or_else(|_| Err(late(deadline)))?;
+        let cleanup = sink.ledger.insert(State::admit(context, &claim, sink.session.dialect()).await?).take_cleanup();
+        let cleaned = tokio::time::timeout(deadline, clean_up(&mut sink.session, context, &cleanup)).await;
+        cleaned.unwrap_or_else(|_| Err(late(deadline)))?;
         sink.stamp_if_needed().await?;
     }
     sink.prepare_events_table().await?;
@@ -143,7 +145,13 @@ impl<S: Session> SqlSink<S> {
             return Err(Failure::Unavailable(late(self.deadline)));
         }
         let began = clock::instant();
-        self.apply(&work, events).await?;
+        self.apply(&work, events).await.map_err(|failure| match failure {
+            // No event is at fault. The next connection finds out whether it can keep records.
+            Failure::Whole(refused) if refused.message.contains(records::TABLE) => {
+                Failure::Unavailable(unavailable(Fault::Rejected(refused)))
+            }
+            other => other,
+        })?;
         if steps.len() >= self.context.batch_events {
             self.swift = clock::instant().duration_since(began) < in_turn::SWIFT;
         }
@@ -359,6 +367,10 @@ impl<S: Session> Sink for SqlSink<S> {
     /// Of a transaction that got no answer nobody knows whether it will be there tomorrow.
     fn confirmed(&self) -> Option<Seq> {
         self.ledger.as_ref().filter(|_| !self.used_up).map(|state| Seq(state.mark().seq))
+    }
+
+    fn is_closed(&mut self) -> bool {
+        self.ledger.as_ref().is_some_and(|state| state.gauge().is_due())
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {

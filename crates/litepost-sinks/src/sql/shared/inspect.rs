@@ -67,7 +67,9 @@ async fn ledger_of(
             missing.push(table);
         }
     }
+    let records = super::records::inspect(target, options).await?;
     if !missing.is_empty() {
+        missing.extend(records.map(|_| ledger::records::TABLE));
         found.push(if options.may_create_ledger() {
             Finding::creates(format!("the ledger: {}", missing.join(", ")))
         } else {
@@ -81,6 +83,7 @@ async fn ledger_of(
         });
         return Ok(());
     }
+    found.extend(records);
     let query = ledger::whole(&context.ledger_of(), false, target.dialect())?;
     match target.ask(&query.sql, &query.values).await {
         Ok(rows) => {

@@ -16,6 +16,7 @@ mod named;
 mod options;
 mod outbox_seq;
 mod plan;
+mod records;
 mod rename;
 mod server;
 mod session;
@@ -26,7 +27,7 @@ pub(crate) mod timeouts;
 use litepost_sql::ledger::{self, Guard};
 
 pub(crate) use beginning::Beginnings;
-pub(crate) use claim::{claim, read_ledger};
+pub(crate) use claim::{claim, clean_up, read_ledger};
 pub(crate) use engine::unavailable;
 pub(crate) use events_table::EventsTable;
 pub(crate) use exact::{Columns, Held, Holds, Number, moment, must_keep_spelling};

@@ -23,9 +23,16 @@ pub(crate) struct Options {
     /// The table that stores events as rows. If set, no statement event is executed.
     #[serde(default)]
     pub(crate) events_table: Option<String>,
+    /// How long the hashes of applied events are kept; 0 keeps none.
+    #[serde(default = "two_days")]
+    pub(crate) retain_ledger_ms: i64,
     /// What holds for single tables.
     #[serde(skip)]
     tables: BTreeMap<String, TableOptions>,
+}
+
+const fn two_days() -> i64 {
+    2 * 86_400_000
 }
 
 /// What holds for one table.

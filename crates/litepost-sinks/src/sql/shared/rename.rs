@@ -7,8 +7,11 @@ use std::time::Duration;
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 
+use super::claim::run;
 use super::engine::late;
+use super::ledger::records;
 use super::ledger::rename::{pending, writes};
+use super::records::unless_refused;
 use super::session::{Failure, Session, Work};
 use super::unavailable;
 use crate::sink::LedgerOf;
@@ -30,7 +33,9 @@ pub(crate) async fn rename<S: Session>(
             // No rows, or no ledger yet.
             _ => return Ok(()),
         }
-        let guards = writes(from, to, session.dialect())?;
+        let probes = records::probes(session.dialect())?;
+        let with_records = unless_refused(run(&mut session, &probes, &[]).await)?.is_some();
+        let guards = writes(from, to, with_records, session.dialect())?;
         session.apply(&Work { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
             Failure::Unavailable(why) => why,
             Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(Fault::Rejected(refused)),

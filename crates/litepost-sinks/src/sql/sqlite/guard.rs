@@ -99,7 +99,7 @@ fn forbidden(action: &AuthAction<'_>) -> bool {
         | AuthAction::CreateTrigger { table_name, .. }
         | AuthAction::CreateIndex { table_name, .. } => {
             // SQLite's names know no case.
-            ["litepost_ledger", "litepost_ledger_event", "litepost_outbox_seq"]
+            ["litepost_ledger", "litepost_ledger_event", "litepost_relay_applied", "litepost_outbox_seq"]
                 .iter()
                 .any(|own| table_name.eq_ignore_ascii_case(own))
         }

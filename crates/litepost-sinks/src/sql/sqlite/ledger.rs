@@ -7,7 +7,7 @@ use std::path::Path;
 
 use litepost_core::{Unavailable, Value};
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::{Guard, rename};
+use litepost_sql::ledger::{Guard, records, rename};
 use litepost_sql::sqlite::errors;
 use rusqlite::types::{Value as Sqlite, ValueRef};
 use rusqlite::{Connection, Row, TransactionBehavior, params_from_iter};
@@ -47,7 +47,9 @@ pub(super) fn guard(db: &Connection, guard: &Guard) -> rusqlite::Result<bool> {
 
 /// Moves the ledger rows of `from` to the name `to`, in one transaction.
 pub(super) fn rename(path: &Path, from: &LedgerOf, to: &str) -> Result<(), Unavailable> {
-    let writes = rename::writes(from, to, Dialect::Sqlite)?;
+    let [without_records, with_records] =
+        [false, true].map(|records| rename::writes(from, to, records, Dialect::Sqlite));
+    let (without_records, with_records) = (without_records?, with_records?);
     let run = || {
         let mut db = Connection::open(path)?;
         db.busy_handler(Some(wait_for_lock))?;
@@ -55,6 +57,7 @@ pub(super) fn rename(path: &Path, from: &LedgerOf, to: &str) -> Result<(), Unava
         litepost::platform::use_full_sync(&db)?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         if tx.table_exists(None, "litepost_ledger")? {
+            let writes = if tx.table_exists(None, records::TABLE)? { &with_records } else { &without_records };
             writes.iter().try_for_each(|write| guard(&tx, write).map(drop))?;
         }
         tx.commit()

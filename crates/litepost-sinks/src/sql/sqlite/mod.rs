@@ -14,13 +14,13 @@ mod speaker;
 mod worker;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_engine::recovery::Ledger;
+use litepost_sql::ledger::records::Gauge;
 use litepost_sql::sqlite::Database;
 use rusqlite::InterruptHandle;
 
@@ -70,14 +70,14 @@ impl SinkFactory for Factory {
             });
             let mut target = opened.await?;
             target.check_against_log().await?;
-            if target.needs_stamp() {
-                target = blocking(move || target.apply(DeliveryOrder::OutOfOrder, &[]).map(|_| target)).await?;
+            let (is_stamped, target) = blocking(move || Ok((target.begin_delivery()?, target))).await?;
+            if is_stamped {
                 litepost_engine::out_of_order::record_now(&context).await?;
             }
-            let (interrupt, applied, reached) = (target.interrupt_handle(), target.applied(), target.reached());
+            let (interrupt, applied, gauge) = (target.interrupt_handle(), target.applied(), target.gauge());
             let worker = Worker::begin(target)?;
             let (timeouts, limit) = (self.timeouts.of(&context), trial_limit(context.deadline));
-            Ok(Box::new(SqliteSink { worker, interrupt: Arc::new(interrupt), applied, reached, timeouts, limit })
+            Ok(Box::new(SqliteSink { worker, interrupt: Arc::new(interrupt), applied, gauge, timeouts, limit })
                 as Box<dyn Sink>)
         })
     }
@@ -129,7 +129,7 @@ struct SqliteSink {
     worker: Worker,
     interrupt: Arc<InterruptHandle>,
     applied: Option<Applied>,
-    reached: Option<Arc<AtomicI64>>,
+    gauge: Option<Arc<Gauge>>,
     timeouts: LaneTimeouts,
     /// How long a statement may run in its trial.
     limit: Duration,
@@ -173,7 +173,11 @@ impl Sink for SqliteSink {
     }
 
     fn confirmed(&self) -> Option<Seq> {
-        self.reached.as_ref().map(|reached| Seq(reached.load(Ordering::Relaxed)))
+        self.gauge.as_ref().map(|gauge| Seq(gauge.reached()))
+    }
+
+    fn is_closed(&mut self) -> bool {
+        self.gauge.as_ref().is_some_and(|gauge| gauge.is_due())
     }
 
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
 use std::slice::from_ref;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -18,7 +17,8 @@ use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Unavailable, Un
 use litepost_engine::recovery::{Change, Ledger, Mark};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::{self, State};
+use litepost_sql::ledger::records::Gauge;
+use litepost_sql::ledger::{self, Claim, State};
 use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Point};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
@@ -41,7 +41,7 @@ pub(super) struct Target {
     numbers: Numbers,
     rows: Option<EventsTable>,
     /// The ledger as it was claimed, until it is compared with the outbox.
-    claimed: Option<Ledger>,
+    claimed: Option<Claim>,
     /// The ledger as we left it: when it has moved, somebody else moved it. `None` without one.
     ledger: Option<State>,
     /// Whether each event has a savepoint of its own. They cost every event a part of its time, so only a batch in which
@@ -142,8 +142,8 @@ impl Target {
         self.begin().map_err(fail)?;
         let claimed =
             finish(shared::claim(&mut Direct(&self.db), &self.who, &self.options)).and_then(|claimed| claimed);
-        let prepared = claimed.and_then(|ledger| match self.commit() {
-            Ok(()) => Ok(ledger),
+        let prepared = claimed.and_then(|claim| match self.commit() {
+            Ok(()) => Ok(claim),
             Err(Fault::Unavailable(unavailable)) => Err(unavailable),
             Err(Fault::Rejected(r)) => Err(Unavailable::new(UnavailableKind::Server, r.message)),
         });
@@ -155,15 +155,21 @@ impl Target {
     /// A ledger must name events that stand in the log, unchanged: otherwise what the log brings next would be taken
     /// for applied and vanish. (`&mut`, since a connection is shared with no other thread.)
     pub(super) async fn check_against_log(&mut self) -> Result<(), Unavailable> {
-        if let Some(ledger) = self.claimed.take() {
-            self.ledger = Some(State::admit(&self.who, &ledger, Dialect::Sqlite).await?);
+        if let Some(claim) = self.claimed.take() {
+            self.ledger = Some(State::admit(&self.who, &claim, Dialect::Sqlite).await?);
         }
         Ok(())
     }
 
-    /// See [`State::needs_stamp`].
-    pub(super) fn needs_stamp(&self) -> bool {
-        self.ledger.as_ref().is_some_and(State::needs_stamp)
+    /// Deletes old rows of the ledger, and stamps it if necessary. True if it was stamped.
+    pub(super) fn begin_delivery(&mut self) -> Result<bool, Unavailable> {
+        let Some(state) = &mut self.ledger else { return Ok(false) };
+        let (cleanup, needs_stamp) = (state.take_cleanup(), state.needs_stamp());
+        finish(shared::clean_up(&mut Direct(&self.db), &self.who, &cleanup))??;
+        if needs_stamp {
+            self.apply(DeliveryOrder::OutOfOrder, &[])?;
+        }
+        Ok(needs_stamp)
     }
 
     /// What the ledger remembers; `None` without a ledger.
@@ -171,9 +177,9 @@ impl Target {
         self.ledger.as_ref().map(State::remembered)
     }
 
-    /// How far the ledger is, now and later; `None` without one.
-    pub(super) fn reached(&self) -> Option<Arc<AtomicI64>> {
-        self.ledger.as_ref().map(State::reached)
+    /// `None` without a ledger.
+    pub(super) fn gauge(&self) -> Option<Arc<Gauge>> {
+        self.ledger.as_ref().map(|state| Arc::clone(state.gauge()))
     }
 
     pub(super) fn interrupt_handle(&self) -> InterruptHandle {

@@ -104,6 +104,7 @@ fn open_letters(state: &dyn Snapshot, request: Request<'_>) -> Result<Vec<DeadSu
         }
     }
     letters.retain(|letter| letter.replayed_at.is_none() && letter.discarded_at.is_none());
+    letters.retain(|letter| request.error_code.is_none_or(|code| letter.error_code.as_deref() == Some(code)));
     letters.sort_by_key(|letter| (originals.get(&letter.seq).copied().unwrap_or(letter.seq), letter.dead_id));
     Ok(letters)
 }

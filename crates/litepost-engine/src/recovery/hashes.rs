@@ -1,0 +1,95 @@
+//! Recognises the events that another history has applied by their hashes.
+//!
+//! Two events can have one hash, so an occurrence settles one event, and another position counts only where an event can have got one.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+
+use litepost_core::{Event, Seq};
+
+use super::hash::{Prefix, prefix, prefix_of_text};
+
+/// Where the event of an occurrence can be in this log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Position {
+    /// Only at the same position.
+    Same,
+    /// Also before it, because it may have been the replay of a dead letter.
+    SameOrEarlier,
+    /// Anywhere, because it may have been sequenced again after a failover.
+    Any,
+}
+
+/// The applied events.
+#[derive(Debug, Default)]
+pub(super) struct Hashes {
+    occurrences: Vec<(Prefix, i64, Position)>,
+    /// The event that has taken each occurrence, where it could belong to several.
+    taken: Mutex<HashMap<usize, Seq>>,
+}
+
+impl Hashes {
+    pub(super) fn add(&mut self, seq: i64, hash: Prefix, position: Position) {
+        self.occurrences.push((hash, seq, position));
+    }
+
+    pub(super) fn add_text(&mut self, seq: i64, hash: &str, position: Position) {
+        self.occurrences.extend(prefix_of_text(hash).map(|hash| (hash, seq, position)));
+    }
+
+    /// Must follow the last addition.
+    pub(super) fn finish(&mut self) {
+        self.occurrences.sort_unstable_by_key(|&(hash, seq, _)| (hash, seq));
+        self.occurrences.dedup();
+    }
+
+    /// Whether `event` was applied. The answer for one event never changes.
+    pub(super) fn settles(&self, event: &Event) -> bool {
+        if self.occurrences.is_empty() {
+            return false;
+        }
+        let hash = prefix(event);
+        let first = self.occurrences.partition_point(|occurrence| occurrence.0 < hash);
+        let found = self.occurrences.iter().enumerate().skip(first).take_while(|(_, occurrence)| occurrence.0 == hash);
+        // A replay repeats an event by definition.
+        if event.only_for.is_some() {
+            return found.count() > 0;
+        }
+        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let free = found.filter(|(at, _)| taken.get(at).is_none_or(|seq| *seq == event.seq));
+        let fitting = free.filter(|&(_, &(_, seq, position))| match position {
+            Position::Same => seq == event.seq.0,
+            Position::SameOrEarlier => seq >= event.seq.0,
+            Position::Any => true,
+        });
+        let Some((at, &(.., position))) = fitting.min_by_key(|(_, occurrence)| occurrence.1 != event.seq.0) else {
+            return false;
+        };
+        if position != Position::Same {
+            taken.insert(at, event.seq);
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_occurrence_settles_one_of_several_equal_events() {
+        let twin = |seq| Event::new(Seq(seq), "id", "orders", "{}");
+        for (position, expected) in [
+            (Position::Same, [false, true, false]),
+            (Position::SameOrEarlier, [true, false, false]),
+            (Position::Any, [true, false, false]),
+        ] {
+            let mut hashes = Hashes::default();
+            hashes.add(5, prefix(&twin(5)), position);
+            hashes.finish();
+            for _ in 0..2 {
+                assert_eq!([4, 5, 6].map(|seq| hashes.settles(&twin(seq))), expected, "{position:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Finds out whether a lane can keep [records](litepost_sql::ledger::records), and reads those of other epochs.
+//!
+//! Invariant: a missing table or privilege never stops delivery.
+
+use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_engine::recovery::{Ledger, Outbox, Records};
+use litepost_sql::Fault;
+use litepost_sql::ledger::records::{self, Kept, Reading};
+use litepost_sql::ledger::{integer, text};
+
+use super::claim::run;
+use super::{Options, Speak};
+use crate::inspect::Finding;
+use crate::sink::SinkContext;
+
+/// A page of records has about this many bytes of events, and at most this many rows.
+const PAGE: (usize, usize) = (1 << 20, 10_000);
+
+/// `None` if the target refuses the statement, because the table or a privilege is missing.
+pub(super) fn unless_refused<T>(answer: Result<T, Fault>) -> Result<Option<T>, Unavailable> {
+    match answer {
+        Ok(answer) => Ok(Some(answer)),
+        Err(Fault::Unavailable(why)) if why.kind != UnavailableKind::Denied => Err(why),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Creates the table if necessary. `None` if the lane keeps no records.
+pub(super) async fn prepare(
+    target: &mut impl Speak,
+    who: &SinkContext,
+    options: &Options,
+    watermark: i64,
+) -> Result<Option<Kept>, Unavailable> {
+    if options.retain_ledger_ms == 0 {
+        return Ok(None);
+    }
+    let dialect = target.dialect();
+    let (probes, query) = (records::probes(dialect)?, [Kept::query(who, dialect)?]);
+    let mut rows = unless_refused(run(target, &probes, &query).await)?;
+    if rows.is_none() && options.may_create_ledger() {
+        // If it fails, another lane may have created the table.
+        unless_refused(target.define(records::schema(dialect)).await)?;
+        rows = unless_refused(run(target, &probes, &query).await)?;
+    }
+    let Some(kept) = rows.map(|rows| Kept::read(&rows)) else { return Ok(None) };
+    match kept.delete_foreign(who, watermark, dialect)? {
+        Some(delete) => Ok(unless_refused(run(target, &[delete], &[]).await)?.map(|_| kept)),
+        None => Ok(Some(kept)),
+    }
+}
+
+/// Adds the records that the lane needs to `ledger`.
+pub(super) async fn read(target: &mut impl Speak, who: &SinkContext, ledger: &mut Ledger) -> Result<(), Unavailable> {
+    for wanted in Outbox::of_lane(who).wanted_records(ledger) {
+        let row = &mut ledger.rows[wanted.row];
+        let reading = Reading::new(who, row, wanted, target.dialect());
+        match read_row(target, &reading).await? {
+            Some(records) => row.records = records,
+            None => break,
+        }
+    }
+    Ok(())
+}
+
+async fn read_row(target: &mut impl Speak, reading: &Reading) -> Result<Option<Records>, Unavailable> {
+    let (mut records, mut after, mut limit) = (Records::default(), 0, 16);
+    let Some(extent) = unless_refused(run(target, &[], &[reading.extent()?]).await)? else { return Ok(None) };
+    let Some([Value::Integer(first), Value::Integer(positions)]) = extent.first().map(Vec::as_slice) else {
+        return Ok(Some(records));
+    };
+    records.set_extent(*first, *positions);
+    loop {
+        let Some(page) = unless_refused(run(target, &[], &[reading.page(after, limit)?]).await)? else {
+            return Ok(None);
+        };
+        let mut bytes = 1;
+        for row in &page {
+            let events = text(row.get(2));
+            records.add(integer(row.get(1)), &events);
+            (after, bytes) = (integer(row.first()), bytes + events.len());
+        }
+        if page.len() < limit {
+            return Ok(Some(records));
+        }
+        limit = (limit * PAGE.0 / bytes).clamp(1, PAGE.1.min(limit * 8));
+    }
+}
+
+/// What `check --connect` says about the table. It is no weakness that `--strict` refuses, because earlier releases had none.
+pub(super) async fn inspect(target: &mut impl Speak, options: &Options) -> Result<Option<Finding>, Unavailable> {
+    let table = records::TABLE;
+    if options.retain_ledger_ms == 0
+        || unless_refused(target.ask(&format!("SELECT 1 FROM {table} WHERE 1 = 0"), &[]).await)?.is_some()
+    {
+        return Ok(None);
+    }
+    let ddl = records::schema(target.dialect()).split_whitespace().collect::<Vec<_>>().join(" ");
+    let advice = format!(
+        "without it, a restored outbox may leave events to check by hand. Run this, and grant SELECT, INSERT and DELETE on it: {ddl}"
+    );
+    Ok(Some(if options.may_create_ledger() {
+        Finding::creates(format!("the table {table}, if it may; {advice}"))
+    } else {
+        Finding::found(format!("no usable table {table}; {advice}"))
+    }))
+}

@@ -1,0 +1,94 @@
+//! Releases the keys that are held behind events which a destination may have applied.
+//!
+//! Nobody has asked for such a hold, so it ends when its dead letters are resolved. Invariant: their replays precede the held events.
+
+use litepost_core::pipeline::{BlockedState, Decisions};
+use serde_json::json;
+
+use super::in_order::{filter, scope_of};
+use super::{Operator, Replayed, Scope, cursors, refused};
+use crate::admin::{Blocked, KeyFilter};
+use crate::dead::DeadFilter;
+use crate::snapshot::Snapshot;
+use crate::{StoreError, clock, routing};
+
+/// A held key, with the ids of its unresolved dead letters of that kind.
+struct Doubt {
+    destination: String,
+    key: Blocked,
+    scope: Scope,
+    letters: Vec<i64>,
+}
+
+fn held_keys(destination: &str) -> KeyFilter<'_> {
+    KeyFilter { error_code: Some(Decisions::MAY_BE_APPLIED), ..KeyFilter::of(destination).in_state(BlockedState::Held) }
+}
+
+/// With `on_dead = "hold"`, the operator releases keys.
+fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<Doubt>, StoreError> {
+    let mut doubts = Vec::new();
+    for destination in cursors::destinations(state)?.into_iter().filter(|name| only.is_none_or(|only| only == name)) {
+        let keys = state.keys(&held_keys(&destination), u32::MAX)?;
+        if keys.is_empty() || routing::holds_keys(state.routes(), &destination)? {
+            continue;
+        }
+        let is_by_key = state.split(&destination)?.ordering == litepost_core::Ordering::Key;
+        for key in keys {
+            let (scope, error_code) = (scope_of(&key.line), Some(Decisions::MAY_BE_APPLIED.into()));
+            let letters =
+                state.dead_letters(&DeadFilter { done: Some(false), error_code, ..filter(&destination, &scope) })?;
+            let has_own_key = is_by_key && matches!(scope, Scope::Topic(_));
+            let letters =
+                letters.iter().filter(|letter| !has_own_key || letter.key.is_none()).map(|letter| letter.dead_id);
+            doubts.push(Doubt { destination: destination.clone(), key, scope, letters: letters.collect() });
+        }
+    }
+    Ok(doubts)
+}
+
+impl Operator {
+    /// Replays in order the keys whose dead letters `selection` includes, and returns those replays.
+    pub(super) fn replay_doubts(&self, selection: &DeadFilter) -> Result<Vec<Replayed>, StoreError> {
+        let doubts = self.read(|state| find(state, selection.destination.as_deref()))?;
+        if doubts.is_empty() {
+            return Ok(Vec::new());
+        }
+        let selected = self.admin.select_dead(selection)?.0.map(|row| row.map(|(id, _)| id));
+        let selected = selected.collect::<Result<std::collections::HashSet<_>, _>>()?;
+        let chosen: Vec<&Doubt> =
+            doubts.iter().filter(|doubt| doubt.letters.iter().any(|id| selected.contains(id))).collect();
+        if let Some(doubt) = chosen.iter().find(|doubt| !doubt.letters.iter().all(|id| selected.contains(id))) {
+            return Err(refused(
+                format!("{} has more dead letters that may be applied, and they must keep their order", doubt.key.line),
+                "discard those that the destination has, then replay the others with one command",
+            ));
+        }
+        let mut replayed = Vec::new();
+        for doubt in chosen {
+            replayed.extend(
+                self.replay_code_in_order(&doubt.destination, &doubt.scope, Decisions::MAY_BE_APPLIED)?.replayed,
+            );
+        }
+        Ok(replayed)
+    }
+
+    /// Releases the keys that have no such dead letter left.
+    pub(super) fn release_resolved(&self, only: Option<&str>) -> Result<(), StoreError> {
+        let mut resolved = self.read(|state| find(state, only))?;
+        resolved.retain(|doubt| doubt.letters.is_empty());
+        for doubts in resolved.chunk_by(|one, next| one.destination == next.destination) {
+            let destination = &doubts[0].destination;
+            self.with_lanes("resume", destination, |tx| {
+                let mut doubts = find(&*tx, Some(destination))?;
+                doubts.retain(|doubt| doubt.letters.is_empty());
+                for Doubt { key, .. } in &doubts {
+                    tx.write(|tx| {
+                        tx.release_keys(&held_keys(destination).in_lane(key.lane).in_line(&key.line), clock::wall())
+                    })?;
+                }
+                Ok(((), json!({ "error_code": Decisions::MAY_BE_APPLIED, "lines": doubts.len() })))
+            })?;
+        }
+        Ok(())
+    }
+}
