@@ -16,6 +16,10 @@ const CODE_PREFIX: &str = " [stop: ";
 pub enum StopReason {
     /// The destination knows more than the outbox, which was restored or failed over.
     OutboxBehind,
+    /// Another copy was adopted later than this one, and may have applied its pending events.
+    LaterCopy,
+    /// This copy was adopted last, but as an epoch that another one had used.
+    EpochInUse,
     /// The ledger has a newer lane assignment than the outbox.
     NewerLanes,
     /// The ledger has another number of lanes.
@@ -34,7 +38,9 @@ pub enum StopReason {
     Other,
 }
 
-const CODES: [(StopReason, &str); 8] = [
+const CODES: [(StopReason, &str); 10] = [
+    (StopReason::LaterCopy, "later_copy"),
+    (StopReason::EpochInUse, "epoch_in_use"),
     (StopReason::OutboxBehind, "outbox_behind"),
     (StopReason::NewerLanes, "newer_lanes"),
     (StopReason::OtherLanes, "other_lanes"),
@@ -58,7 +64,7 @@ impl StopReason {
     /// Whether an adoption ends the stop.
     #[must_use]
     pub const fn ends_with_adoption(self) -> bool {
-        matches!(self, Self::OutboxBehind | Self::NewerLanes)
+        matches!(self, Self::OutboxBehind | Self::LaterCopy | Self::EpochInUse | Self::NewerLanes)
     }
 
     fn code(self) -> &'static str {

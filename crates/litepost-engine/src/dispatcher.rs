@@ -299,6 +299,7 @@ impl<'a> Dispatcher<'a> {
 
     fn lane(&self, destination: &DestinationConfig, lane: Lane, shared: Shared, stop: CancellationToken) -> LaneTask {
         LaneTask {
+            adoptions: 0.into(),
             outbox: Arc::clone(&self.open.outbox),
             destination: Arc::clone(&destination.name),
             configured: self.configured.subscribe(),

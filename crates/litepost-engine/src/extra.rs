@@ -11,6 +11,19 @@ use litepost_core::Unavailable;
 
 use crate::sink::{Sink, SinkContext, SinkFactory};
 
+/// What a relay does with an outbox that was moved, restored or copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnCopy {
+    /// It waits for an operator.
+    #[default]
+    Stop,
+    /// It adopts the outbox, which has taken the original's place.
+    Continue,
+    /// It makes the copy an independent outbox, and skips the pending events.
+    New,
+}
+
 /// What the configuration adds to a destination.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -23,6 +36,8 @@ pub struct ExtraSettings {
     pub code: Arc<[PathBuf]>,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.
     pub receiver: Option<String>,
+    /// The outbox's `on_copy`.
+    pub on_copy: OnCopy,
     /// Settings of the whole outbox. Their type belongs to the relay.
     pub outbox: Option<Arc<dyn Any + Send + Sync>>,
 }

@@ -4,6 +4,7 @@
 //! starts once this process's own monotonic clock says that another may have taken it; on a graceful stop what is
 //! in flight is settled and the lane is given back at once.
 
+mod adoption;
 mod cancellations;
 mod distant;
 mod draining;
@@ -17,13 +18,14 @@ mod routing;
 mod traceback;
 
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq, StopReason, Unavailable};
+use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq, Stop, StopReason, Unavailable};
 use litepost_store::Loaded;
 use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim};
 use litepost_store::lineage::Lineage;
@@ -83,6 +85,8 @@ pub(crate) enum End {
     Expired(Option<String>),
     /// The destination has seen a newer fencing token.
     Fenced,
+    /// The destination knows more than the outbox, and the relay is to adopt that.
+    Behind(String),
     /// Another process has the destination for itself, or this one cannot ask it what it has applied: the lane is left to others.
     Elsewhere(String),
     Failed(String),
@@ -130,6 +134,8 @@ pub(crate) struct LaneTask {
     pub(crate) final_drain: Option<Duration>,
     pub(crate) meter: Meter,
     pub(crate) beat: Beat,
+    /// How often the lane has tried to adopt the outbox since it last connected.
+    pub(crate) adoptions: AtomicU32,
 }
 
 /// What the file said of a lane when it was taken.
@@ -203,7 +209,11 @@ impl LaneTask {
                     notices.unavailable(&lease, FENCED_BY_A_COPY);
                     let _ = self.writer.release(lease).await;
                 }
-                End::LeaseLost | End::Fenced => {
+                End::Behind(error) if self.is_still_held(&lease).await => {
+                    self.adopt(lease, &error).await;
+                    continue;
+                }
+                End::LeaseLost | End::Fenced | End::Behind(_) => {
                     self.count_takeover(&mut report, "lease lost: another relay has taken over");
                 }
                 End::Expired(error) => {
@@ -349,7 +359,7 @@ impl LaneTask {
             generation: row.generation,
             state_name: state_name.into(),
             restarts,
-            lineage: Arc::new(lineage),
+            lineage: Arc::new(Lineage { is_local: self.outbox.is_local(), ..lineage }),
             passed: Passed::default(),
             unrecorded: Unrecorded::default(),
             former: row.former,
@@ -386,7 +396,10 @@ impl LaneTask {
         *doubt |= lease.taken_over;
         let load = async {
             self.set_routing(lease).await?;
-            self.load(lease).await.map_err(End::Failed)
+            let is_adopted = |error: &str| Stop::read(error).is_some_and(|stop| self.adopts(stop.reason, lease, None));
+            self.load(lease)
+                .await
+                .map_err(|error| if is_adopted(&error) { End::Behind(error) } else { End::Failed(error) })
         };
         let (mut loaded, identity, standing) = match self.renewing(lease, &mut taken, load.boxed()).await {
             Ok(loaded) => loaded,

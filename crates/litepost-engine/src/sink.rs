@@ -4,23 +4,23 @@
 //! belong to the relay; a sink knows none of them. Invariant: the answer has exactly one outcome per event, and an
 //! event is [`Outcome::Delivered`] only after the destination itself has confirmed that it holds it.
 
-use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+mod peek;
+
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
-use litepost_store::lanes::{FormerSplit, Lease};
+use litepost_store::lanes::FormerSplit;
 use litepost_store::lineage::Lineage;
 
+pub use self::peek::LogPeek;
+pub(crate) use self::peek::Passed;
 use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
-use crate::out_of_order::Unrecorded;
 use crate::recovery::Ledger;
-use crate::saved::Saved;
-use crate::writer::WriterHandle;
 
 /// Events to deliver, and what a destination may need to know about them.
 #[derive(Debug)]
@@ -384,121 +384,5 @@ impl SinkContext {
     pub fn with_state_name(mut self, name: Arc<str>) -> Self {
         self.log.state_name = Some(name);
         self
-    }
-}
-
-/// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
-#[derive(Clone, Default)]
-pub struct LogPeek {
-    read: Option<Arc<PeekFn>>,
-    head: Option<Arc<HeadFn>>,
-    saved: Option<Arc<SavedFn>>,
-    /// Receives what the destination reports to the outbox.
-    pub(crate) writer: Option<WriterHandle>,
-    pub(crate) lease: Option<Lease>,
-    /// These belong to [`SinkContext`], which cannot get another field without breaking its literals.
-    state_name: Option<Arc<str>>,
-    restarts: i64,
-    lineage: Arc<Lineage>,
-    passed: Passed,
-    pub(crate) unrecorded: Unrecorded,
-    uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
-}
-
-/// See [`SinkContext::passed`]. The lane replaces it before each delivery.
-pub(crate) type Passed = Arc<Mutex<Arc<SeqRanges>>>;
-
-type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
-
-type SavedFn = dyn Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync;
-
-type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
-
-impl LogPeek {
-    /// Looks through `read`.
-    pub fn new(
-        read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { read: Some(Arc::new(read)), ..Self::default() }
-    }
-
-    /// Adds a way to read the newest position.
-    pub(crate) fn with_head(
-        self,
-        head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { head: Some(Arc::new(head)), ..self }
-    }
-
-    pub(crate) fn with_saved(
-        self,
-        saved: impl Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { saved: Some(Arc::new(saved)), ..self }
-    }
-
-    /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
-    #[doc(hidden)]
-    pub async fn saved(&self) -> Option<Saved> {
-        self.saved.as_ref()?().await
-    }
-
-    pub(crate) fn with_restarts(self, restarts: i64) -> Self {
-        Self { restarts, ..self }
-    }
-
-    pub(crate) fn with_history(self, lineage: Arc<Lineage>, passed: Passed, unrecorded: Unrecorded) -> Self {
-        Self { lineage, passed, unrecorded, ..self }
-    }
-
-    pub(crate) fn with_writer(self, writer: WriterHandle, lease: Lease) -> Self {
-        Self { writer: Some(writer), lease: Some(lease), ..self }
-    }
-
-    /// Reports to the outbox that the destination's records of `epoch` contradict it.
-    #[doc(hidden)]
-    pub fn record_dispute(&self, epoch: i64) {
-        if let Some(writer) = &self.writer {
-            writer.record_dispute(epoch);
-        }
-    }
-
-    /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
-    #[doc(hidden)]
-    pub fn record_base(&self, table: &str, base: i64) {
-        if let Some(writer) = &self.writer {
-            writer.record_base(table, base);
-        }
-    }
-
-    /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.
-    #[doc(hidden)]
-    pub async fn continues_after(&self, seq: Seq) -> bool {
-        self.head().await.is_some_and(|head| head.is_ok_and(|head| head > seq))
-    }
-
-    /// The newest position, if there is a way to read it.
-    pub(crate) async fn head(&self) -> Option<Result<Seq, String>> {
-        Some(self.head.as_ref()?().await)
-    }
-
-    /// Whether there is a log to look at.
-    #[must_use]
-    pub fn is_available(&self) -> bool {
-        self.read.is_some()
-    }
-
-    /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log to look at).
-    pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, String> {
-        match &self.read {
-            Some(read) => read(seq).await,
-            None => Ok(None),
-        }
-    }
-}
-
-impl fmt::Debug for LogPeek {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LogPeek").field(&self.read.is_some()).finish()
     }
 }

@@ -33,6 +33,9 @@ pub enum Error {
         /// Why the value does not fit.
         reason: String,
     },
+    /// The source is older than the target.
+    #[error("the target has changes that the source does not have: the source was restored from an older copy")]
+    Restored,
     /// Continuing would be wrong or destructive.
     #[error("{message}")]
     Refused {
@@ -49,6 +52,9 @@ impl Error {
     pub fn hint(&self) -> &str {
         match self {
             Self::Store(error) => error.hint(),
+            Self::Restored => {
+                "put the newer source back, or run `litepost adopt --in-place` to replace the target's rows with this source's"
+            }
             Self::Source(_) | Self::Target(_) => "",
             Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
             Self::Unfit { .. } => {

@@ -32,6 +32,9 @@ pub const IDLE_BEFORE_UPGRADE: &str = "idle_before_upgrade";
 /// The setting for [`Lineage::repair`], a JSON array. Only the SQLite store writes it.
 pub const REPAIR: &str = "repair";
 
+/// The setting for [`Lineage::first_origin`]: a JSON array of the origin, the log's head and the time. Only the SQLite store writes it.
+pub const FIRST_ORIGIN: &str = "first_origin";
+
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
 
@@ -143,6 +146,11 @@ pub struct Lineage {
     pub former_names: Vec<FormerName>,
     /// Set if it was renamed to a name that was in use before.
     pub takeover: Option<Takeover>,
+    /// The origin that the outbox had before it derived one from its first event, and the state then. If it is a backup from before
+    /// its first relay, a release up to 0.1.2 may have delivered those events under that origin.
+    pub first_origin: Option<(String, EpochEnd)>,
+    /// Whether the outbox is a file, which has no failover. The relay sets it.
+    pub is_local: bool,
 }
 
 impl Lineage {
@@ -170,6 +178,10 @@ impl Lineage {
             idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
             recoveries: read(store, &recoveries(&name))?,
             takeover: Takeover::read(store, destination)?,
+            first_origin: read::<Option<_>>(store, FIRST_ORIGIN)?.map(|(origin, head, at)| {
+                (origin, EpochEnd { epoch: 0, head, at: Millis(at), branch: 0, generation: Some(0), lanes: Vec::new() })
+            }),
+            is_local: false,
             former_names: names::former(store, destination)?,
             repair: read::<Option<_>>(store, REPAIR)?.map(repair),
         })

@@ -57,17 +57,47 @@ pub(crate) fn claim_as(connection: &mut Connection, path: &Path, tenant: Option<
     if let Some(tenant) = tenant
         && marked(&tx, path)? == Marked::Not
     {
-        let digest = Sha256::digest(format!("{}/{tenant}", crate::log::meta(&tx, "origin")?));
-        let origin = digest.iter().take(16).fold(0_u128, |all, byte| all << 8 | u128::from(*byte));
-        let sql = "UPDATE main.litepost_meta SET value = ?1 \
-                   WHERE name = 'origin' AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor)";
-        tx.execute(sql, [format!("{origin:032x}")]).doing("recording the file's identity")?;
+        extend_origin(&tx, tenant)?;
+    }
+    if marked(&tx, path)? == Marked::Not {
+        derive_origin(&tx)?;
     }
     if let Some(mark) = mark_of(path) {
         tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES ('file_mark', ?1)", [mark])
             .doing("recording the file's identity")?;
     }
     tx.commit().doing("recording the file's identity")
+}
+
+/// Gives a file that was never delivered from an origin of its own, because it may be one of many clones of an image. A backup that
+/// has events must get the same origin as its original, so that is derived from the first event.
+pub(crate) fn derive_origin(connection: &Connection) -> Result<(), StoreError> {
+    const DOING: &str = "recording the file's identity";
+    // The events in sqloutbox's queue are not in the log yet.
+    if crate::sqloutbox::is_present(connection)? {
+        return Ok(());
+    }
+    let sql = "SELECT hex(id) || ' ' || hex(created_at) || ' ' || hex(substr(payload, 1, 1000)), \
+               (SELECT max(seq) FROM main.litepost_outbox) FROM main.litepost_outbox ORDER BY seq LIMIT 1";
+    let first: Option<(String, i64)> = connection.query_row(sql, [], |row| row.try_into()).optional().doing(DOING)?;
+    let Some((event, head)) = first else {
+        let random: String = connection.query_row("SELECT hex(randomblob(16))", [], |row| row.get(0)).doing(DOING)?;
+        return extend_origin(connection, &random).map(drop);
+    };
+    let before = serde_json::json!([crate::log::meta(connection, "origin")?, head, crate::clock::wall().0]);
+    if extend_origin(connection, &event)? {
+        let sql = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, ?2)";
+        connection.execute(sql, [litepost_store::lineage::FIRST_ORIGIN, &before.to_string()]).doing(DOING)?;
+    }
+    Ok(())
+}
+
+/// Replaces the origin with a hash of it and `more`. False if the file has destinations, whose records name the origin.
+fn extend_origin(connection: &Connection, more: &str) -> Result<bool, StoreError> {
+    let digest = Sha256::digest(format!("{}/{more}", crate::log::meta(connection, "origin")?));
+    let origin = digest.iter().take(16).fold(0_u128, |all, byte| all << 8 | u128::from(*byte));
+    let sql = "UPDATE main.litepost_meta SET value = ?1 WHERE name = 'origin' AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor)";
+    Ok(connection.execute(sql, [format!("{origin:032x}")]).doing("recording the file's identity")? > 0)
 }
 
 /// A value that distinguishes a file from its copies and survives renames and reboots. `None` when the file is missing or

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::schema::SchemaState;
-use litepost_relay::config::{Config, ConfigError, OutboxFile, Problem, Purpose, Severity, Source};
+use litepost_relay::config::{Config, ConfigError, OnCopy, OutboxFile, Problem, Purpose, Severity, Source};
 use litepost_relay::inspect::FindingKind;
 use litepost_relay::stores::Location;
 use serde::Serialize;
@@ -231,7 +231,7 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<Problem>) {
                 let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
-            let (state, journal_mode) = look(&outbox, &key, file.table.is_some(), &mut problems);
+            let (state, journal_mode) = look(&file, &key, &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
         })
@@ -270,7 +270,8 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
     }
 }
 
-fn look(outbox: &Location, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> (String, Option<String>) {
+fn look(file: &OutboxFile, key: &str, problems: &mut Vec<Problem>) -> (String, Option<String>) {
+    let (outbox, own_file) = (&file.location(), file.table.is_some());
     let Some(path) = outbox.file() else { return (server_state(outbox).into(), None) };
     let name = path.display();
     if !path.exists() {
@@ -298,7 +299,9 @@ fn look(outbox: &Location, key: &str, own_file: bool, problems: &mut Vec<Problem
     let word = match state {
         SchemaState::Current(_) | SchemaState::Older(_) if is_copy(outbox) => {
             let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
-            problems.push(Problem::error(key, error.to_string()).hint(error.hint()));
+            if obstacles::on_copy(file) == OnCopy::Stop {
+                problems.push(Problem::error(key, error.to_string()).hint(error.hint()));
+            }
             "copied".into()
         }
         SchemaState::Current(version) | SchemaState::Older(version) => format!("ready, schema version {version}"),

@@ -137,6 +137,9 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     }
     let _alone = if others == Others::End { alone(&relay)? } else { Vec::new() };
     check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
+    if command.supervised && !command.until_idle {
+        supervised::settle_copies(&relay)?;
+    }
     warn_of_format_1(&relay);
     let writers = if others == Others::End { writers::of(&config) } else { Vec::new() };
     let telemetry = Telemetry::start();

@@ -1,5 +1,6 @@
 //! `litepost backup` beside a writer, and `litepost restore`: what is delivered afterwards, and what is refused.
 
+mod copies;
 mod epochs;
 mod gaps;
 mod ledger;

@@ -1,5 +1,6 @@
 //! When a lane that runs until it is idle gives up, and how it reports its end.
 
+use litepost_core::Millis;
 use litepost_core::pipeline::Health;
 
 use crate::report::Drained;
@@ -27,5 +28,22 @@ pub(super) fn result(
         Health::Closed if blocked_lines > 0 => Drained::Blocked { lines: blocked_lines },
         Health::Closed if has_caught_up => Drained::Everything,
         Health::Closed => Drained::Stopped,
+    }
+}
+
+/// Counts the pauses of the breaker in a row. Deliveries that fail during one pause count once.
+#[derive(Default)]
+pub(super) struct Outages {
+    pub(super) in_a_row: u32,
+    /// The end of the pause that was counted last.
+    counted_pause: Option<Millis>,
+}
+
+impl Outages {
+    pub(super) fn count(&mut self, health: &Health) {
+        match *health {
+            Health::Open { until, .. } => self.in_a_row += u32::from(self.counted_pause.replace(until) != Some(until)),
+            _ => self.in_a_row = 0,
+        }
     }
 }

@@ -5,16 +5,18 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::{FutureExt as _, future};
 use litepost_core::pipeline::{Action, Delivery, DeliveryId, Finish, Health, Settlement, SettlementId, Witness};
-use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, StopReason, Unavailable, UnavailableKind};
+use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, Stop, Unavailable, UnavailableKind};
 use litepost_store::lanes::{Lease, Settled};
 use tokio_util::sync::CancellationToken;
 
 use super::cancellations::{self, Fetched, Poller};
+use super::draining::Outages;
 use super::failures::FailureLog;
 use super::notices::Notices;
 use super::recheck::Recheck;
@@ -73,11 +75,11 @@ pub(crate) struct LeaseSession<'a> {
     has_caught_up: bool,
     notices: &'a mut Notices,
     failures: FailureLog,
-    outages: u32,
-    /// The end of the breaker's pause that was counted last.
-    counted_pause: Option<Millis>,
+    outages: Outages,
     /// The destination's message, if it has refused the fencing token.
     fence: Option<String>,
+    /// The error of a stop that the relay ends by adopting the outbox.
+    behind: Option<String>,
 }
 
 impl<'a> LeaseSession<'a> {
@@ -123,15 +125,15 @@ impl<'a> LeaseSession<'a> {
             has_caught_up: false,
             notices,
             failures: FailureLog::new(Arc::clone(&task.destination), task.lane.count),
-            outages: 0,
-            counted_pause: None,
+            outages: Outages::default(),
             fence: None,
+            behind: None,
         }
     }
 
     pub(crate) async fn drive(&mut self) -> End {
         let end = self.run().await;
-        self.failure.take().map_or(end, End::Failed)
+        self.behind.take().map(End::Behind).or(self.failure.take().map(End::Failed)).unwrap_or(end)
     }
 
     async fn run(&mut self) -> End {
@@ -160,7 +162,18 @@ impl<'a> LeaseSession<'a> {
                     action => self.start(action),
                 }
             };
-            self.notices.health(self.lease, self.pipeline.health(), self.opening.is_some());
+            if let Health::Open { error, .. } = self.pipeline.health()
+                && self.stop_at.is_none()
+                && Stop::read(error)
+                    .is_some_and(|stop| self.task.adopts(stop.reason, self.lease, Some(&self.standing.lineage)))
+            {
+                self.behind = Some(error.clone());
+                self.begin_stop();
+                continue;
+            }
+            if self.behind.is_none() {
+                self.notices.health(self.lease, self.pipeline.health(), self.opening.is_some());
+            }
             if self.task.until_idle && self.stop_at.is_none() {
                 match self.has_drained().await {
                     Ok(false) => {}
@@ -371,43 +384,28 @@ impl<'a> LeaseSession<'a> {
             // Cannot fail: this lane is a receiver, too.
             let _ = self.task.shared.repairs.send((self.task.lane.index, error_code));
         }
-        self.count_outages();
+        self.outages.count(self.pipeline.health());
     }
 
     fn opened(&mut self, opened: Opened, head: Seq) {
-        let applied = match opened.applied {
-            Ok(Some(applied)) if applied.newest() > head => Err(Unavailable::stopped(
-                StopReason::OutboxBehind,
-                &format!(
-                    "the destination has applied event {}, but the log ends at {head}: the outbox was restored from \
-                     an older copy",
-                    applied.newest()
-                ),
-                super::RESTORED_REMEDY,
-            )),
-            other => other,
-        };
+        let applied = opened.applied.and_then(|applied| super::adoption::require_within_log(applied, head));
         self.note_fence(applied.as_ref().err());
+        if self.fence.is_some() && self.task.adopts_when_fenced(self.lease, &self.standing.lineage) {
+            self.behind = Some(super::FENCED_BY_A_COPY.to_owned());
+        }
         if applied.is_ok() {
+            self.task.adoptions.store(0, Ordering::Relaxed);
             self.notices.reached();
             self.slots[0] = opened.connection;
             self.standing.reached = self.standing.reached.max(opened.reached.unwrap_or_default());
         }
         self.pipeline.opened(applied, clock::now(), &mut rng::chance);
-        self.count_outages();
+        self.outages.count(self.pipeline.health());
     }
 
     fn note_fence<'t>(&mut self, troubles: impl IntoIterator<Item = &'t Unavailable>) {
         if let Some(fence) = troubles.into_iter().find(|trouble| trouble.kind == UnavailableKind::Fenced) {
             self.fence = Some(fence.message.clone());
-        }
-    }
-
-    /// Pauses of the breaker in a row. Deliveries that fail during one pause count once.
-    fn count_outages(&mut self) {
-        match *self.pipeline.health() {
-            Health::Open { until, .. } => self.outages += u32::from(self.counted_pause.replace(until) != Some(until)),
-            _ => self.outages = 0,
         }
     }
 
@@ -453,7 +451,7 @@ impl<'a> LeaseSession<'a> {
         if self.pipeline.is_stalled() {
             return Ok(true);
         }
-        if self.outages >= draining::tries(self.pipeline.suspects_an_event(), self.task.config.concurrency) {
+        if self.outages.in_a_row >= draining::tries(self.pipeline.suspects_an_event(), self.task.config.concurrency) {
             return Ok(true);
         }
         // The rows of cancelled events cannot be loaded during a settlement.

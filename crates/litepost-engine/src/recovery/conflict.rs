@@ -25,7 +25,7 @@ pub enum Conflict {
     /// A lane's stamp is behind the outbox's.
     LostRetries { lane: u32 },
     /// An adoption that the outbox does not know may have applied events that `lane` has not settled. The last one began `epoch`.
-    UnknownAdoption { lane: u32, epoch: i64 },
+    UnknownAdoption { lane: u32, epoch: i64, reason: StopReason },
     /// The present lane assignment has this number of lanes in the ledger.
     OtherLanes { lanes: u32 },
     /// The ledger has a later lane assignment.
@@ -74,7 +74,9 @@ impl Conflict {
                 (lane.lane, LedgerProblem::TargetBehind { confirmed, remembered: lane.remembered.unwrap_or_default() })
             }
             Self::LostRetries { lane } => (lane, lost(LOST_RETRIES, after_loss(&who.destination))),
-            Self::UnknownAdoption { lane, epoch } => (lane, LedgerProblem::UnknownEpoch { epoch }),
+            // The relay passes such an epoch by itself.
+            Self::UnknownAdoption { reason: StopReason::EpochInUse, .. } => return None,
+            Self::UnknownAdoption { lane, epoch, .. } => (lane, LedgerProblem::UnknownEpoch { epoch }),
             Self::NewerToken { lane, remote, here } => (lane, LedgerProblem::NewerLease { remote, here }),
             Self::LogBehind { lane, applied, head } => {
                 (lane, LedgerProblem::LogBehind { applied: Seq(applied), newest: Seq(head) })
@@ -104,7 +106,7 @@ impl Conflict {
                 destination_behind(who, &format!("the destination has lost data: {loss}"))
             }
             Self::LostRetries { .. } => destination_behind(who, LOST_RETRIES),
-            Self::UnknownAdoption { epoch, .. } => unknown_adoption(who, epoch),
+            Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption(who, epoch, reason),
             Self::OtherLanes { lanes } => other_lanes(who, lanes),
             Self::NewerLanes { generation } => newer_lanes(who, generation),
             Self::NewerToken { lane, remote, here } => Unavailable::new(
@@ -175,7 +177,7 @@ fn after_foreign_rows(destination: &str) -> String {
     )
 }
 
-fn unknown_adoption(who: &SinkContext, epoch: i64) -> Unavailable {
+fn unknown_adoption(who: &SinkContext, epoch: i64, reason: StopReason) -> Unavailable {
     let cause = format!(
         "the destination's ledger records an adoption {} that is missing from the outbox, which was failed over, restored or \
          copied",
@@ -183,7 +185,7 @@ fn unknown_adoption(who: &SinkContext, epoch: i64) -> Unavailable {
     );
     let remedy = "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
         have been applied then become dead letters";
-    outbox_behind(&cause, remedy)
+    Unavailable::stopped(reason, &cause, remedy)
 }
 
 fn other_lanes(who: &SinkContext, lanes: u32) -> Unavailable {

@@ -2,8 +2,9 @@
 //!
 //! Invariant: it reads no clock, store or connection. A check whose evidence was not gathered finds nothing.
 
-use litepost_core::Seq;
+use litepost_core::{Seq, StopReason};
 use litepost_store::ledger::CarriedOver;
+use litepost_store::lineage::{UnknownEpochs, term_of};
 use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
 use litepost_store::out_of_order::Stamp;
@@ -58,8 +59,15 @@ pub fn decide(outbox: &Outbox<'_>, ledger: &Ledger, log: Option<&Log>) -> Verdic
     }
     let (settled, lane) = outbox.slowest();
     let unknown = outbox.lineage.unknown_epochs(outbox.epoch, &ledger.signatures(outbox.epoch));
-    let adoption = unknown.filter(|unknown| unknown.shared > settled);
-    conflicts.extend(adoption.map(|unknown| Conflict::UnknownAdoption { lane, epoch: unknown.last }));
+    if let Some(unknown) = unknown.filter(|unknown| unknown.shared > settled) {
+        let reason = reason_of(outbox, ledger, unknown);
+        let conflict = Conflict::UnknownAdoption { lane, epoch: unknown.last, reason };
+        // The rows of this epoch are then the other copy's.
+        if reason == StopReason::EpochInUse && conflicts.is_empty() {
+            return Verdict::Stop(conflict, Vec::new());
+        }
+        conflicts.push(conflict);
+    }
     conflicts.extend(other_lanes(outbox, ledger));
     conflicts.extend(behind(&outbox.confirmed, &ledger.of_epoch(outbox.epoch)));
     conflicts.extend(ledger.of_epoch(outbox.epoch).filter_map(|row| newer_token(outbox, row)));
@@ -107,6 +115,23 @@ pub(super) fn judged_rows<'l>(outbox: &Outbox<'_>, ledger: &'l Ledger) -> std::v
     let mut rows: Vec<&Row> = ledger.of_epoch(outbox.epoch).filter(is_judged).collect();
     rows.sort_by_key(|row| -row.generation);
     rows.into_iter()
+}
+
+/// Tells which of two adoptions is the later one, and whether the unknown one was this outbox's own before it was restored.
+fn reason_of(outbox: &Outbox<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> StopReason {
+    let lineage = outbox.lineage;
+    let has_signed =
+        ledger.of_epoch(outbox.epoch).filter_map(|row| row.signature).any(|signature| lineage.knows(&signature));
+    if !has_signed && lineage.ends.last().is_some_and(|own| own.at.0 > unknown.adopted_at) {
+        return StopReason::EpochInUse;
+    }
+    // A term is numbered by the second in which it began. A server whose term is older than the adoption is a former primary.
+    let is_successor = matches!(outbox.scope, Scope::Lane(lane) if term_of(lane.token) >= unknown.adopted_at / 1_000);
+    if unknown.is_same_branch && (lineage.is_local || is_successor) {
+        StopReason::OutboxBehind
+    } else {
+        StopReason::LaterCopy
+    }
 }
 
 /// Whether the rows are older than the destination's takeover of its name, and so another destination's.

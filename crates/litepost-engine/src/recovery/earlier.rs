@@ -41,12 +41,12 @@ pub(super) struct Earlier<'a, 'l> {
 
 /// The rows that matter to the lane.
 pub(super) fn rows<'a, 'l>(outbox: &Outbox<'a>, lane: &Lane<'_>, ledger: &'l Ledger) -> Vec<Earlier<'a, 'l>> {
-    let Some(finished) = outbox.inherits_after() else { return Vec::new() };
+    let (lineage, finished) = (outbox.lineage, outbox.inherits_after());
     // Another copy of the outbox may have reached a later epoch.
     let others = ledger.rows.iter().filter(|row| row.epoch != outbox.epoch);
-    others
-        .filter_map(|row| Earlier::new(row, outbox.lineage.end_of(row.epoch)?, outbox.lineage, lane, finished))
-        .collect()
+    let others = others.filter_map(|row| Earlier::new(row, lineage.end_of(row.epoch)?, lineage, lane, finished?));
+    let first = |row| Earlier::new(row, &lineage.first_origin.as_ref()?.1, lineage, lane, lane.settled);
+    others.chain(ledger.of_first_origin.iter().filter_map(first)).collect()
 }
 
 /// See [`super::decide::comparisons`].

@@ -110,6 +110,8 @@ pub struct Stray {
 pub struct Ledger {
     /// Sorted by epoch, lane assignment and lane.
     pub rows: Vec<Row>,
+    /// Its rows under the outbox's [first origin](litepost_store::lineage::Lineage::first_origin).
+    pub of_first_origin: Vec<Row>,
     /// Descending by position.
     pub strays: Vec<Stray>,
     /// Whether the destination keeps no stamps, and may have rows of further epochs.

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
     ServerOptions, SetKey, SinkOptions, UnroutedOptions,
 };
@@ -276,7 +276,7 @@ masked! {
 
 options! {
     AdminBuilder: AdminOptions, AdminLimitOptions, HeartbeatOptions;
-    AppBuilder: AppOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
+    AppBuilder: AppOptions, CopyOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, LedgerOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     ReplicaBuilder: ReplicaOptions, ConversionOptions;

@@ -13,6 +13,7 @@ mod changes;
 mod checks;
 mod conceal;
 mod connection;
+mod copies;
 mod doppler;
 mod dotenv;
 mod events_table;
@@ -40,11 +41,13 @@ mod webhook;
 mod words;
 mod writer;
 
+pub use litepost_engine::extra::OnCopy;
+
 pub use admin::Admin;
 pub use admin_values::{Address, HeartbeatUrl, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
     ServerOptions, SetKey, SinkOptions, UnroutedOptions,
 };

@@ -5,8 +5,9 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys,
-    HeartbeatKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, Scope, ServerKeys, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery,
+    EventsTableKeys, HeartbeatKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, Scope, ServerKeys,
+    SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -25,7 +26,7 @@ executes the statements. It implies `type = \"python\"`, and `connection` holds 
 #[must_use]
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();
-    table(&mut page, "Keys of `[app.NAME]`", "", &[AppKeys::KEYS, ServerKeys::KEYS].concat());
+    table(&mut page, "Keys of `[app.NAME]`", "", &[AppKeys::KEYS, CopyKeys::KEYS, ServerKeys::KEYS].concat());
     table(
         &mut page,
         "Change events",

@@ -190,7 +190,8 @@ fn app(
     };
     let minutes = spec.keys.db_dir.is_some();
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
-    let (destinations, replicas) = destinations(spec, minutes, context, problems);
+    let (mut destinations, replicas) = destinations(spec, minutes, context, problems);
+    super::copies::attach(spec, &mut destinations);
     let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
     Some(App {
         name: spec.name.clone(),

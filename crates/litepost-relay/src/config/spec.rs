@@ -5,8 +5,8 @@
 use std::collections::HashMap;
 
 use super::keys::{
-    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, Delivery, EventsTableKeys, Given, KeySpec, LedgerKeys,
-    LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
+    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery, EventsTableKeys, Given, KeySpec,
+    LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
@@ -17,6 +17,7 @@ use super::values;
 pub(super) const APP_KEYS: &[&[KeySpec]] = &[
     AppKeys::KEYS,
     ServerKeys::KEYS,
+    CopyKeys::KEYS,
     UnroutedKeys::KEYS,
     LimitKeys::KEYS,
     Delivery::KEYS,
@@ -34,6 +35,7 @@ pub(crate) struct AppSpec {
     /// Set if `database` is a PostgreSQL URL.
     pub(crate) postgres: Option<crate::stores::PostgresUrl>,
     pub(crate) server: ServerKeys,
+    pub(crate) copy: CopyKeys,
     pub(crate) changes: ChangeKeys,
     pub(crate) change_format: ChangeFormatKeys,
     pub(crate) unrouted: UnroutedKeys,
@@ -208,6 +210,7 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                 let own = spec.keys.take(entry, &path, problems)
                     || spec.unrouted.take(entry, &path, problems)
                     || spec.server.take(entry, &path, problems)
+                    || spec.copy.take(entry, &path, problems)
                     || spec.changes.take(entry, &path, problems)
                     || spec.change_format.take(entry, &path, problems)
                     || spec.limits.take(entry, &path, problems);

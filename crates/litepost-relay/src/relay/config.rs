@@ -76,6 +76,6 @@ impl SourceConfig {
                 (&s.path, s.may_be_missing, s.durable_reads, s.max_pending, s.unlimited, s.retention, s.cleanup_every)
             )
         };
-        self.tenant() == other.tenant() && all(self) == all(other)
+        self.tenant() == other.tenant() && self.on_copy() == other.on_copy() && all(self) == all(other)
     }
 }

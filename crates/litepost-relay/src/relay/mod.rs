@@ -8,6 +8,7 @@ mod capture;
 mod changes;
 mod commits;
 mod config;
+mod copies;
 mod notifier;
 #[cfg(feature = "postgres")]
 mod postgres;

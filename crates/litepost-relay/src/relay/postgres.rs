@@ -42,7 +42,7 @@ pub(super) fn open(
 ) -> Result<Opened, StoreError> {
     let (name, lanes) = (config.path.clone(), store.lanes()?);
     // A restored or promoted database may reuse positions that were delivered.
-    store.claim()?;
+    config.claim(|| store.claim())?;
     let term = litepost_store::lineage::term(&*store.route_state()?)?;
     if config.max_pending.is_some() || config.unlimited {
         store.set_limit(Limit::Pending, config.max_pending)?;

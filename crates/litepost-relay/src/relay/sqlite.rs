@@ -62,10 +62,10 @@ pub(super) fn open(
     }
     store.keep_pages(share.pages_kib())?;
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
-    match config.tenant() {
-        Some(tenant) => store.claim_tenant_file(path, &tenant)?,
-        None => store.claim_file(path)?,
-    }
+    config.claim(|| match config.tenant() {
+        Some(tenant) => store.claim_tenant_file(path, &tenant),
+        None => store.claim_file(path),
+    })?;
     unrouted.apply(path, &mut store)?;
     let mut changes = ChangeCapture::new(path, unrouted.clone());
     changes.poll();

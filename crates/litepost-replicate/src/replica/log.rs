@@ -91,12 +91,7 @@ impl Place {
         if is_same {
             return Ok(());
         }
-        Err(Error::Refused {
-            message: "the target has changes that the source does not have: the source was restored from an older copy"
-                .to_owned(),
-            hint: "put the newer source back, or run `litepost adopt` to replace the target's rows with this source's"
-                .to_owned(),
-        })
+        Err(Error::Restored)
     }
 
     /// Moves forward and passes each position, table and encoded key to `visit`, until that breaks. Needs a transaction.

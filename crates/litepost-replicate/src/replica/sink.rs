@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Outcome, Unavailable, UnavailableKind};
+use litepost_core::{Outcome, StopReason, Unavailable, UnavailableKind};
 use litepost_engine::inspect::Finding;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use tokio::sync::oneshot;
@@ -207,6 +207,7 @@ fn unavailable(error: Error) -> Unavailable {
     };
     match error {
         Error::Target(trouble) => trouble.unsent(),
+        Error::Restored => Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), error.hint()).unsent(),
         _ => Unavailable::new(UnavailableKind::Denied, message).unsent(),
     }
 }

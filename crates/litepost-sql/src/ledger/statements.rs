@@ -81,6 +81,13 @@ impl<'a> Statements<'a> {
         select(&self.who.ledger_of(), &more, self.dialect)
     }
 
+    /// Selects the ledger under the outbox's first origin, while events from that time are pending.
+    pub fn read_first_origin(&self) -> Result<Option<Guard>, Unavailable> {
+        let first = self.who.lineage().first_origin.as_ref().filter(|(_, end)| end.head > self.who.acked);
+        let who = first.map(|(origin, _)| LedgerOf { origin: origin.clone(), epoch: 0, ..self.who.ledger_of() });
+        who.map(|who| select(&who, " OR seq < 0", self.dialect)).transpose()
+    }
+
     /// Creates the lane's row.
     pub fn insert(&self, now: i64) -> Result<Guard, Unavailable> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)

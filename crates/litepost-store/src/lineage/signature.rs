@@ -50,6 +50,10 @@ pub struct UnknownEpochs {
     /// They may have applied the outbox's events up to here. A lane must have settled those to continue. That is impossible if the
     /// outbox has lost the adoption, or shares its ledger rows with a copy.
     pub shared: i64,
+    /// When the newest of their adoptions was made, in milliseconds; 0 if that is not recorded.
+    pub adopted_at: i64,
+    /// Whether that was an adoption of this database or its failover successor, and not of a copy.
+    pub is_same_branch: bool,
 }
 
 impl Lineage {
@@ -73,6 +77,12 @@ impl Lineage {
         let unknown = || signatures.iter().filter(|signature| !self.knows(signature));
         let shared =
             |other: &Signature| if other.epoch == epoch || other.branch == branch { i64::MAX } else { other.head };
-        Some(UnknownEpochs { last: unknown().map(|other| other.epoch).max()?, shared: unknown().map(shared).max()? })
+        let newest = unknown().max_by_key(|other| other.at)?;
+        Some(UnknownEpochs {
+            last: unknown().map(|other| other.epoch).max()?,
+            shared: unknown().map(shared).max()?,
+            adopted_at: newest.at,
+            is_same_branch: newest.branch == branch,
+        })
     }
 }

@@ -3,6 +3,7 @@
 //! Invariant: both raise every fencing token, so that earlier holders stop. A running relay hands over its lanes first; nobody
 //! delivers from a copy, or after a failover until a relay has resumed, so nobody is waited for there.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use litepost_core::{Seq, SeqRanges};
@@ -11,13 +12,13 @@ use serde_json::json;
 
 use super::lost::without_stop;
 use super::operator::Tx;
-use super::{Operator, cursors};
+use super::{Operator, cursors, refused};
 use crate::admin::{AdminTx, Commit, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::ledger::LaneHistory;
 use crate::lineage;
 use crate::routing::undelivered::Undelivered;
-use crate::snapshot::Cursor;
+use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
 /// What [`Operator::adopt`] or [`Operator::fast_forward`] did, or would do.
@@ -48,13 +49,33 @@ impl Operator {
     /// Starts a new epoch that is delivered from the saved cursors on. A ledger that agrees with the log still
     /// prevents repeats.
     pub fn adopt(&mut self) -> Result<Incarnated, StoreError> {
-        self.start_epoch("adopt", |lanes, head| Ok(beyond(lanes, head).collect()))
+        self.start_epoch("adopt", |_, lanes, head| Ok(beyond(lanes, head).collect()))
+    }
+
+    /// As [`Operator::adopt`], if `is_needed` holds before and within its transaction.
+    pub fn adopt_if(
+        &mut self,
+        is_needed: impl Fn(&dyn Snapshot) -> Result<bool, StoreError>,
+    ) -> Result<Option<Incarnated>, StoreError> {
+        if !self.read(&is_needed)? {
+            return Ok(None);
+        }
+        let is_late = Cell::new(false);
+        let adopted = self.start_epoch("adopt", |state, lanes, head| {
+            is_late.set(!is_needed(state)?);
+            if is_late.get() {
+                Err(refused("the outbox is adopted already", ""))
+            } else {
+                Ok(beyond(lanes, head).collect())
+            }
+        });
+        if is_late.get() { Ok(None) } else { adopted.map(Some) }
     }
 
     /// Starts a new epoch, and counts the events up to `to` (or all) as delivered, including blocked ones, for `destination` or
     /// for all destinations.
     pub fn fast_forward(&mut self, destination: Option<&str>, to: Option<Seq>) -> Result<Incarnated, StoreError> {
-        self.start_epoch("fast-forward", |lanes, head| {
+        self.start_epoch("fast-forward", |_, lanes, head| {
             let (chosen, others): (Vec<_>, Vec<_>) =
                 lanes.into_iter().partition(|lane| destination.is_none_or(|name| lane.destination == name));
             if let (Some(name), true) = (destination, chosen.is_empty()) {
@@ -69,18 +90,19 @@ impl Operator {
         })
     }
 
-    /// `targets` receives all lanes and the newest position, and returns the lanes to move.
+    /// `targets` receives the state, all lanes and the newest position, and returns the lanes to move.
     fn start_epoch(
         &self,
         action: &'static str,
-        targets: impl Fn(Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
+        targets: impl Fn(&dyn Snapshot, Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
     ) -> Result<Incarnated, StoreError> {
         let operation = |tx: Tx<'_>| {
             let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
             let epoch = former.max(self.admin.disputed_epoch()?) + 1;
             tx.write(carry_over)?;
-            let lanes =
-                targets(cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| move_to(tx, lane, to));
+            let lanes = targets(&*tx, cursors::readable(&*tx, None)?, head)?
+                .into_iter()
+                .map(|(lane, to)| move_to(tx, lane, to));
             let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch };
             tx.write(|tx| {
                 // The epochs that a stopped destination has from another history are passed without delivering.

@@ -8,6 +8,7 @@ mod bulk;
 mod cancel;
 mod chunks;
 mod cursors;
+mod detach;
 mod doubts;
 mod epoch;
 mod forget;

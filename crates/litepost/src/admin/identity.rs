@@ -9,7 +9,7 @@ use litepost_store::{Snapshot as _, lineage, routing};
 use super::SqliteTx;
 use crate::aside;
 use crate::error::StoreError;
-use crate::incarnation::mark_of;
+use crate::incarnation::{self, Marked, mark_of};
 use crate::statements::DELETE_SETTING;
 
 const NEW_EPOCH: &str = "starting a new epoch";
@@ -58,6 +58,11 @@ impl IdentityAdmin for SqliteTx<'_> {
 
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
         let was_copy = self.is_copy();
+        if self.connection.path().map(|path| incarnation::marked(self.connection, path)).transpose()?
+            == Some(Marked::Not)
+        {
+            incarnation::derive_origin(self.connection)?;
+        }
         self.set_meta(NEW_EPOCH, "epoch", Some(&epoch.to_string()))?;
         self.run(
             NEW_EPOCH,

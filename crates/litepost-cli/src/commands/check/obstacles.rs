@@ -10,6 +10,7 @@ use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
+use litepost_relay::config::OnCopy;
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
@@ -69,11 +70,21 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     of_state(file)
 }
 
+pub(super) fn on_copy(file: &OutboxFile) -> OnCopy {
+    file.routes.first().map(|(destination, _)| destination.factory.extra_settings().on_copy).unwrap_or_default()
+}
+
 /// The obstacles that any store can have.
 fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     let mut obstacles = Vec::new();
     if file.location().store().read(|snapshot| Ok(snapshot.is_copy()))? {
-        obstacles.push(broken(&StoreError::CopiedFile { path: file.path.clone() }));
+        obstacles.push(match on_copy(file) {
+            OnCopy::Continue => Finding::changes("this copy of the outbox, which is adopted"),
+            OnCopy::New => {
+                Finding::changes("this copy of the outbox, which becomes independent and skips its pending events")
+            }
+            _ => broken(&StoreError::CopiedFile { path: file.path.clone() }),
+        });
     }
     for (destination, policy) in &file.routes {
         for error in outlook(&file.location(), destination, policy)?.obstacles {
@@ -132,7 +143,9 @@ pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], t
         let routes = file.routes.iter().filter(|(routed, _)| routed.name == destination.name).cloned().collect();
         let file =
             OutboxFile { routes, path: file.path.clone(), app: file.app.clone(), table: None, policy: file.policy };
-        if file.routes.is_empty() {
+        // The relay settles a copy first, and its ledger is judged afterwards.
+        let is_copy = || file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
+        if file.routes.is_empty() || (on_copy(&file) != OnCopy::Stop && is_copy()) {
             continue;
         }
         let problems = match tokio::time::timeout(timeout, remote::compare(&file)).await {

@@ -7,7 +7,14 @@ use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use litepost_relay::config::OnCopy;
+use litepost_relay::relay::RelayConfig;
 use signal_hook::consts;
+
+use crate::failure::Failure;
+
+/// Asks the supervisor not to start the application before the relay is ready, however long that takes.
+pub(super) const WAIT: u8 = b'w';
 
 /// Keeps the stop signals from ending this process. Child processes do not inherit that.
 pub(super) fn ignore_stop_signals() {
@@ -21,9 +28,26 @@ pub(super) fn ignore_stop_signals() {
 
 /// Reports that the application can start.
 pub(super) fn ready() {
+    send(b'\n');
+}
+
+/// Makes the copies with `on_copy = "new"` independent. That skips all pending events, so the application must not write any before.
+pub(super) fn settle_copies(relay: &RelayConfig) -> Result<(), Failure> {
+    for source in relay.sources.iter().filter(|source| source.on_copy() == OnCopy::New) {
+        let location = source.location();
+        if location.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false) {
+            send(WAIT);
+            source.settle_copy().map_err(|error| Failure::from(error).about(&location))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg_attr(not(unix), allow(unused_variables, reason = "only Unix has a supervisor"))]
+fn send(byte: u8) {
     // If the supervisor is gone, `stopped` completes.
     #[cfg(unix)]
-    let _ = rustix::io::write(std::io::stdin(), b"\n");
+    let _ = rustix::io::write(std::io::stdin(), &[byte]);
 }
 
 /// Completes when the supervisor has closed the socket, or after `timeout`.

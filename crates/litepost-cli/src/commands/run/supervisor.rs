@@ -82,6 +82,7 @@ fn exit_by(signal: i32) -> ! {
 
 enum Event {
     Signal { signal: Signal, from_terminal: bool },
+    RelayBusy,
     RelayReady,
 }
 
@@ -125,6 +126,8 @@ struct Supervisor {
     /// The other end of the relay's standard input; see `supervised.rs`.
     link: Option<UnixStream>,
     is_ready: bool,
+    /// Whether the relay has asked for more time to start.
+    is_busy: bool,
     /// The latest request to stop, and its time.
     stop: Option<(Signal, Instant)>,
     /// Whether a repeated request has cancelled the drain.
@@ -144,6 +147,7 @@ impl Supervisor {
             relay: Process::NotStarted,
             link: None,
             is_ready: false,
+            is_busy: false,
             stop: None,
             is_aborted: false,
         })
@@ -154,8 +158,10 @@ impl Supervisor {
         let (link, stdin) = UnixStream::pair()?;
         let (mut reader, sender) = (link.try_clone()?, self.sender.clone());
         std::thread::Builder::new().name("relay".into()).spawn(move || {
-            if reader.read_exact(&mut [0]).is_ok() {
-                let _ = sender.send(Event::RelayReady);
+            let mut byte = [0];
+            while reader.read_exact(&mut byte).is_ok() {
+                let _ =
+                    sender.send(if byte[0] == super::supervised::WAIT { Event::RelayBusy } else { Event::RelayReady });
             }
         })?;
         let mut relay = Command::new(&self.litepost);
@@ -174,7 +180,7 @@ impl Supervisor {
     /// Waits until the relay has passed its checks and registered its destinations. Exits if it fails, or on a stop signal.
     fn wait_for_start(&mut self) {
         let is_decided = |state: &Self| state.is_ready || state.stop.is_some() || !state.relay.is_running();
-        if !self.wait(Some(START_TIMEOUT), is_decided) {
+        if !(self.wait(Some(START_TIMEOUT), is_decided) || (self.is_busy && self.wait(None, is_decided))) {
             tracing::warn!("the relay is slow to start; starting the application without waiting for it");
         }
         if let Some((signal, _)) = self.stop {
@@ -232,6 +238,7 @@ impl Supervisor {
         while !is_done(self) {
             let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(began.elapsed()));
             match self.events.recv_timeout(left) {
+                Ok(Event::RelayBusy) => self.is_busy = true,
                 Ok(Event::RelayReady) => self.is_ready = true,
                 Ok(Event::Signal { signal, .. }) if signal == Signal::CHILD => self.reap(),
                 Ok(Event::Signal { signal, from_terminal }) => self.on_signal(signal, from_terminal),

@@ -63,3 +63,14 @@ keys! {
         retain_ledger: Time<0>,
     }
 }
+
+keys! {
+    /// The keys of `[app.NAME]` for copies of its outbox.
+    pub #[non_exhaustive] struct CopyKeys / CopyOptions {
+        /// What the relay does with an outbox that was moved, restored, copied or failed over. `stop`: waits for `litepost adopt`.
+        /// `continue`: adopts it; the original must be gone. `new`: makes a copy independent and skips its pending events, for
+        /// staging. See [Backup and restore](backup.md).
+        #[default = "\"stop\""]
+        on_copy: litepost_engine::extra::OnCopy,
+    }
+}

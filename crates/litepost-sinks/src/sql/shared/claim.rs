@@ -35,6 +35,9 @@ pub(crate) async fn claim(target: &mut impl Speak, who: &SinkContext, options: &
     if let Some(query) = statements.strays()? {
         Statements::add_strays(&mut ledger, &target.ask(&query.sql, &query.values).await.map_err(unavailable)?);
     }
+    if let Some(query) = statements.read_first_origin()? {
+        ledger.of_first_origin = write_and_read(target, &[], query).await?.rows;
+    }
     records::read(target, who, &mut ledger).await?;
     let records = records::prepare(target, who, options, watermark).await?;
     Ok(Claim { ledger, records, period_ms: options.retain_ledger_ms })

@@ -1,0 +1,187 @@
+//! `on_copy`, and the clones of an image.
+
+use rusqlite::Connection;
+
+use super::epochs::restore_in_place;
+use super::ledger::{back_up, uncertain};
+use crate::recovery::{applied, run, shop, write};
+use crate::support::{Place, column};
+
+fn on_copy(place: &Place, word: &str) {
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("retain", &format!("on_copy = '{word}'\nretain")));
+}
+
+/// Restores as another tool would, without an adoption. The old file stays, so that its inode is not used again.
+fn replace_file(place: &Place, number: i64) {
+    std::fs::rename(place.path("shop.db"), place.path(&format!("old{number}.db"))).unwrap();
+    for suffix in ["-wal", "-shm"] {
+        let _ = std::fs::remove_file(place.path(&format!("shop.db{suffix}")));
+    }
+    std::fs::copy(place.path("backup.db"), place.path("shop.db")).unwrap();
+}
+
+/// The backup has 2 and 3 pending, which the destination has applied since, with 4.
+fn backed_up(word: &str) -> Place {
+    let place = shop("lanes = 2");
+    on_copy(&place, word);
+    write(&place, &[("a", 1)]);
+    run(&place);
+    write(&place, &[("a", 2), ("a", 3)]);
+    back_up(&place);
+    write(&place, &[("a", 4)]);
+    run(&place);
+    place
+}
+
+/// Another machine with a copy of `file`, which delivers to the same destination.
+fn clone_of(place: &Place, file: &str) -> Place {
+    let (clone, config) = (Place::new(), std::fs::read_to_string(place.path("litepost.toml")).unwrap());
+    clone.write("litepost.toml", config.replace("'copy.db'", &format!("'{}'", place.path("copy.db").display())));
+    std::fs::copy(place.path(file), clone.path("shop.db")).unwrap();
+    clone
+}
+
+#[test]
+fn continue_adopts_each_restore_of_one_backup() {
+    let place = backed_up("continue");
+    for n in 5..=8 {
+        if n % 2 == 0 {
+            restore_in_place(&place);
+        } else {
+            replace_file(&place, n);
+        }
+        write(&place, &[("a", n)]);
+        place.good(&["check", "--connect"]);
+        place.good(&["run", "--until-idle"]);
+        place.good(&["verify", "--remote"]);
+    }
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7 8".into(), String::new()));
+}
+
+#[test]
+fn continue_adopts_a_restore_in_place_that_loses_an_adoption() {
+    let place = backed_up("continue");
+    for n in [5, 6] {
+        restore_in_place(&place);
+        write(&place, &[("a", n)]);
+        place.good(&["run", "--until-idle"]);
+    }
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6".into(), String::new()));
+}
+
+#[test]
+fn continue_leaves_an_outbox_stopped_once_a_later_copy_has_taken_over() {
+    let place = shop("");
+    on_copy(&place, "continue");
+    write(&place, &[("a", 1)]);
+    run(&place);
+    write(&place, &[("a", 2)]);
+    back_up(&place);
+    let clone = clone_of(&place, "backup.db");
+    clone.good(&["run", "--until-idle"]);
+    write(&place, &[("a", 3)]);
+    for _ in 0..2 {
+        assert!(place.litepost(&["run", "--until-idle"]).says("[stop: later_copy]"));
+    }
+    write(&clone, &[("a", 4)]);
+    clone.good(&["run", "--until-idle"]);
+    assert_eq!(applied(&place), "1 2 4");
+}
+
+#[test]
+fn stop_is_the_default_and_one_adoption_passes_the_epochs_of_other_copies() {
+    let place = backed_up("stop");
+    for n in 5..=7 {
+        replace_file(&place, n);
+        assert!(place.litepost(&["run", "--until-idle"]).says("is a copy of the outbox"));
+        place.good(&["adopt"]);
+        write(&place, &[("a", n)]);
+        place.good(&["verify", "--remote"]);
+        place.good(&["run", "--until-idle"]);
+    }
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
+}
+
+#[test]
+fn new_skips_what_is_pending_and_shares_nothing_with_the_original() {
+    for name in ["copy", "staging"] {
+        let place = backed_up("new");
+        let staging = clone_of(&place, "backup.db");
+        let config = std::fs::read_to_string(staging.path("litepost.toml")).unwrap();
+        staging.write("litepost.toml", config.replace("db.copy", &format!("db.{name}")));
+        let ran = staging.litepost(&["run", "--until-idle"]);
+        assert!(ran.says("independent outbox") && ran.says("\"skipped\":2"), "{ran:#?}");
+        let skipped = format!(
+            "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.{name}' ORDER BY seq"
+        );
+        assert_eq!(column(&staging.path("shop.db"), &skipped), [2, 3]);
+        write(&staging, &[("a", 5)]);
+        write(&place, &[("a", 6)]);
+        for outbox in [&staging, &place] {
+            run(outbox);
+            outbox.good(&["verify", "--remote"]);
+        }
+        // A destination that the original lacks also gets what `retain` has kept.
+        assert_eq!(applied(&place), if name == "copy" { "1 2 3 4 5 6" } else { "1 2 3 4 1 5 6" });
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn new_is_settled_before_the_application_starts() {
+    let place = backed_up("new");
+    let staging = clone_of(&place, "backup.db");
+    let payload = r#"{"sql":"INSERT INTO applied (n) VALUES (5)"}"#;
+    let enqueue = ["enqueue", "--database", "shop.db", "--topic", "applied", "--type", "sql", "--payload", payload];
+    staging.good(&[&["run", "--", env!("CARGO_BIN_EXE_litepost")], &enqueue[..]].concat());
+    assert_eq!(applied(&place), "1 2 3 4 5");
+}
+
+#[test]
+fn clones_of_an_empty_image_are_independent() {
+    let image = shop("");
+    back_up(&image);
+    let devices = [(); 4].map(|()| clone_of(&image, "backup.db"));
+    // Two of them start their relay before their application.
+    devices[2..].iter().for_each(run);
+    for n in 0..8 {
+        let device = &devices[usize::try_from(n).unwrap() % 4];
+        write(device, &[("a", n)]);
+        device.good(&["run", "--until-idle"]);
+    }
+    assert_eq!(applied(&image), "0 1 2 3 4 5 6 7");
+    assert_eq!(
+        column(&image.path("copy.db"), "SELECT count(DISTINCT substr(origin, 1, 12)) FROM litepost_ledger"),
+        [4]
+    );
+}
+
+#[test]
+fn a_backup_with_events_from_before_the_first_relay_stays_the_same_outbox() {
+    for was_earlier_release in [false, true] {
+        let place = shop("");
+        write(&place, &[("a", 1), ("a", 2)]);
+        back_up(&place);
+        if was_earlier_release {
+            // It kept the origin, as this one does where a destination is registered.
+            let cursor = "INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at) \
+                VALUES ('shop.copy', 0, 1, 0, 0, 0)";
+            Connection::open(place.path("shop.db")).unwrap().execute_batch(cursor).unwrap();
+        }
+        run(&place);
+        replace_file(&place, 0);
+        write(&place, &[("a", 3)]);
+        run(&place);
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), String::new()), "{was_earlier_release}");
+    }
+}
+
+#[test]
+fn check_says_that_a_restored_destination_needs_retain() {
+    let place = shop("");
+    assert!(!place.good(&["check"]).contains("retain"));
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("retain = '1h'", ""));
+    assert!(place.good(&["check"]).contains("a restored shop.copy cannot be filled again; set retain"));
+}

@@ -1,0 +1,130 @@
+//! A destination's view of the outbox: single events of the log, and the lane's saved progress.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::BoxFuture;
+use litepost_core::{EventRef, Seq, SeqRanges};
+use litepost_store::lanes::Lease;
+use litepost_store::lineage::Lineage;
+
+use super::Uncertain;
+use crate::out_of_order::Unrecorded;
+use crate::saved::Saved;
+use crate::writer::WriterHandle;
+
+/// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
+#[derive(Clone, Default)]
+pub struct LogPeek {
+    read: Option<Arc<PeekFn>>,
+    head: Option<Arc<HeadFn>>,
+    saved: Option<Arc<SavedFn>>,
+    /// Receives what the destination reports to the outbox.
+    pub(crate) writer: Option<WriterHandle>,
+    pub(crate) lease: Option<Lease>,
+    /// These belong to [`super::SinkContext`], which cannot get another field without breaking its literals.
+    pub(super) state_name: Option<Arc<str>>,
+    pub(super) restarts: i64,
+    pub(super) lineage: Arc<Lineage>,
+    pub(super) passed: Passed,
+    pub(crate) unrecorded: Unrecorded,
+    pub(super) uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
+}
+
+/// See [`super::SinkContext::passed`]. The lane replaces it before each delivery.
+pub(crate) type Passed = Arc<Mutex<Arc<SeqRanges>>>;
+
+type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
+
+type SavedFn = dyn Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync;
+
+type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
+
+impl LogPeek {
+    /// Looks through `read`.
+    pub fn new(
+        read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { read: Some(Arc::new(read)), ..Self::default() }
+    }
+
+    /// Adds a way to read the newest position.
+    pub(crate) fn with_head(
+        self,
+        head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { head: Some(Arc::new(head)), ..self }
+    }
+
+    pub(crate) fn with_saved(
+        self,
+        saved: impl Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { saved: Some(Arc::new(saved)), ..self }
+    }
+
+    /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
+    #[doc(hidden)]
+    pub async fn saved(&self) -> Option<Saved> {
+        self.saved.as_ref()?().await
+    }
+
+    pub(crate) fn with_restarts(self, restarts: i64) -> Self {
+        Self { restarts, ..self }
+    }
+
+    pub(crate) fn with_history(self, lineage: Arc<Lineage>, passed: Passed, unrecorded: Unrecorded) -> Self {
+        Self { lineage, passed, unrecorded, ..self }
+    }
+
+    pub(crate) fn with_writer(self, writer: WriterHandle, lease: Lease) -> Self {
+        Self { writer: Some(writer), lease: Some(lease), ..self }
+    }
+
+    /// Reports to the outbox that the destination's records of `epoch` contradict it.
+    #[doc(hidden)]
+    pub fn record_dispute(&self, epoch: i64) {
+        if let Some(writer) = &self.writer {
+            writer.record_dispute(epoch);
+        }
+    }
+
+    /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
+    #[doc(hidden)]
+    pub fn record_base(&self, table: &str, base: i64) {
+        if let Some(writer) = &self.writer {
+            writer.record_base(table, base);
+        }
+    }
+
+    /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.
+    #[doc(hidden)]
+    pub async fn continues_after(&self, seq: Seq) -> bool {
+        self.head().await.is_some_and(|head| head.is_ok_and(|head| head > seq))
+    }
+
+    /// The newest position, if there is a way to read it.
+    pub(crate) async fn head(&self) -> Option<Result<Seq, String>> {
+        Some(self.head.as_ref()?().await)
+    }
+
+    /// Whether there is a log to look at.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.read.is_some()
+    }
+
+    /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log to look at).
+    pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, String> {
+        match &self.read {
+            Some(read) => read(seq).await,
+            None => Ok(None),
+        }
+    }
+}
+
+impl fmt::Debug for LogPeek {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LogPeek").field(&self.read.is_some()).finish()
+    }
+}

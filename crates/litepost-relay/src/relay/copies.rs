@@ -1,0 +1,54 @@
+//! Carries out `on_copy` for an outbox that is a copy of the one that was delivered from.
+
+use litepost::StoreError;
+use litepost_engine::extra::OnCopy;
+use litepost_store::operations::{Operator, Who};
+
+use super::SourceConfig;
+
+impl SourceConfig {
+    /// Its `on_copy`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_copy(&self) -> OnCopy {
+        self.destinations.first().map(|destination| destination.factory.extra_settings().on_copy).unwrap_or_default()
+    }
+
+    /// Adopts a copy, or makes it independent. Blocks.
+    #[doc(hidden)]
+    pub fn settle_copy(&self) -> Result<(), StoreError> {
+        let location = self.location();
+        let operator = |word: &str| {
+            Operator::open(
+                &*location.store(),
+                Who { actor: "relay".into(), reason: Some(format!("on_copy = {word:?}")) },
+            )
+        };
+        match self.on_copy() {
+            OnCopy::Continue => {
+                if let Some(done) = operator("continue")?.adopt_if(|state| Ok(state.is_copy()))? {
+                    tracing::warn!(database = %location, epoch = done.epoch, "adopted a restored or moved outbox");
+                }
+            }
+            OnCopy::New => {
+                let names: Vec<String> =
+                    self.destinations.iter().map(|destination| destination.name.to_string()).collect();
+                if let Some(skipped) = operator("new")?.detach(&names)? {
+                    tracing::warn!(database = %location, skipped, "this copy is now an independent outbox; its pending events are skipped");
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Runs `claim`, and again once a copy is settled.
+    pub(super) fn claim(&self, mut claim: impl FnMut() -> Result<(), StoreError>) -> Result<(), StoreError> {
+        match claim() {
+            Err(StoreError::CopiedFile { .. }) if self.on_copy() != OnCopy::Stop => {
+                self.settle_copy().and_then(|()| claim())
+            }
+            claimed => claimed,
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Makes a copy of an outbox an independent one, for staging.
+//!
+//! Invariant: one transaction gives it another origin and marks the original's pending events, so a relay never delivers them.
+
+use std::collections::BTreeSet;
+
+use litepost_core::{Seq, is_internal_topic};
+use serde_json::json;
+
+use super::lost::clear_confirmed;
+use super::{Operator, cursors};
+use crate::admin::{AdminTx, Commit};
+use crate::{StoreError, lineage};
+
+const DOING: &str = "making a copy independent";
+
+impl Operator {
+    /// Does nothing unless the outbox is a copy. Otherwise it returns the number of pending events, which become skipped dead
+    /// letters. Those of the `configured` destinations that the original does not have skip all of them.
+    pub fn detach(&mut self, configured: &[String]) -> Result<Option<usize>, StoreError> {
+        if !self.read(|state| Ok(state.is_copy()))? {
+            return Ok(None);
+        }
+        self.transact("detach", None, Commit::DurableFirst, |tx| {
+            // Another relay may have been faster.
+            let Some(tx) = tx.writer().filter(|tx| tx.is_copy()) else { return Ok((None, json!({}))) };
+            let former = tx.identity()?;
+            tx.begin_epoch(former.epoch + 1, cursors::head(tx)?)?;
+            tx.fence(None)?;
+            // MQTT client ids use its beginning, and the id is random at its end.
+            let origin: String = self.admin.random_id().chars().rev().collect();
+            tx.set_meta(DOING, "origin", Some(&origin))?;
+            [lineage::FIRST_ORIGIN, lineage::REPAIR].iter().try_for_each(|name| tx.set_meta(DOING, name, None))?;
+            let skipped = skip_pending(tx, configured)?;
+            Ok((Some(skipped), json!({ "origin": origin, "former_origin": former.origin, "skipped": skipped })))
+        })
+    }
+}
+
+fn skip_pending(tx: &dyn AdminTx, configured: &[String]) -> Result<usize, StoreError> {
+    let (registered, head, mut pending) = (cursors::destinations(tx)?, cursors::head(tx)?, BTreeSet::<Seq>::new());
+    for destination in &registered {
+        cursors::each_pending(tx, destination, (cursors::settled_up_to(tx, destination)?, head), &mut |event| {
+            // A replica begins with a copy of the tables anyway.
+            if !is_internal_topic(&event.topic) {
+                tx.mark_skipped(destination, event.seq)?;
+                pending.insert(event.seq);
+            }
+            Ok(())
+        })?;
+        tx.clear_loss(destination)?;
+        clear_confirmed(tx, destination)?;
+    }
+    for destination in configured.iter().filter(|name| !registered.contains(name)) {
+        pending.iter().try_for_each(|seq| tx.mark_skipped(destination, *seq).map(drop))?;
+    }
+    Ok(pending.len())
+}
