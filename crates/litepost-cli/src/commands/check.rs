@@ -4,6 +4,7 @@
 
 mod connect;
 mod obstacles;
+mod retention;
 
 use std::path::{Path, PathBuf};
 
@@ -58,6 +59,8 @@ struct Answer {
     problems: Vec<Found>,
     outboxes: Vec<OutboxRow>,
     destinations: Vec<DestinationRow>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     plan: Option<Vec<Looked>>,
 }
@@ -118,6 +121,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
             ok,
             problems: problems.iter().map(|problem| found(&config.source, problem)).collect(),
             destinations: destinations(&config),
+            notes: retention::notes(&config),
             outboxes,
             plan,
         })?;
@@ -169,8 +173,15 @@ fn invalid(error: &ConfigError) -> Result<(), Failure> {
             (String::new(), vec![problem])
         }
     };
-    let answer =
-        Answer { config: name, ok: false, problems, outboxes: Vec::new(), destinations: Vec::new(), plan: None };
+    let answer = Answer {
+        config: name,
+        ok: false,
+        problems,
+        outboxes: Vec::new(),
+        destinations: Vec::new(),
+        notes: Vec::new(),
+        plan: None,
+    };
     output::json(&answer)?;
     Err(Failure::Finding)
 }
@@ -404,5 +415,6 @@ fn tell(config: &Config, outboxes: &[OutboxRow], verdict: &str, plan: Option<&[L
     if let Some(plan) = plan {
         connect::tell(&mut out, plan)?;
     }
+    retention::notes(config).iter().try_for_each(|note| out.line(format_args!("\nnote: {note}")))?;
     out.flush()
 }

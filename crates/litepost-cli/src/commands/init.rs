@@ -251,7 +251,7 @@ fn configuration(answers: &Answers) -> String {
          {about}\n\
          {key} = {place}                  # {remark}\n\
          \n\
-         retain = \"1d\"                    # how long delivered events stay in the log\n\
+         retain = \"7d\"                    # keeps delivered events, to fill a restored SQL destination again\n\
          # batch_size = 500               # maximum events per batch\n\
          \n\
          [app.{app}.sink.{name}]\n\
