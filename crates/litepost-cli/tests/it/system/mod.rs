@@ -8,6 +8,7 @@ mod failpoints;
 mod hosted;
 mod hostile_config;
 mod limits;
+mod litestream;
 mod load;
 #[cfg(feature = "failpoints")]
 mod logrotate;

@@ -146,8 +146,33 @@ fn a_failover_that_loses_delivered_events_stops_a_ledger_until_it_is_adopted() {
     let all = by_account([before, posted(5..=14, "new")].concat());
     assert_eq!(by_account(bank.applied()), all);
     assert_eq!(by_account(without_repeats(bank.filed())), all);
-    let uncertain = "SELECT min(seq), max(seq), count(*) FROM litepost_dead WHERE error_code = 'may_be_applied'";
-    assert_eq!(bank.shop.sql(uncertain), "16|20|5");
+    assert_eq!(bank.shop.sql("SELECT count(*) FROM litepost_dead"), "0");
+    bank.shop.good(&["verify", "--remote"]);
+}
+
+#[test]
+fn a_lagging_failover_needs_no_operator_with_on_copy_continue() {
+    let mut bank = Bank::start();
+    let config = std::fs::read_to_string(bank.shop.path("litepost.toml")).unwrap();
+    std::fs::write(bank.shop.path("litepost.toml"), config.replace("lease = ", "on_copy = 'continue'\nlease = "))
+        .unwrap();
+    let standby = with_standby(&mut bank);
+    bank.shop.good(&["run", "--until-idle"]);
+    bank.post(20, "shared");
+    until("the standby has them", || standby.psql("SELECT count(*) FROM shop.litepost_outbox") == "20");
+    standby.stop_streaming();
+    let relays = bank.relays::<2>();
+    bank.post(30, "lost");
+    until("they are applied", || bank.applied().len() == 50);
+    promote(&mut bank, standby);
+    bank.post(50, "new");
+
+    until("delivery continues", || bank.applied().len() >= 100);
+    bank.drain();
+    let all = [posted(1..=4, "shared"), posted(5..=10, "lost"), posted(5..=14, "new")].concat();
+    assert_eq!(by_account(bank.applied()), by_account(all));
+    assert_eq!(bank.shop.sql("SELECT count(*) FROM litepost_dead"), "0");
+    until("they are ready", || relays.iter().all(|relay| relay.get("/ready").0 == 200));
     bank.shop.good(&["verify", "--remote"]);
 }
 

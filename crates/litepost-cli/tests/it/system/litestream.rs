@@ -1,0 +1,125 @@
+//! A machine that is killed under load, and restores its database with Litestream at every boot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use litepost_testkit::servers::Postgres;
+use litepost_testkit::until;
+use rusqlite::Connection;
+
+use crate::support::{Place, column};
+
+const KEYS: i64 = 7;
+
+/// Killed without warning when it is dropped.
+struct Process(Child);
+
+impl Process {
+    fn start(command: &mut Command) -> Self {
+        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn litestream(place: &Place, arguments: &[&str]) -> Command {
+    let own = std::env::current_exe().unwrap();
+    let installed =
+        own.ancestors().map(|folder| folder.join("conda-litestream-0.5.10/bin/litestream")).find(|path| path.exists());
+    let mut command = Command::new(installed.unwrap_or_else(|| PathBuf::from("litestream")));
+    command.current_dir(place.folder()).arg(arguments[0]).args(["-config", "litestream.yml"]).args(&arguments[1..]);
+    command
+}
+
+/// Commits a row and its statement. Every tenth is scheduled, and so applied out of log order under a key of its own.
+fn write(application: &Connection, n: i64) {
+    let (key, due) = if n % 10 == 0 { (n + KEYS, "unixepoch('subsec') * 1000 + 150") } else { (n % KEYS, "NULL") };
+    let sql = format!(
+        r#"BEGIN IMMEDIATE; INSERT INTO written VALUES ({n});
+        INSERT INTO litepost_outbox (topic, key, type, payload, deliver_after)
+        VALUES ('applied', '{key}', 'sql', '{{"sql": "INSERT INTO applied (key, n) VALUES (?, ?)", "args": [{key}, {n}]}}',
+          CAST({due} AS INTEGER));
+        COMMIT"#
+    );
+    application.execute_batch(&sql).unwrap();
+}
+
+fn restore_after_each_kill(rounds: i64) {
+    let (place, server) = (Place::new(), Postgres::start_with(&["fsync=off"]));
+    server.psql("CREATE TABLE applied (position serial, key bigint, n bigint)");
+    let destination =
+        format!("type = 'postgres'\ntables = ['applied']\nlanes = 2\nconnection.url = '{}'", server.url());
+    place.write(
+        "litepost.toml",
+        format!("[app.shop]\ndatabase = 'shop.db'\non_copy = 'continue'\n[app.shop.db.copy]\n{destination}\n"),
+    );
+    place.write("litestream.yml", "dbs:\n  - path: shop.db\n    replica:\n      type: file\n      path: replica\n");
+    let open = || Connection::open(place.path("shop.db")).unwrap();
+    open().execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE written (n INTEGER PRIMARY KEY)").unwrap();
+    place.good(&["migrate"]);
+
+    let mut n = 0;
+    for round in 0..rounds {
+        let replicator = Process::start(&mut litestream(&place, &["replicate"]));
+        until("there is a backup", || place.path("replica/ltx/0").read_dir().is_ok_and(|mut files| files.any(is_ltx)));
+        let (application, first) = (open(), n + 1);
+        let relay = Process::start(&mut place.command(&["run"]));
+        let mut load = |events| {
+            for _ in 0..events {
+                n += 1;
+                write(&application, n);
+                std::thread::sleep(Duration::from_millis(3));
+            }
+        };
+        until("the relay delivers again", || {
+            load(20);
+            server.psql(&format!("SELECT EXISTS (SELECT FROM applied WHERE n >= {first})")) == "t"
+        });
+        load(round * 137 % 400);
+        drop((relay, replicator, application));
+
+        for name in ["shop.db", "shop.db-wal", "shop.db-shm"] {
+            let _ = std::fs::remove_file(place.path(name));
+        }
+        let _ = std::fs::remove_dir_all(place.path(".shop.db-litestream"));
+        let restored = litestream(&place, &["restore", "shop.db"]).output().unwrap();
+        assert!(restored.status.success(), "{restored:?}");
+    }
+    until("the last backup is delivered", || place.litepost(&["run", "--until-idle"]).code == 0);
+
+    let (mut applied, mut last) = (BTreeSet::new(), BTreeMap::new());
+    for row in server.psql("SELECT key, n FROM applied ORDER BY position").lines() {
+        let (key, n) = row.split_once('|').map(|(key, n)| (key.to_owned(), n.parse::<i64>().unwrap())).unwrap();
+        assert!(applied.insert(n), "{n} was applied twice");
+        assert!(last.insert(key, n) < Some(n), "{n} was applied out of order");
+    }
+    let survived = BTreeSet::from_iter(column(&place.path("shop.db"), "SELECT n FROM written"));
+    assert_eq!(survived.difference(&applied).next(), None, "a statement of the backup is missing");
+    assert!(applied.len() > survived.len(), "no backup was behind the destination");
+    assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead"), [0]);
+    place.good(&["verify", "--remote"]);
+    println!("{n} written, {} in the last backup, {} applied", survived.len(), applied.len());
+}
+
+fn is_ltx(file: std::io::Result<std::fs::DirEntry>) -> bool {
+    file.is_ok_and(|file| file.path().extension().is_some_and(|extension| extension == "ltx"))
+}
+
+#[test]
+fn every_statement_that_survives_is_applied_once_and_in_order() {
+    restore_after_each_kill(4);
+}
+
+mod extended {
+    #[test]
+    fn fifty_boots_need_no_operator() {
+        super::restore_after_each_kill(50);
+    }
+}
