@@ -318,7 +318,7 @@ impl StoreError {
             Self::CopiedFile { .. } => {
                 "put the original database back, or stop its relay and use this copy: run `litepost adopt` to deliver \
                  the pending events (duplicates are possible), or `litepost fast-forward` to mark them delivered \
-                 without sending them"
+                 without sending them; `on_copy` in the configuration decides this beforehand"
             }
             Self::NotThere { .. } => "give a position in that range, or omit it to use the end of the log",
             Self::BadSetting { .. } => "correct the setting",
