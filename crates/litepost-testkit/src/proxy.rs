@@ -29,10 +29,20 @@ struct State {
     closed: AtomicBool,
     away: AtomicBool,
     swallow: AtomicBool,
-    lost: AtomicBool,
     delay_ms: AtomicU64,
     /// Bytes that clients may still send before everything is cut.
     left: AtomicI64,
+    /// What `left` is set to after a cut.
+    left_after_cut: AtomicI64,
+    /// The speed of the uplink, which all connections share; 0 for no limit.
+    bytes_per_second: AtomicU64,
+    /// Held while a piece occupies that uplink.
+    uplink: Mutex<()>,
+    /// The number of connections so far, and how many of the first are lost.
+    connections: AtomicU64,
+    lost_connections: AtomicU64,
+    /// Whether running out of `left` loses the connections instead of cutting them.
+    loses: AtomicBool,
     sent: AtomicU64,
     cuts: AtomicU64,
 }
@@ -51,9 +61,14 @@ impl Proxy {
             closed: AtomicBool::new(false),
             away: AtomicBool::new(false),
             swallow: AtomicBool::new(false),
-            lost: AtomicBool::new(false),
             delay_ms: AtomicU64::new(0),
             left: AtomicI64::new(NEVER),
+            left_after_cut: AtomicI64::new(NEVER),
+            bytes_per_second: AtomicU64::new(0),
+            uplink: Mutex::default(),
+            connections: AtomicU64::new(0),
+            lost_connections: AtomicU64::new(0),
+            loses: AtomicBool::new(false),
             sent: AtomicU64::new(0),
             cuts: AtomicU64::new(0),
         });
@@ -94,6 +109,23 @@ impl Proxy {
         self.state.left.store(i64::from(bytes.max(1)), Ordering::SeqCst);
     }
 
+    /// Cuts every connection each time that clients have sent this many bytes.
+    pub fn cut_every(&self, bytes: u32) {
+        self.state.left_after_cut.store(i64::from(bytes), Ordering::SeqCst);
+        self.cut_after(bytes);
+    }
+
+    /// As [`Proxy::cut_after`], but neither end hears of it. New connections work.
+    pub fn lose_after(&self, bytes: u32) {
+        self.state.loses.store(true, Ordering::SeqCst);
+        self.cut_after(bytes);
+    }
+
+    /// Limits what all clients together send.
+    pub fn throttle(&self, bytes_per_second: u64) {
+        self.state.bytes_per_second.store(bytes_per_second, Ordering::SeqCst);
+    }
+
     /// How often connections were cut.
     pub fn cuts(&self) -> u64 {
         self.state.cuts.load(Ordering::SeqCst)
@@ -106,7 +138,7 @@ impl Proxy {
 
     /// Loses the way between the two for good: nothing passes any more, and the server does not hear of it when a client ends.
     pub fn lose(&self) {
-        self.state.lost.store(true, Ordering::SeqCst);
+        self.state.lost_connections.store(u64::MAX, Ordering::SeqCst);
     }
 
     /// Holds each piece of what the server says back for this long.
@@ -146,24 +178,36 @@ impl State {
             open.extend([c1, s1]);
         }
         let (up, down) = (Arc::clone(self), Arc::clone(self));
-        spawn(move || up.upwards(client, server));
-        spawn(move || down.downwards(s2, c2));
+        let number = self.connections.fetch_add(1, Ordering::SeqCst);
+        spawn(move || up.upwards(number, client, server));
+        spawn(move || down.downwards(number, s2, c2));
+    }
+
+    fn is_lost(&self, connection: u64) -> bool {
+        connection < self.lost_connections.load(Ordering::SeqCst)
     }
 
     fn cut(&self) {
-        self.left.store(NEVER, Ordering::SeqCst);
+        self.left.store(self.left_after_cut.load(Ordering::SeqCst), Ordering::SeqCst);
         self.cuts.fetch_add(1, Ordering::SeqCst);
+        if self.loses.swap(false, Ordering::SeqCst) {
+            return self.lost_connections.store(self.connections.load(Ordering::SeqCst), Ordering::SeqCst);
+        }
         for stream in self.open.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
     /// What the client says, until it ends or the order to cut falls due.
-    fn upwards(&self, mut client: TcpStream, mut server: TcpStream) {
+    fn upwards(&self, number: u64, mut client: TcpStream, mut server: TcpStream) {
         let mut piece = [0; PIECE_BYTES];
         while let Ok(count @ 1..) = client.read(&mut piece) {
-            if self.lost.load(Ordering::SeqCst) {
+            if self.is_lost(number) {
                 continue;
+            }
+            if let Some(micros) = (count as u64 * 1_000_000).checked_div(self.bytes_per_second.load(Ordering::SeqCst)) {
+                let _uplink = self.uplink.lock().unwrap_or_else(PoisonError::into_inner);
+                sleep(Duration::from_micros(micros));
             }
             let counted = i64::try_from(count).unwrap_or(0);
             let before = self.left.load(Ordering::SeqCst);
@@ -178,19 +222,21 @@ impl State {
                 if left > 0 {
                     self.cut();
                 }
-                break;
+                if !self.is_lost(number) {
+                    break;
+                }
             }
         }
-        if !self.lost.load(Ordering::SeqCst) {
+        if !self.is_lost(number) {
             let _ = server.shutdown(Shutdown::Write);
         }
     }
 
     /// What the server says.
-    fn downwards(&self, mut server: TcpStream, mut client: TcpStream) {
+    fn downwards(&self, number: u64, mut server: TcpStream, mut client: TcpStream) {
         let mut piece = [0; PIECE_BYTES];
         while let Ok(count @ 1..) = server.read(&mut piece) {
-            if self.swallow.load(Ordering::SeqCst) || self.lost.load(Ordering::SeqCst) {
+            if self.swallow.load(Ordering::SeqCst) || self.is_lost(number) {
                 continue;
             }
             match self.delay_ms.load(Ordering::SeqCst) {
@@ -201,7 +247,9 @@ impl State {
                 break;
             }
         }
-        let _ = client.shutdown(Shutdown::Both);
+        if !self.is_lost(number) {
+            let _ = client.shutdown(Shutdown::Both);
+        }
     }
 }
 

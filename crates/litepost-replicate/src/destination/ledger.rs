@@ -131,6 +131,7 @@ impl Mark {
 /// The statements for one replica.
 pub(super) struct Ledger {
     engine: Engine,
+    owner: Owner,
     /// The owner as a list of literals, and as a condition.
     values: String,
     filter: String,
@@ -142,6 +143,7 @@ impl Ledger {
         let (origin, epoch, destination) = (engine.text(&owner.origin), owner.epoch, engine.text(&owner.destination));
         Self {
             engine: engine.clone(),
+            owner: owner.clone(),
             values: format!("{origin}, {epoch}, {destination}, 0, 0"),
             filter: format!(
                 "origin = {origin} AND epoch = {epoch} AND destination = {destination} AND generation = 0 AND lane = 0"
@@ -172,6 +174,9 @@ impl Ledger {
             session.run(&self.definitions(), true)?;
         }
         self.is_installed = true;
+        if let Some(token) = token {
+            session.terminate_vanished(&self.owner, token)?;
+        }
         let mut steps = vec![Step::Sql(format!(
             "INSERT INTO litepost_ledger ({}, lanes, seq, token, last_hash, updated_at) VALUES ({}, 1, 0, 0, '', 0){}",
             KEY.join(", "),

@@ -6,6 +6,7 @@ mod conninfo;
 pub mod errors;
 mod outbox;
 mod tls;
+pub mod vanished;
 
 use std::fmt;
 use std::path::PathBuf;

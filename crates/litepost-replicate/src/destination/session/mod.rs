@@ -19,6 +19,7 @@ pub(super) use self::mysql::MySql;
 #[cfg(feature = "postgres")]
 pub(super) use self::postgres::Postgres;
 pub(super) use self::sqlite::{Sqlite, stored};
+use super::Owner;
 use super::batch::Batch;
 use super::dialect::Engine;
 use crate::Error;
@@ -26,6 +27,12 @@ use crate::table::{Row, Value};
 
 /// The time allowed for a statement that works on a whole table.
 const WHOLE_TABLE: Duration = Duration::from_secs(6 * 3600);
+
+/// How long a server lets a transaction be silent before it releases the locks. A longer `timeout` extends it.
+#[cfg(any(feature = "mysql", feature = "postgres"))]
+fn silence_limit(timeout: Duration) -> Duration {
+    (timeout * 2).clamp(Duration::from_secs(75), Duration::from_secs(120))
+}
 
 /// A part of a transaction.
 #[derive(Debug)]
@@ -117,6 +124,11 @@ pub(super) trait Session: Send {
 
     /// Multiplies the time that [`Session::run`] allows for a statement.
     fn set_timeout_factor(&mut self, _factor: u32) {}
+
+    /// Ends a session that has locked the owner's ledger row and lost its client, where the server would not.
+    fn terminate_vanished(&mut self, _owner: &Owner, _token: i64) -> Result<(), Fault> {
+        Ok(())
+    }
 }
 
 /// A field of a catalog query as text; empty for NULL.

@@ -10,7 +10,7 @@ use litepost_sql::mysql::{Database, errors};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
-use super::{Fault, Runtime, Session, Step, flag, integer, text, time_limit};
+use super::{Fault, Runtime, Session, Step, flag, integer, silence_limit, text, time_limit};
 use crate::Error;
 use crate::destination::dialect::Engine;
 use crate::table::{Row, Value};
@@ -50,7 +50,8 @@ impl MySql {
         session.engine.collation = "utf8mb4_0900_bin";
         if text(&row, 0).contains("MariaDB") {
             (session.engine.is_mariadb, session.engine.collation) = (true, "utf8mb4_nopad_bin");
-            session.query("SET idle_transaction_timeout = 120, max_statement_time = 0")?;
+            let seconds = silence_limit(session.timeout).as_secs();
+            session.query(&format!("SET idle_transaction_timeout = {seconds}, max_statement_time = 0"))?;
         }
         session.engine.statement_max = usize::try_from(integer(&row, 1)).unwrap_or(0).saturating_sub(1024);
         session.engine.folds_tables = flag(&row, 2);
@@ -59,6 +60,16 @@ impl MySql {
             session.query("SET collation_connection = @@collation_database")?;
         }
         Ok(session)
+    }
+
+    /// MySQL has one timeout for all silence, so it is shortened only while a transaction is open.
+    fn set_in_transaction(&mut self, in_transaction: bool) -> Result<(), Fault> {
+        self.in_transaction = in_transaction;
+        if self.engine.is_mariadb {
+            return Ok(());
+        }
+        let seconds = if in_transaction { silence_limit(self.timeout).as_secs().to_string() } else { "DEFAULT".into() };
+        self.query(&format!("SET wait_timeout = {seconds}")).map(drop)
     }
 }
 
@@ -99,7 +110,8 @@ impl Session for MySql {
     }
 
     fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
-        if !std::mem::replace(&mut self.in_transaction, true) {
+        if !self.in_transaction {
+            self.set_in_transaction(true)?;
             self.query("START TRANSACTION")?;
         }
         for step in steps {
@@ -108,7 +120,7 @@ impl Session for MySql {
         }
         if commit {
             self.query("COMMIT")?;
-            self.in_transaction = false;
+            self.set_in_transaction(false)?;
         }
         Ok(())
     }
@@ -119,6 +131,7 @@ impl Session for MySql {
 
     fn rollback(&mut self) -> Result<(), Fault> {
         self.in_transaction = false;
-        self.runtime.wait(super::WHOLE_TABLE, rows(&mut self.conn, "ROLLBACK")).map(drop)
+        self.runtime.wait(super::WHOLE_TABLE, rows(&mut self.conn, "ROLLBACK"))?;
+        self.set_in_transaction(false)
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::postgres::{Connected, Database, errors};
+use litepost_sql::postgres::{Connected, Database, errors, vanished};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, text, time_limit};
+use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, silence_limit, text, time_limit};
 use crate::Error;
 use crate::destination::batch::{Batch, Form};
 use crate::destination::dialect::Engine;
-use crate::destination::{refused, round_trip};
+use crate::destination::{Owner, refused, round_trip};
 use crate::table::{Row, Value};
 
 /// The text in the error that a failed guard causes.
@@ -24,9 +24,8 @@ const MOVED: &str = "litepost: the ledger has moved";
 /// The number of rows after which an answer is awaited.
 const PART_ROWS: usize = 1_000;
 
-/// A frozen client must not hold the ledger's row, and waiting for a table must not block its readers for long. The
-/// source's log is pruned after a commit, so the commit must be durable.
-const WRITING: &str = "SET LOCAL idle_in_transaction_session_timeout = '120s'; SET LOCAL lock_timeout = '20s';
+/// Waiting for a table must not block its readers for long. The source's log is pruned after a commit, so the commit must be durable.
+const WRITING: &str = "SET LOCAL lock_timeout = '20s';
     SET LOCAL statement_timeout = 0; SELECT pg_catalog.set_config('synchronous_commit', 'on', true)
     WHERE pg_catalog.current_setting('synchronous_commit') = 'off';";
 /// Writes and queries must agree on how values are spelled.
@@ -154,7 +153,11 @@ impl Session for Postgres {
         let mut script = if std::mem::replace(&mut self.in_transaction, true) {
             String::new()
         } else {
-            format!("BEGIN ISOLATION LEVEL READ COMMITTED;{}{FORMATS}{WRITING}", self.settings)
+            // A client that is frozen or has vanished must not hold the ledger's row.
+            let silence = silence_limit(self.timeout * self.timeout_factor);
+            let idle = format!("SET LOCAL idle_in_transaction_session_timeout = {};", silence.as_millis());
+            let detect = vanished::detect(silence);
+            format!("BEGIN ISOLATION LEVEL READ COMMITTED;{}{FORMATS}{WRITING}{idle}{detect}", self.settings)
         };
         let mut rest = steps;
         loop {
@@ -179,6 +182,13 @@ impl Session for Postgres {
 
     fn set_timeout_factor(&mut self, factor: u32) {
         self.timeout_factor = factor;
+    }
+
+    fn terminate_vanished(&mut self, owner: &Owner, token: i64) -> Result<(), Fault> {
+        match self.query(&vanished::terminate(&owner.origin, &owner.destination, 0, token)) {
+            Ok(_) | Err(Fault::Rejected { .. }) => Ok(()),
+            Err(fault) => Err(fault),
+        }
     }
 
     fn rollback(&mut self) -> Result<(), Fault> {

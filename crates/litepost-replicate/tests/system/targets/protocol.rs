@@ -4,6 +4,8 @@ use litepost_core::UnavailableKind;
 use litepost_replicate::destination::{Address, Difference, Owner, Position, Schema, Target};
 use litepost_replicate::table::{Row, Value};
 use litepost_replicate::{Error, catalog};
+use litepost_testkit::proxy::Proxy;
+use litepost_testkit::until;
 
 use super::{App, Server};
 
@@ -99,6 +101,33 @@ pub(super) fn verification_finds_every_kind_of_difference(server: &Server) {
     }
     let key = |text: &str, id| vec![Value::Text(text.into()), Value::Integer(id)];
     assert_eq!(keys, [key("a", 1), key("a", 2), key("b", 9), key("c", 1)]);
+}
+
+/// The proxy answers keepalives, and no server timeout applies during a COPY.
+#[test]
+fn a_connection_lost_during_a_copy_does_not_keep_the_ledger_locked() {
+    let server = Server::postgres();
+    let Server::Postgres(postgres) = &server else { unreachable!() };
+    let proxy = Proxy::start(postgres.port());
+    let mut app = App::new(&server, "CREATE TABLE fenced (id INTEGER PRIMARY KEY, t TEXT)");
+    app.target =
+        Address::parse(&postgres.url().replace(&postgres.port().to_string(), &proxy.port().to_string())).unwrap();
+    let mut lost = connect(&app, "fenced");
+    lost.claim(1).unwrap();
+    lost.begin(&["fenced".into()]).unwrap();
+    lost.commit(&at(1)).unwrap();
+    proxy.lose_after(100_000);
+    let copy = std::thread::spawn(move || {
+        let rows: Vec<Row> = (1..=500).map(|id| row(id, &"y".repeat(1_000))).collect();
+        lost.begin(&["fenced".into()]).and_then(|()| lost.append("fenced", &rows)).and_then(|()| lost.commit(&at(2)))
+    });
+    let copying = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'COPY%' AND wait_event = 'ClientRead'";
+    until("the connection is lost", || proxy.cuts() == 1 && server.sql(copying) == "1");
+    let mut new = connect(&app, "fenced");
+    assert_eq!(new.claim(1).unwrap(), Some(at(1)));
+    assert_eq!(write(new.as_mut(), 3), Ok(()));
+    proxy.cut();
+    assert!(copy.join().unwrap().is_err());
 }
 
 #[test]

@@ -80,12 +80,13 @@ impl Server for MySql {
         within(limits.connect, late, MySqlSession::connect(url, limits.batch, *combines)).await
     }
 
-    async fn prepare(&self, session: &mut MySqlSession, options: &Options) -> Result<(), Unavailable> {
-        if !options.keeps_ledger() {
-            return Ok(());
+    async fn lane_session(&self, _: &SinkContext, options: &Options) -> Result<MySqlSession, Unavailable> {
+        let mut session = self.session(false).await?;
+        if options.keeps_ledger() {
+            let late = "information_schema did not answer in time";
+            within(self.limits().batch, late, self.refuse_unsafe_tables(&mut session)).await?;
         }
-        within(self.limits().batch, "information_schema did not answer in time", self.refuse_unsafe_tables(session))
-            .await
+        Ok(session)
     }
 
     async fn inspect(&self, _: &SinkContext, options: &Options) -> Result<(MySqlSession, Vec<Finding>), Unavailable> {

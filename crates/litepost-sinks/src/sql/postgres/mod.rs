@@ -14,9 +14,10 @@ mod types;
 
 use std::sync::Arc;
 
+use futures_util::future::join;
 use litepost_core::Unavailable;
 use litepost_sql::TimeLimits;
-use litepost_sql::postgres::{Connected, Connection, Database, errors};
+use litepost_sql::postgres::{Connected, Connection, Database, errors, vanished};
 
 use self::session::PostgresSession;
 use super::shared::{self, Options, Server, within};
@@ -40,12 +41,25 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     Ok(shared::factory(Database::new(settings)?, Options::read_with_outbox_seq(settings)?))
 }
 
-async fn start(database: &Database, connected: Connected, read_only: bool) -> Result<PostgresSession, Unavailable> {
+/// `terminate` is [`vanished::terminate`], which shares the first round trip.
+async fn start(
+    database: &Database,
+    connected: Connected,
+    read_only: bool,
+    terminate: Option<String>,
+) -> Result<PostgresSession, Unavailable> {
+    let Connected { client, settings, .. } = connected;
+    let begin = transaction::begin(&settings, database.limits.batch, read_only);
+    let terminate = async {
+        if let Some(sql) = terminate {
+            // If it fails, the claim waits for the lock instead.
+            let _ = client.batch_execute(&(transaction::local(&settings) + &sql)).await;
+        }
+    };
     // A pooler accepts the login before it has a server connection, so this may wait.
-    let direct = async { direct::is_direct(&connected.client).await.map_err(|error| errors::refused(&error)) };
+    let direct = async { join(direct::is_direct(&client), terminate).await.0.map_err(|error| errors::refused(&error)) };
     let direct = within(database.limits.connect, LATE, direct).await?;
-    let begin = transaction::begin(&connected.settings, database.limits.batch, read_only);
-    Ok(PostgresSession::new(connected.client, begin, direct, database.combines))
+    Ok(PostgresSession::new(client, begin, direct, database.combines))
 }
 
 impl Server for Database {
@@ -60,7 +74,12 @@ impl Server for Database {
 
     async fn session(&self, read_only: bool) -> Result<PostgresSession, Unavailable> {
         let connected = if read_only { self.address.open(self.limits.connect).await? } else { self.connect().await? };
-        start(self, connected, read_only).await
+        start(self, connected, read_only, None).await
+    }
+
+    async fn lane_session(&self, who: &SinkContext, options: &Options) -> Result<PostgresSession, Unavailable> {
+        let terminate = || vanished::terminate(&who.origin, &who.destination, who.lane.index, who.token);
+        start(self, self.connect().await?, false, options.keeps_ledger().then(terminate)).await
     }
 
     async fn inspect(
@@ -70,7 +89,7 @@ impl Server for Database {
     ) -> Result<(PostgresSession, Vec<Finding>), Unavailable> {
         let connected = self.address.open(self.limits.connect).await?;
         let tls = connected.tls_finding();
-        let mut session = start(self, connected, true).await?;
+        let mut session = start(self, connected, true, None).await?;
         let obstacles = inspect::obstacles(&mut session, &context.destination, options);
         let mut found = within(self.limits.batch, LATE, obstacles).await?;
         found.extend(tls);

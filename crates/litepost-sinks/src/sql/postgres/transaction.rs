@@ -18,7 +18,7 @@ use futures_util::future::{BoxFuture, MaybeDone, join, join_all, maybe_done};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use futures_util::{FutureExt as _, Stream as _};
 use litepost_sql::Fault;
-use litepost_sql::postgres::errors;
+use litepost_sql::postgres::{errors, vanished};
 pub(super) use litepost_store::quote::postgres_literal as literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
@@ -87,23 +87,29 @@ pub(super) fn quoted_array(items: &[String]) -> String {
     format!("{{{}}}", quoted.collect::<Vec<_>>().join(","))
 }
 
+/// Statements that apply the URL's `settings` until the transaction ends.
+pub(super) fn local(settings: &[(String, String)]) -> String {
+    let set = |(name, value): &(String, String)| {
+        [" SELECT pg_catalog.set_config(", &literal(name), ", ", &literal(value), ", true);"].concat()
+    };
+    settings.iter().map(set).collect()
+}
+
 /// Begins a transaction with the sink's settings, all local to it, on top of the URL's `settings`.
 ///
 /// Commits must survive a crash of the server. A transaction whose relay has vanished must release its locks. A temporary table
 /// must not hide the table that statements mean.
 pub(super) fn begin(settings: &[(String, String)], timeout: Duration, read_only: bool) -> String {
     let mut sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED{};", if read_only { " READ ONLY" } else { "" });
+    sql.push_str(&local(settings));
+    let (ms, detect) = (timeout.as_millis(), vanished::detect(timeout));
     // Writing into a String cannot fail.
-    for (name, value) in settings {
-        let _ = write!(sql, " SELECT pg_catalog.set_config({}, {}, true);", literal(name), literal(value));
-    }
-    let ms = timeout.as_millis();
     let _ = write!(
         sql,
-        " SET LOCAL standard_conforming_strings = on; SET LOCAL client_min_messages = error; SET LOCAL TimeZone = 'UTC';
-          SET LOCAL statement_timeout = {ms}; SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms};
-          SELECT set_config('search_path', concat_ws(', ', nullif(current_setting('search_path'), ''), 'pg_temp'), true),
-            CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
+        " SET LOCAL standard_conforming_strings = on; SET LOCAL client_min_messages = error; SET LOCAL TimeZone = 'UTC'; \
+         SET LOCAL statement_timeout = {ms}; SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}; \
+         {detect} SELECT set_config('search_path', concat_ws(', ', nullif(current_setting('search_path'), ''), 'pg_temp'), true), \
+         CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
     );
     sql
 }

@@ -23,9 +23,13 @@ pub(crate) trait Server: Send + Sync + 'static {
 
     fn session(&self, read_only: bool) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send;
 
-    /// Refuses a database to which statements cannot be delivered with these options.
-    fn prepare(&self, _: &mut Self::Session, _: &Options) -> impl Future<Output = Result<(), Unavailable>> + Send {
-        async { Ok(()) }
+    /// A session for the lane that delivers. Refuses a database to which statements cannot be delivered with these options.
+    fn lane_session(
+        &self,
+        _: &SinkContext,
+        _: &Options,
+    ) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send {
+        self.session(false)
     }
 
     /// A read-only session, and the findings that are particular to this kind of server.
@@ -59,8 +63,7 @@ struct Factory<S> {
 impl<S: Server> SinkFactory for Factory<S> {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let mut session = self.server.session(false).await?;
-            self.server.prepare(&mut session, &self.options).await?;
+            let session = self.server.lane_session(context, &self.options).await?;
             engine::open(session, context, &self.options, self.timeout, &self.timeouts).await
         })
     }
