@@ -424,6 +424,10 @@ impl LaneTask {
         if self.factory.orders_lanes() {
             pipeline.allow_deferring();
         }
+        // A replica reads its own rows, and a handler's timeout is not due to a link.
+        if self.factory.is_long_running() || self.factory.per_event().is_some_and(|calls| calls.limits_time) {
+            pipeline.ignore_congestion();
+        }
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();
         }

@@ -38,6 +38,7 @@ impl Pipeline {
         let Some((slot, delivery)) = answered else { return };
         self.last_activity = now.mono;
         let mut outcomes = checked(outcomes, delivery.events.len(), self.may_defer_all);
+        self.congestion.answered(&delivery, &mut outcomes, now.mono);
         delivery.events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
         let was_early_probe = self.breaker.is_early_probe(id);
         let has_own_delay = matches!(&outcomes[..], [Outcome::Unavailable(trouble)] if is_throttled(trouble));

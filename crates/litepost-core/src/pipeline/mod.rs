@@ -19,6 +19,7 @@ mod answers;
 mod blocked;
 mod breaker;
 mod cancel;
+mod congestion;
 mod distant;
 mod doubt;
 mod grouping;
@@ -41,6 +42,7 @@ use std::sync::Arc;
 
 use blocked::BlockedLines;
 use breaker::Breaker;
+use congestion::Congestion;
 use distant::Distant;
 #[doc(hidden)]
 pub use distant::ScheduledRows;
@@ -103,13 +105,14 @@ pub struct Pipeline {
     /// When the last save was begun, or the lane taken up.
     saved_at: Millis,
     breaker: Breaker,
+    congestion: Congestion,
     suspects: Suspects,
     throttle: throttle::Throttle,
     scout: Scout,
     /// Error codes of held lines that went through, until the driver takes them.
     repairs: Vec<String>,
-    /// The slot that the next probe is taken from, if it has any: what the last one held may be all that is wrong.
-    probe_from: usize,
+    /// The slot that is asked first when slots take turns: for probes, and on a congested link.
+    next_slot: usize,
     /// A hole in the log: nothing behind it is read until an operator decides.
     hole: Option<Health>,
     phase: Phase,
@@ -183,11 +186,12 @@ impl Pipeline {
             saving: None,
             saved_at: now.mono,
             breaker: Breaker::new(config.breaker),
+            congestion: Congestion::default(),
             suspects,
             throttle: throttle::Throttle::default(),
             scout: Scout::default(),
             repairs: Vec::new(),
-            probe_from: 0,
+            next_slot: 0,
             hole: None,
             phase: Phase::Running,
             next_id: 0,

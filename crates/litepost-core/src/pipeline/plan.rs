@@ -44,7 +44,10 @@ impl Pipeline {
                 return action;
             }
         }
-        let permit = self.breaker.permit(now.mono);
+        let permit = match self.breaker.permit(now.mono) {
+            Permit::Probe if !self.congestion.admits_probe() => Permit::Never,
+            permit => permit,
+        };
         if self.opening != Opening::Done {
             if self.opening == Opening::NotAsked && matches!(permit, Permit::All | Permit::Probe) {
                 self.opening = Opening::Asked;
@@ -91,7 +94,10 @@ impl Pipeline {
 
     /// Whether other lines may be tried although the breaker is open.
     fn may_probe_early(&self, now: Now) -> bool {
-        self.suspects.early_probes > 0 && self.opening == Opening::Done && self.breaker.allows_early_probe(now.mono)
+        self.suspects.early_probes > 0
+            && self.opening == Opening::Done
+            && self.breaker.allows_early_probe(now.mono)
+            && self.congestion.admits_probe()
     }
 
     fn next_read(&mut self) -> Option<Action> {
@@ -166,7 +172,8 @@ impl Pipeline {
 
     fn next_delivery(&mut self, mode: Mode, now: Now) -> Option<Delivery> {
         let probe = mode == Mode::Probe;
-        let (first, count) = (if probe { self.probe_from } else { 0 }, self.slots.len());
+        let (first, count) =
+            (if probe || self.congestion.is_limiting() { self.next_slot } else { 0 }, self.slots.len());
         for slot in (first..count).chain(0..first) {
             if self.slots[slot].is_full() {
                 continue;
@@ -178,9 +185,14 @@ impl Pipeline {
             let Some(order) = self.slots[slot].next_order() else {
                 continue;
             };
+            if !(probe || self.congestion.admits(self.slots[slot].events(order).front()?)) {
+                return None;
+            }
+            self.slots[slot].take_turn(order);
+            let room = if probe { 0 } else { self.congestion.room() };
             let events = match self.take_sample(slot, order, mode, now) {
                 Some(sample) => vec![sample],
-                None => self.slots[slot].take(order, &self.config, &self.decisions, probe, &self.applied, now),
+                None => self.slots[slot].take(order, &self.config, &self.decisions, room, &self.applied, now),
             };
             return Some(self.send(slot, order, events, mode, now));
         }
@@ -205,7 +217,7 @@ impl Pipeline {
         if !(self.suspects.untried || self.suspects.has_retry_due(now.mono)) || !self.may_deliver() {
             return None;
         }
-        for slot in (self.probe_from..self.slots.len()).chain(0..self.probe_from) {
+        for slot in (self.next_slot..self.slots.len()).chain(0..self.next_slot) {
             for order in [DeliveryOrder::InOrder, DeliveryOrder::OutOfOrder] {
                 if !self.slots[slot].is_full()
                     && let Some(sample) = self.take_sample(slot, order, Mode::EarlyProbe, now)
@@ -228,12 +240,23 @@ impl Pipeline {
         let id = DeliveryId(self.next_id);
         if mode != Mode::Normal {
             self.breaker.probing(id, mode == Mode::EarlyProbe, now.mono);
-            self.probe_from = (slot + 1) % self.slots.len();
             self.scout.had_turn = false;
         }
+        if mode != Mode::Normal || self.congestion.is_limiting() {
+            self.next_slot = (slot + 1) % self.slots.len();
+        }
+        let load = self.congestion.sent(id, &events);
         let (answers, slot) = (self.suspects.answers + self.in_flight(), &mut self.slots[slot]);
         let connection = slot.free.pop().unwrap_or_default();
-        slot.in_flight.push(InFlight { id, order, events: events.clone(), connection, sent_at: now.mono, answers });
+        slot.in_flight.push(InFlight {
+            id,
+            order,
+            events: events.clone(),
+            connection,
+            sent_at: now.mono,
+            answers,
+            load,
+        });
         Delivery { id, slot: connection, order, events, upcoming }
     }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::admit::fate;
+use super::congestion::Load;
 use super::grouping::Grouping;
 use super::queue::Queue;
 use super::types::{Decisions, DeliveryId, DeliveryOrder, PipelineConfig};
@@ -37,6 +38,7 @@ pub(super) struct InFlight {
     pub(super) sent_at: Millis,
     /// Answers up to this count may belong to deliveries that began earlier.
     pub(super) answers: u64,
+    pub(super) load: Load,
 }
 
 impl Slot {
@@ -98,38 +100,39 @@ impl Slot {
     }
 
     /// Which of the two kinds leaves next.
-    pub(super) fn next_order(&mut self) -> Option<DeliveryOrder> {
-        let order = match (!self.queue.is_empty(), !self.due.is_empty()) {
-            (false, false) => return None,
-            (true, due) if !due || self.turn => DeliveryOrder::InOrder,
-            _ => DeliveryOrder::OutOfOrder,
-        };
-        self.turn = order == DeliveryOrder::OutOfOrder;
-        Some(order)
+    pub(super) fn next_order(&self) -> Option<DeliveryOrder> {
+        match (!self.queue.is_empty(), !self.due.is_empty()) {
+            (false, false) => None,
+            (true, due) if !due || self.turn => Some(DeliveryOrder::InOrder),
+            _ => Some(DeliveryOrder::OutOfOrder),
+        }
     }
 
-    /// Takes the next batch out of the queue, within the limits; a single event that exceeds them travels alone, and so does
-    /// a probe. Ends before an event that is not to be tried: see `Pipeline::settle_untried`.
+    /// A delivery of this kind is sent, so the other kind is next.
+    pub(super) fn take_turn(&mut self, order: DeliveryOrder) {
+        self.turn = order == DeliveryOrder::OutOfOrder;
+    }
+
+    /// Takes the next batch out of the queue, within the limits and `room` bytes; a single event that exceeds them is sent
+    /// alone. Ends before an event that is not to be tried: see `Pipeline::settle_untried`.
     pub(super) fn take(
         &mut self,
         order: DeliveryOrder,
         config: &PipelineConfig,
         decisions: &Decisions,
-        probe: bool,
+        room: usize,
         applied: &Applied,
         now: Now,
     ) -> Vec<EventRef> {
-        let limit = if probe || self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
-        let most = limit.min(config.batch_events.max(1));
+        let limit = if self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
+        let (most, bytes_max) = (limit.min(config.batch_events.max(1)), room.min(config.batch_bytes));
         let queue = self.events_mut(order);
         let mut events = Vec::with_capacity(most.min(queue.len_max()));
         let mut bytes = 0;
         while events.len() < most {
             let Some(event) = queue.front() else { break };
             bytes += event.weight();
-            if !events.is_empty()
-                && (bytes > config.batch_bytes || fate(event, order, decisions, applied, now).is_some())
-            {
+            if !events.is_empty() && (bytes > bytes_max || fate(event, order, decisions, applied, now).is_some()) {
                 break;
             }
             events.extend(queue.pop_front());

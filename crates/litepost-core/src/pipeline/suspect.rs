@@ -202,8 +202,12 @@ impl Pipeline {
         }
         let closed = *self.breaker.health() == Health::Closed;
         let asks_for_pause = troubles(outcomes).any(|trouble| trouble.retry_after_ms.is_some());
-        let (set_aside, tolerated) =
-            if was_aside { (true, false) } else { self.note_failure(slot, delivery, closed, now) };
+        // A connection that drops during a long batch is the link's fault, and `congestion.rs` chooses the next size.
+        let is_dropped = trouble.kind == UnavailableKind::Connect && now.mono.since(delivery.sent_at) >= HUNG_MS;
+        if !(was_aside || (is_dropped && events.len() > 1)) {
+            self.slots[slot].narrow(order);
+        }
+        let (set_aside, tolerated) = if was_aside { (true, false) } else { self.note_failure(delivery, closed, now) };
         if set_aside {
             let rejection = Rejection::hold(UNANSWERED, &trouble.message);
             outcomes[0] = Outcome::Rejected(Rejection { retry_after_ms: trouble.retry_after_ms, ..rejection });
@@ -251,8 +255,7 @@ impl Pipeline {
     }
 
     /// Returns whether the event is set aside, and whether the failure is tolerated without a pause.
-    fn note_failure(&mut self, slot: usize, delivery: &InFlight, closed: bool, now: Now) -> (bool, bool) {
-        self.slots[slot].narrow(delivery.order);
+    fn note_failure(&mut self, delivery: &InFlight, closed: bool, now: Now) -> (bool, bool) {
         let (in_flight, policy) = (self.in_flight(), self.config.breaker);
         let suspects = &mut self.suspects;
         let was_overtaken = self.workers.is_some() && suspects.answers > delivery.answers;

@@ -4,6 +4,7 @@
 
 mod ahead;
 mod answers;
+mod congestion;
 mod distant;
 mod hint;
 mod kept;

@@ -14,6 +14,7 @@
 
 mod chance;
 mod destination;
+mod link;
 mod marks;
 mod operator;
 mod promises;

@@ -29,7 +29,7 @@ pub use payloads::encrypts_payloads_and_puts_large_ones_into_a_store;
 pub use received::{Received, consume_with, python};
 pub use trouble::{
     acknowledgement_lost, connection_cut_mid_batch, credentials_wrong, message_too_large, server_paused_and_resumed,
-    server_restarted, shutdown_mid_batch, slow_server, topic_missing,
+    server_restarted, shutdown_mid_batch, slow_link_that_drops, slow_server, topic_missing,
 };
 
 /// A sink's server and how the suite handles it. Made anew for each case.
@@ -121,7 +121,8 @@ macro_rules! conformance {
                 delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
                 hostile_values_arrive_or_are_refused compresses_large_bodies
                 encrypts_payloads_and_puts_large_ones_into_a_store server_restarted connection_cut_mid_batch
-                server_paused_and_resumed slow_server credentials_wrong topic_missing message_too_large acknowledgement_lost shutdown_mid_batch);
+                server_paused_and_resumed slow_server slow_link_that_drops
+                credentials_wrong topic_missing message_too_large acknowledgement_lost shutdown_mid_batch);
         }
     };
     (@cases $harness:expr; $($case:ident)+) => {

@@ -105,6 +105,31 @@ pub fn slow_server(mut harness: impl Harness) {
     compare(&mut harness, &desk, Duplicates::Never);
 }
 
+/// The link carries one event in a fraction of the timeout, but neither a batch nor eight requests at once, and it keeps dropping.
+pub fn slow_link_that_drops(mut harness: impl Harness) {
+    const EVENTS: u64 = 20;
+    let (proxy, mut desk) = behind_proxy(&mut harness, IMPATIENT);
+    proxy.throttle(64_000);
+    proxy.cut_every(200_000);
+    // Bodies that cannot be compressed.
+    let mut state = 1_u64;
+    let mut random = || {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        state.to_be_bytes()[0]
+    };
+    for n in 0..EVENTS {
+        let body: Vec<u8> = std::iter::repeat_with(&mut random).take(20_000).collect();
+        desk.write(NewEvent::new("orders", &body[..]), Some(&format!("k{}", n % 10)), &body);
+    }
+    let relay = desk.start();
+    desk.until_settled();
+    relay.stop();
+    assert!((1..EVENTS).contains(&proxy.cuts()), "the link was dropped {} times", proxy.cuts());
+    nobody_was_blamed(&desk);
+    let duplicates = harness.traits().duplicates;
+    compare(&mut harness, &desk, duplicates);
+}
+
 /// Wrong credentials are an operator's business: no event pays, and no message repeats them.
 pub fn credentials_wrong(mut harness: impl Harness) {
     let mut desk = direct(&harness, IMPATIENT, Target::WrongCredentials);

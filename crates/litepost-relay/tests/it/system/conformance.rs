@@ -22,7 +22,7 @@ mod exec {
         delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
         hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store
         server_restarted connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong topic_missing
-        message_too_large acknowledgement_lost shutdown_mid_batch);
+        message_too_large acknowledgement_lost shutdown_mid_batch slow_link_that_drops);
 }
 #[cfg(feature = "nats")]
 conformance!(nats, crate::system::brokers::nats::harness);
@@ -50,7 +50,7 @@ mod rabbitmq {
         delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
         hostile_values_arrive_or_are_refused compresses_large_bodies encrypts_payloads_and_puts_large_ones_into_a_store
         connection_cut_mid_batch slow_server credentials_wrong topic_missing message_too_large acknowledgement_lost
-        shutdown_mid_batch);
+        shutdown_mid_batch slow_link_that_drops);
 }
 #[cfg(feature = "mqtt")]
 conformance!(mqtt, crate::system::brokers::mqtt::at_least_once);
@@ -71,7 +71,7 @@ mod mqtt_3_1_1 {
         delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
         hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store server_restarted
         connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong message_too_large
-        acknowledgement_lost shutdown_mid_batch);
+        acknowledgement_lost shutdown_mid_batch slow_link_that_drops);
 }
 #[cfg(feature = "mqtt")]
 mod mqtt_3_1_1_qos_2 {
@@ -91,5 +91,5 @@ mod kafka {
         delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
         hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store
         connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong topic_missing message_too_large acknowledgement_lost
-        shutdown_mid_batch);
+        shutdown_mid_batch slow_link_that_drops);
 }

@@ -4,7 +4,7 @@
 //! a message names its stream in any case. Invariant: no stream is created that could take another one's messages.
 
 use async_nats::jetstream::ErrorCode;
-use async_nats::jetstream::context::GetStreamErrorKind;
+use async_nats::jetstream::context::{GetStreamErrorKind, RequestError, RequestErrorKind};
 use async_nats::jetstream::stream::{Config, RetentionPolicy, Stream};
 use futures_util::TryStreamExt as _;
 use litepost_core::{Unavailable, UnavailableKind};
@@ -37,7 +37,9 @@ pub(super) async fn find(settings: &Settings, connected: &Connected) -> Result<F
             Err(unavailable(settings, UnavailableKind::Server, &error))
         }
         _ if connected.context.client().server_info().jetstream && error.kind() == GetStreamErrorKind::Request => {
-            Err(unavailable(settings, UnavailableKind::Server, &error))
+            let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref::<RequestError>());
+            let is_late = cause.is_some_and(|cause| cause.kind() == RequestErrorKind::TimedOut);
+            Err(unavailable(settings, if is_late { UnavailableKind::Timeout } else { UnavailableKind::Server }, &error))
         }
         _ => Ok(Found::Unknown("JetStream is not enabled here")),
     }
