@@ -15,6 +15,8 @@ mod exact;
 mod in_turn;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 pub(crate) mod ledgers;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod links;
 #[cfg(all(feature = "kafka", feature = "amqp", feature = "mqtt"))]
 mod look;
 #[cfg(all(feature = "mysql", feature = "postgres"))]

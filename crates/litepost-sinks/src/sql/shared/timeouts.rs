@@ -1,7 +1,7 @@
 //! Tells a statement that always times out from a database that is slow.
 //!
 //! One per destination, kept by its factory, because a timeout ends the connection. The events of a transaction that timed out
-//! are sent one by one. One that times out alone is a suspect, and its next attempt is a trial: the statement is stopped shortly
+//! are sent one by one, unless that is too slow. One that times out alone is a suspect, and its next attempt is a trial: the statement is stopped shortly
 //! before the relay would give up, and lock waits fail early with an error of their own. Invariant: an event is rejected only
 //! when its trial cannot commit, so the ledger never holds a rejected event.
 
@@ -114,6 +114,17 @@ impl LaneTimeouts {
     /// Watches a transaction. It has timed out unless the watch is told otherwise: the relay drops a delivery at its deadline.
     pub(crate) fn watch<'a>(&self, events: &'a [&'a EventRef]) -> Watch<'a> {
         Watch { timeouts: self.clone(), events }
+    }
+
+    /// A single event has taken `took`. If sending the other events of its transaction alone would take longer than `deadline`, as on a
+    /// slow link, they may share transactions again. The pipeline makes those smaller.
+    pub(crate) fn regroup_if_slow(&self, took: Duration, deadline: Duration) {
+        let marks = &mut self.state().marks;
+        let is_kept = |key: &(Arc<str>, Seq), mark: &Mark| mark.suspect || key.0 != self.origin;
+        let alone = marks.iter().filter(|(key, mark)| !is_kept(key, mark)).count();
+        if took.saturating_mul(u32::try_from(alone).unwrap_or(u32::MAX)) > deadline {
+            marks.retain(|key, mark| is_kept(key, mark));
+        }
     }
 
     /// A trial met a lock. The next attempt may wait for it as long as usual.

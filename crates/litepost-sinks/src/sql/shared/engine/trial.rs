@@ -1,7 +1,7 @@
 //! Runs a transaction under the deadline, or as the trial of a statement that has timed out before.
 //!
 //! Part of the engine; `timeouts.rs` decides which it is. Invariant: a statement that was stopped is rejected only if the server
-//! then answers a request of the relay's own promptly.
+//! then answers a request of the relay's own promptly. An event that the link cannot carry in time is held, and costs no attempt.
 
 use std::time::Duration;
 
@@ -9,29 +9,48 @@ use litepost_core::{EventRef, Rejection, UnavailableKind};
 use litepost_sql::dialect::Dialect;
 
 use super::{SqlSink, late, unavailable};
+use crate::clock;
 use crate::sql::shared::timeouts::{trial_limit, was_stopped};
 use crate::sql::shared::{Failure, Session, Work};
 
 /// The longest that a server which is not overloaded takes for an empty transaction.
 const PROMPT_MAX: Duration = Duration::from_secs(1);
+/// The link is measured before the trial of an event of this size.
+const LARGE_EVENT_BYTES: usize = 8 << 10;
+/// The first sample of that measurement.
+const SAMPLE_BYTES_MIN: usize = 2 << 10;
 
 impl<S: Session> SqlSink<S> {
     /// Applies `work`, the statements of `events`.
     pub(super) async fn apply(&mut self, work: &Work<'_>, events: &[&EventRef]) -> Result<(), Failure> {
         let suspect = events.first().filter(|event| events.len() == 1 && self.timeouts.is_suspect(event));
-        let limit = trial_limit(self.deadline.min(self.context.deadline));
+        let deadline = self.deadline.min(self.context.deadline);
+        let limit = trial_limit(deadline);
+        let is_large = matches!(events, [event] if event.weight() >= LARGE_EVENT_BYTES);
+        if let Some(event) = suspect.filter(|_| is_large) {
+            let measured = tokio::time::timeout(deadline, self.require_fit(event, limit)).await;
+            measured.unwrap_or_else(|_| Err(Failure::Unavailable(late(deadline))))?;
+        }
+        let (began, was_alone) = (clock::instant(), matches!(events, [event] if self.timeouts.goes_alone(event)));
         let watch = self.timeouts.watch(events);
         let applying =
             if suspect.is_some() { self.session.apply_within(work, limit) } else { self.session.apply(work) };
         let answer = tokio::time::timeout(self.deadline, applying).await;
         let answer = answer.unwrap_or_else(|_| Err(Failure::Unavailable(late(self.deadline))));
         match (&answer, suspect) {
-            (Ok(()), _) => watch.committed(),
+            (Ok(()), _) => {
+                watch.committed();
+                if was_alone {
+                    self.timeouts.regroup_if_slow(clock::instant().duration_since(began), deadline);
+                }
+            }
             (Err(Failure::Step(_, rejection)), Some(event)) if was_stopped(rejection) => {
                 watch.cancel();
                 return Err(self.verdict(event, rejection.clone(), limit).await);
             }
             (Err(Failure::Unavailable(why)), _) if why.kind == UnavailableKind::Timeout => drop(watch),
+            // The link may drop before the timeout ends.
+            (Err(Failure::Unavailable(why)), _) if why.kind == UnavailableKind::Connect && is_large => drop(watch),
             (Err(Failure::Unavailable(why)), Some(event)) if why.kind == UnavailableKind::Busy => {
                 watch.cancel();
                 self.timeouts.acquit(event);
@@ -40,6 +59,35 @@ impl<S: Session> SqlSink<S> {
             (Err(Failure::Step(..) | Failure::Whole(_)), _) => watch.answered(),
         }
         answer
+    }
+
+    /// Holds an event that cannot be sent within `limit`. Samples double in size until one is fast enough for the whole event, or
+    /// takes so long that latency does not explain it.
+    async fn require_fit(&mut self, event: &EventRef, limit: Duration) -> Result<(), Failure> {
+        let (bytes, latency) = (event.payload.bytes().len(), self.time_to_send(0).await?);
+        let mut sample = SAMPLE_BYTES_MIN;
+        loop {
+            let took = self.time_to_send(sample).await?.saturating_sub(latency);
+            let needed = took.saturating_mul(u32::try_from(bytes.div_ceil(sample)).unwrap_or(u32::MAX));
+            if needed <= limit {
+                return Ok(());
+            }
+            if took >= limit / 8 {
+                let message = format!(
+                    "the event is too large for the timeout on this link: its {bytes} bytes would take about {} s; raise \
+                     `timeout` and `batch_timeout_ms`",
+                    needed.as_secs().max(1)
+                );
+                return Err(Failure::Step(0, Rejection::hold("too_large_for_timeout", message)));
+            }
+            sample *= 2;
+        }
+    }
+
+    async fn time_to_send(&mut self, bytes: usize) -> Result<Duration, Failure> {
+        let (sql, began) = (format!("SELECT /* {} */ 1", "x".repeat(bytes)), clock::instant());
+        self.session.query(&sql, &[]).await.map_err(|fault| Failure::Unavailable(unavailable(fault)))?;
+        Ok(clock::instant().duration_since(began))
     }
 
     async fn verdict(&mut self, event: &EventRef, rejection: Rejection, limit: Duration) -> Failure {
