@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::keys::{Delivery, Given, Scope};
-use super::policy::FilePolicy;
+use super::keys::{Delivery, Given, RetryKeys, Scope};
+use super::policy::{FilePolicy, Policy};
 use super::problem::{Problem, Span, quoted};
 use super::reader::{Value, nearest};
 use super::spec::{AppSpec, TargetSpec};
@@ -72,6 +72,29 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
     }
     if app.keys.database.is_some() {
         levels_of_a_database(app, target, problems);
+    }
+}
+
+/// An MQTT broker ends a connection when another one has the same client ID.
+pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Path, problems: &mut Vec<Problem>) {
+    let Some(entry) = target.connection.iter().find(|entry| entry.key == "exact_client_id") else { return };
+    let policy = Policy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
+    let is_pattern = app.database_file().is_some_and(|given| Pattern::new(folder, Path::new(&given.value)).is_some());
+    let causes = [
+        (policy.lanes > 1, "lanes"),
+        (!policy.priority.is_empty(), "priority"),
+        (policy.concurrency > 1, "concurrency"),
+        (app.keys.db_dir.is_some(), "db_dir"),
+        (is_pattern, "the pattern in database"),
+    ];
+    if let Some((_, cause)) = causes.into_iter().find(|(applies, _)| *applies) {
+        let key = format!("{}.connection.exact_client_id", target.path);
+        problems.push(
+            Problem::error(&key, format!("{key} requires a single connection, but {cause} opens several"))
+                .at(entry.key_span.clone())
+                .label("allows one connection")
+                .hint(format!("remove {cause}, or use client_id, which is a prefix")),
+        );
     }
 }
 

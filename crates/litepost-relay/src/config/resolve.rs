@@ -237,6 +237,7 @@ fn destination(
     problems: &mut Vec<Problem>,
 ) -> Option<Destination> {
     checks::target(app, target, problems);
+    checks::single_connection(app, target, context.folder, problems);
     let kind = connection::kind(target, problems)?;
     let (delivery, retry) = inherit(&target.level, &app.level);
     if target.level.retry != RetryKeys::default() || !target.level.delivery.given().is_empty() {

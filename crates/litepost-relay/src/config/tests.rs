@@ -390,3 +390,25 @@ fn retain_accepts_its_default() {
         assert_eq!(config.files()[0].policy.retain_ms, expected, "{value}");
     }
 }
+
+#[test]
+#[cfg(feature = "mqtt")]
+fn an_exact_client_id_allows_one_connection() {
+    let text = |outbox: &str, keys: &str| {
+        format!(
+            "[app.a]\n{outbox}\n[app.a.sink.s]\ntype = 'mqtt'\nconnection.url = 'mqtt://h'\nconnection.exact_client_id = 'd'\n{keys}"
+        )
+    };
+    load(&text("database = 'a.db'", ""));
+    for (outbox, keys, cause) in [
+        ("database = 'a.db'\nlanes = 2", "", "but lanes"),
+        ("database = 'a.db'", "concurrency = 2", "but concurrency"),
+        ("database = 'a.db'", "priority = ['alarms']", "but priority"),
+        ("database = 'tenants/*.db'", "", "but the pattern"),
+        ("db_dir = 'data'", "", "but db_dir"),
+        ("database = 'a.db'", "connection.client_id = 'p'", "together with client_id"),
+    ] {
+        let errors = errors(&text(outbox, keys));
+        assert!(errors.iter().any(|error| error.contains(cause)), "{cause}: {errors:?}");
+    }
+}

@@ -4,7 +4,7 @@
 use litepost_core::{Lane, Ordering};
 use litepost_relay::config::{Config, Purpose, Variables};
 use litepost_relay::sink::{LogPeek, SinkContext};
-use litepost_testkit::conformance::consume_with;
+use litepost_testkit::conformance::{Desk, consume_with};
 use litepost_testkit::servers::{Kafka, Mosquitto, RabbitMq};
 
 /// `kind: message` of every finding of a destination with these topics and this connection.
@@ -71,6 +71,27 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     }
     let found = look("kafka", &["*"], &format!("brokers = '{}', topic = 'x.{{key}}'", broker.bootstrap()));
     assert!(found[0].starts_with("Broken: no topic matches x.*"), "{found:#?}");
+}
+
+#[test]
+fn an_exact_mqtt_client_id_is_used_for_delivery_and_never_for_a_check() {
+    let folder = tempfile::tempdir().unwrap();
+    let (log, acl) = (folder.path().join("log"), folder.path().join("acl"));
+    std::fs::write(&acl, "pattern write devices/%c/#").unwrap();
+    let keys = format!("allow_anonymous true\nlog_dest file {}\nacl_file {}", log.display(), acl.display());
+    let server = Mosquitto::start_with(&keys);
+    let connection = format!("url = '{}', exact_client_id = 'pump-7', topic = 'devices/pump-7/up'", server.url());
+    let mut desk = Desk::new("mqtt", "", &format!("{{ {connection} }}"));
+    let relay = desk.start();
+    for _ in 0..2 {
+        desk.write_many(5, 1);
+        desk.until_settled();
+        let found = look("mqtt", &["orders"], &connection);
+        assert!(found.iter().any(|finding| finding.contains("login was not tested")), "{found:#?}");
+    }
+    relay.stop();
+    let log = std::fs::read_to_string(log).unwrap();
+    assert_eq!((log.matches("New client connected").count(), log.matches(" as pump-7 ").count()), (1, 1), "{log}");
 }
 
 /// The mock shows no settings, like Kafka to a user who may only write.

@@ -3,17 +3,20 @@
 //! Called by the factory for each connection. Invariant: a connection that breaks stays broken; the client's own
 //! reconnect would send what it had queued behind what a new sink has sent meanwhile.
 
+use std::io;
 use std::sync::{Arc, OnceLock};
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use rumqttc::mqttbytes::v5::{ConnAck, ConnectReturnCode, DisconnectReasonCode, Packet};
+use rumqttc::tokio_rustls::TlsConnector;
 use rumqttc::{
     AsyncClient, ConnectionError, Event, EventLoop, MqttOptions, SessionMode, StateError, TlsConfiguration, Transport,
 };
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use secrecy::ExposeSecret as _;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -89,6 +92,21 @@ pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Resul
     Ok(Connected { client, packet_bytes_max, trouble, refusal, driver: AbortOnDropHandle::new(driver) })
 }
 
+/// Opens a connection and completes its TLS handshake, without logging in.
+pub(super) async fn reach(settings: &Settings) -> Result<(), Unavailable> {
+    let config = settings.tls.then(|| tls(settings)).transpose()?;
+    let reach = async {
+        let stream = TcpStream::connect((settings.host.trim_matches(['[', ']']), settings.port)).await?;
+        let Some(config) = config else { return Ok(()) };
+        let name = ServerName::try_from(settings.host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await.map(drop)
+    };
+    let reached = tokio::time::timeout(settings.connect_timeout, reach).await;
+    reached
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        .map_err(|error| Unavailable::new(UnavailableKind::Connect, format!("{}: {error}", shown(settings))))
+}
+
 async fn greeting(events: &mut EventLoop) -> Result<ConnAck, ConnectionError> {
     loop {
         if let Event::Incoming(Packet::ConnAck(connack)) = events.poll().await? {
@@ -99,6 +117,9 @@ async fn greeting(events: &mut EventLoop) -> Result<ConnAck, ConnectionError> {
 
 /// Who connects, to the broker.
 pub(super) fn client_id(settings: &Settings, context: &SinkContext) -> String {
+    if let Some(id) = &settings.exact_client_id {
+        return id.clone();
+    }
     let prefix = settings.client_id.clone().unwrap_or_else(|| {
         let origin: String = context.origin.chars().take(12).collect();
         format!("litepost-{origin}-{}", settings.destination)

@@ -2,22 +2,32 @@
 
 use litepost_core::Unavailable;
 
-use super::connection::negotiate;
-use super::{NoSubscriber, Settings, v3};
+use super::connection::{negotiate, reach};
+use super::{NoSubscriber, Settings, Version, v3};
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
 
 /// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
 /// broker makes them as they are published to.
 pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
-    let connected = negotiate(settings, context).await?;
-    if let Some(connected) = &connected {
+    let is_3_1_1 = if settings.exact_client_id.is_some() {
+        // Any login could end the relay's connection, because some brokers derive the client ID from the credentials.
+        reach(settings).await?;
+        settings.version == Version::V3
+    } else if let Some(connected) = negotiate(settings, context).await? {
         let _ = connected.client.disconnect().await;
+        false
     } else {
         v3::open(settings, context).await?.close().await;
-    }
+        true
+    };
     let word = if settings.exactly_once { "PUBCOMP (qos 2)" } else { "PUBACK (qos 1)" };
     let mut found = vec![Finding::found(format!("acknowledged by {word}; topics need not be created"))];
+    if settings.exact_client_id.is_some() {
+        found.push(Finding::found(
+            "the login was not tested, because with exact_client_id it would disconnect a running relay",
+        ));
+    }
     match (settings.no_subscriber, settings.exactly_once) {
         (NoSubscriber::Accept, _) => found.push(Finding::weaker(
             "no_subscriber = \"accept\": an event with no current subscriber counts as delivered",
@@ -40,7 +50,7 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
             "set per_key_in_flight = 1",
         ));
     }
-    if connected.is_none() {
+    if is_3_1_1 {
         found.push(Finding::weaker(
             "over MQTT 3.1.1, a broker may acknowledge and drop a message that is too large or not authorised",
             "use version = \"5\", or check packet_bytes_max and the user's permissions against the broker's settings",

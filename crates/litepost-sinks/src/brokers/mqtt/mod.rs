@@ -91,6 +91,10 @@ struct Connection {
     /// Client ID prefix; the lane and slot are appended. If unset, derived from the outbox ID and the destination name.
     #[serde(default)]
     client_id: Option<String>,
+    /// The whole client ID, for a broker that prescribes it. Allows only one connection, and excludes `client_id`.
+    /// `check --connect` then does not log in.
+    #[serde(default)]
+    exact_client_id: Option<String>,
     /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
@@ -165,6 +169,7 @@ struct Settings {
     packet_bytes_max: usize,
     user: Option<(String, SecretString)>,
     client_id: Option<String>,
+    exact_client_id: Option<String>,
     tls_root_cert: Option<PathBuf>,
     tls_client: Option<(PathBuf, PathBuf)>,
     width: Width,
@@ -225,6 +230,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     if !matches!(given.qos, 1 | 2) {
         return Err(error("qos", "must be 1 or 2; QoS 0 has no acknowledgements"));
     }
+    check_exact_client_id(&given).map_err(|message| error("exact_client_id", message))?;
     let tls_client = settings::tls_client(settings, given.tls_client_cert.as_deref(), given.tls_client_key.as_deref())?;
     if !tls && (given.tls_root_cert.is_some() || tls_client.is_some()) {
         return Err(error("url", "must begin with mqtts:// when certificates are set"));
@@ -254,6 +260,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             packet_bytes_max: given.packet_bytes_max.unwrap_or(PACKET_MAX),
             user,
             client_id: given.client_id,
+            exact_client_id: given.exact_client_id,
             tls_root_cert,
             tls_client,
             width: Width { window: given.window, depth: given.per_key_in_flight },
@@ -261,6 +268,16 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             keep_alive_s: given.keep_alive_s,
         }),
     }))
+}
+
+fn check_exact_client_id(given: &Connection) -> Result<(), &'static str> {
+    match &given.exact_client_id {
+        Some(_) if given.client_id.is_some() => Err("cannot be used together with client_id; remove one of them"),
+        Some(id) if id.is_empty() || id.len() > 65_535 || id.contains(is_refused) => {
+            Err("must have 1 to 65,535 bytes and no control characters")
+        }
+        _ => Ok(()),
+    }
 }
 
 /// MQTT 3.1.1 has no properties: nothing may be lost that another setting would bring over.
