@@ -15,6 +15,9 @@ use crate::status::Condition;
 /// How long an event may be pending, unless the configuration says otherwise.
 pub const DEFAULT_FRESHNESS_MS: i64 = 300_000;
 
+/// The disk counts as full with fewer free bytes, because a commit of a few pages may fail.
+pub const DISK_FULL_BELOW: u64 = 256 << 10;
+
 /// How urgent a problem is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -38,7 +41,7 @@ pub enum Problem {
         /// The relay's message.
         error: String,
     },
-    /// No relay can write to the outbox, because its disk is full.
+    /// The outbox's disk is full, so the application cannot write.
     DiskFull,
     /// The lease has expired, although its holder runs.
     SilentRelay {

@@ -144,9 +144,7 @@ impl DestinationStatus {
 
     /// Whether a relay holds or watches the destination, or would if it were not paused or stopped.
     pub fn has_relay(&self) -> bool {
-        let absent = |problem: &Problem| {
-            matches!(problem, Problem::NoRelay { .. } | Problem::SilentRelay { .. } | Problem::DiskFull)
-        };
+        let absent = |problem: &Problem| matches!(problem, Problem::NoRelay { .. } | Problem::SilentRelay { .. });
         !self.problems.iter().any(absent)
     }
 

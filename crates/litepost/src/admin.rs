@@ -33,7 +33,7 @@ pub(crate) struct SqliteAdmin(pub(crate) Connection);
 
 impl SqliteAdmin {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
-        let connection = connection::open(path, Access::ReadWrite)?;
+        let connection = connection::Options::new(Access::ReadWrite).use_reserve().open(path)?;
         schema::require_known(&connection)?;
         connection.set_prepared_statement_cache_capacity(64);
         Ok(Self(connection))

@@ -4,6 +4,7 @@
 //! the file (`journal_mode`, `page_size`, `user_version`, `auto_vacuum`, `encoding` …); what is set lives and dies with
 //! the connection. [`enable_wal`] is the one exception, to be called for files that belong to litepost alone.
 
+use std::ffi::CStr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -40,13 +41,14 @@ pub struct Options {
     access: Access,
     create: bool,
     busy_timeout_ms: u32,
+    uses_reserve: bool,
 }
 
 impl Options {
     /// The defaults.
     #[must_use]
     pub const fn new(access: Access) -> Self {
-        Self { access, create: false, busy_timeout_ms: DEFAULT_BUSY_TIMEOUT_MS }
+        Self { access, create: false, busy_timeout_ms: DEFAULT_BUSY_TIMEOUT_MS, uses_reserve: false }
     }
 
     /// Whether a file that does not exist is made.
@@ -63,6 +65,12 @@ impl Options {
         self
     }
 
+    /// Lets the connection write on a full disk, see [`crate::reserve`]. Never for a producer.
+    pub(crate) const fn use_reserve(mut self) -> Self {
+        self.uses_reserve = true;
+        self
+    }
+
     /// Opens `path`.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Connection, StoreError> {
         let path = path.as_ref();
@@ -73,9 +81,12 @@ impl Options {
             let (code, message) = code_and_message(&error);
             crate::error::from_open(path, code, &message)
         };
+        let vfs = self.uses_reserve.then(crate::reserve::vfs::register).flatten();
         let connected = match (writable, self.create) {
-            (true, true) => connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE, patience),
-            (true, false) => connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE, patience),
+            (true, true) => {
+                connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE, vfs, patience)
+            }
+            (true, false) => connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE, vfs, patience),
             (false, _) => open_to_read(path, patience),
         };
         let connection = connected.map_err(opening)?;
@@ -118,7 +129,7 @@ impl Options {
 /// (`SQLITE_READONLY_ROLLBACK`). Such a file is opened for writing where that is allowed, and then told to refuse it. What a
 /// crash left unfinished SQLite then rolls back, as for every reader that may write.
 pub fn open_to_read(path: &Path, patience: fn(i32) -> bool) -> rusqlite::Result<Connection> {
-    let reader = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY, patience)?;
+    let reader = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY, None, patience)?;
     match reader.query_row("PRAGMA main.journal_mode", [], |row| row.get::<_, String>(0)) {
         Ok(mode) if mode != "wal" => {}
         Err(error) if error.sqlite_error().is_some_and(|e| e.extended_code == ffi::SQLITE_READONLY_ROLLBACK) => {}
@@ -126,14 +137,19 @@ pub fn open_to_read(path: &Path, patience: fn(i32) -> bool) -> rusqlite::Result<
         Err(error) => return Err(error),
     }
     drop(reader);
-    let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE, patience)?;
+    let connection = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE, None, patience)?;
     connection.pragma_update(None, "query_only", true)?;
     Ok(connection)
 }
 
-fn connect(path: &Path, flags: OpenFlags, patience: fn(i32) -> bool) -> rusqlite::Result<Connection> {
+fn connect(
+    path: &Path,
+    flags: OpenFlags,
+    vfs: Option<&CStr>,
+    patience: fn(i32) -> bool,
+) -> rusqlite::Result<Connection> {
     // NOMUTEX: a connection stays on one thread at a time by its type. No URI: a file name is a file name.
-    let mut connection = crate::ownership::open(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    let mut connection = crate::ownership::open_with_vfs(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX, vfs)?;
     connection.busy_handler(Some(patience))?;
     crate::platform::use_full_sync(&connection)?;
     #[cfg(test)]

@@ -72,6 +72,8 @@ pub mod platform;
 #[cfg(feature = "rusqlite")]
 pub mod process;
 #[cfg(feature = "rusqlite")]
+mod reserve;
+#[cfg(feature = "rusqlite")]
 pub mod search;
 #[cfg(feature = "rusqlite")]
 mod snapshot;

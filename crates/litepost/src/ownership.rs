@@ -3,6 +3,7 @@
 //! SQLite creates the -wal and -shm as the user who opens the database, even to read it, and with the database's mode. Only
 //! root's are given to the database's owner. Shared with litepost's other crates; not a stable API.
 
+use std::ffi::CStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -13,8 +14,15 @@ use crate::{durable, platform, wal_sharing};
 /// Opens a database. Fails, before anything is written, if using it would lock its owner out, or if another process uses it
 /// with a different -wal and -shm.
 pub fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    open_with_vfs(path, flags, None)
+}
+
+pub(crate) fn open_with_vfs(path: &Path, flags: OpenFlags, vfs: Option<&CStr>) -> rusqlite::Result<Connection> {
     let is_new = flags.contains(OpenFlags::SQLITE_OPEN_CREATE) && !path.exists();
-    let connection = Connection::open_with_flags(path, flags)?;
+    let connection = match vfs {
+        Some(vfs) => Connection::open_with_flags_and_vfs(path, flags, vfs)?,
+        None => Connection::open_with_flags(path, flags)?,
+    };
     if is_new {
         platform::inherit_owner(path);
     }

@@ -99,11 +99,13 @@ mod descriptor {
         pub(crate) fn of(connection: &Connection) -> Option<Self> {
             let (file, mut vfs) = (super::main_file(connection), ptr::null_mut::<ffi::sqlite3_vfs>());
             // SAFETY: the operation writes one pointer to a registered VFS, which has a name. SQLite allocates `szOsFile` bytes
-            // for the handle, and the VFS named "unix" initialises them when it opens the file.
+            // for the handle, and the VFS named "unix" initialises them when it opens the file, also for the reserve's VFS.
             let number = unsafe {
                 let out = ptr::from_mut(&mut vfs).cast::<c_void>();
                 ffi::sqlite3_file_control(connection.handle(), c"main".as_ptr(), ffi::SQLITE_FCNTL_VFS_POINTER, out);
-                let vfs = vfs.as_ref().filter(|vfs| CStr::from_ptr(vfs.zName) == c"unix")?;
+                let vfs = vfs
+                    .as_ref()
+                    .filter(|vfs| [c"unix", crate::reserve::vfs::NAME].contains(&CStr::from_ptr(vfs.zName)))?;
                 if usize::try_from(vfs.szOsFile).ok()? < size_of::<UnixFile>() || file.as_ref()?.pMethods.is_null() {
                     return None;
                 }

@@ -20,6 +20,7 @@ const UNSAFE_MODULES: &[&str] = &[
     "crates/litepost/src/durable.rs",
     "crates/litepost/src/platform/windows.rs",
     "crates/litepost/src/process.rs",
+    "crates/litepost/src/reserve/vfs.rs",
     "crates/litepost/src/vfs.rs",
     "crates/litepost-cli/src/static_glibc.rs",
     "crates/litepost-store/src/platform/macos.rs",

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use clap::Args;
 use litepost::connection::{self, Access};
+use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
 use litepost::schema::Repair;
 use litepost_relay::config::Purpose;
@@ -190,6 +191,8 @@ fn one(
         changes::snapshot::request(&mut connection::open(path, Access::ReadWrite)?, table)
             .map_err(|error| Failure::user(error.to_string(), error.hint()))?;
     }
+    // The disk may fill before a relay first runs. The migration has succeeded without a reserve too.
+    let _ = LaneStore::open(path).and_then(|mut store| store.keep_reserve());
     Ok(Done { changes, snapshots, ..done })
 }
 

@@ -128,10 +128,12 @@ fn one(
             return Ok(Done { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
         }
     };
+    store.keep_reserve()?;
     store.drop_stale_statistics()?;
     unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
     let pruned = prune(&mut store, keep, |store| store.checkpoint(Mode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
+    store.keep_reserve()?;
     Ok(Done {
         database,
         pruned,

@@ -1,7 +1,5 @@
 //! Every surface reports the same health for an outbox in SQLite.
 
-use std::process::Command;
-
 use litepost_testkit::until;
 
 use crate::incidents::{Expected, INCIDENTS, Site};
@@ -23,28 +21,9 @@ mod system {
     #[cfg(target_os = "linux")]
     #[test]
     fn every_surface_reports_a_full_disk() {
-        // The test runs again where it may mount a small file system.
-        if std::env::var_os("LITEPOST_TEST_MAY_MOUNT").is_none() {
-            let mut again = Command::new("unshare");
-            again.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().unwrap());
-            again
-                .args(["--exact", "health::system::every_surface_reports_a_full_disk"])
-                .env("LITEPOST_TEST_MAY_MOUNT", "1");
-            let output = again.output().unwrap();
-            assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:#?}");
-            return;
-        }
         let place = Place::new();
         let disk = place.path("data");
-        std::fs::create_dir(&disk).unwrap();
-        assert!(
-            Command::new("mount")
-                .args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"])
-                .arg(&disk)
-                .status()
-                .unwrap()
-                .success()
-        );
+        let Some(_mounted) = crate::system::full_disk::SmallDisk::mount(&disk, "4m") else { return };
         with_site(&place, |site| {
             site.prepare("lease = '1s'");
             let (relay, database) = (site.relay(), disk.join("shop.db"));
@@ -69,7 +48,6 @@ mod system {
             site.insert(2);
             until("delivery resumes", || column(&database, "SELECT acked FROM litepost_cursor") == [2]);
         });
-        assert!(Command::new("umount").arg("--lazy").arg(&disk).status().unwrap().success());
     }
 
     #[test]

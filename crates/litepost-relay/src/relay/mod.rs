@@ -9,6 +9,7 @@ mod changes;
 mod commits;
 mod config;
 mod copies;
+mod disk;
 mod notifier;
 #[cfg(feature = "postgres")]
 mod postgres;

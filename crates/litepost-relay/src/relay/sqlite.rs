@@ -21,6 +21,7 @@ use super::bridge::OldQueue;
 use super::capture::ReplicaCapture;
 use super::changes::ChangeCapture;
 use super::config::SourceConfig;
+use super::disk::Disk;
 use super::notifier::Notifier;
 use super::replaced::OpenFile;
 use super::unrouted::UnroutedRetention;
@@ -54,6 +55,8 @@ pub(super) fn open(
     let (queue, mut store) = OldQueue::open(path, config.may_be_missing, coverage.clone())?;
     file.note_wal();
     file.watch_sharing(store.watch_wal_sharing(path));
+    let mut disk = Disk::of(path);
+    disk.keep_reserve(&mut store);
     if config.may_be_missing {
         store.count_blocked_as_pending()?;
     }
@@ -80,6 +83,7 @@ pub(super) fn open(
         changes,
         queue,
         wal: Wal::of(path),
+        disk,
         unrouted,
         path: path.clone(),
         coverage: coverage.clone(),
@@ -127,6 +131,7 @@ pub(super) struct SqliteLanes {
     pub(super) changes: ChangeCapture,
     queue: OldQueue,
     wal: Wal,
+    disk: Disk,
     unrouted: UnroutedRetention,
     path: PathBuf,
     coverage: Coverage,
@@ -138,7 +143,10 @@ pub(super) struct SqliteLanes {
 impl Drop for SqliteLanes {
     fn drop(&mut self) {
         // Closing checkpoints the WAL, unless a conflict is known.
-        self.file.has_wal_conflict();
+        if !self.file.has_wal_conflict() && !self.file.has_lost(&self.path) {
+            // The last rounds of pruning may have freed pages for the application.
+            self.disk.keep_reserve(&mut self.store);
+        }
     }
 }
 
@@ -155,6 +163,8 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
+        // A checkpoint may need the space that pruning would borrow.
+        self.disk.keep_reserve(&mut self.store);
         // Capture needs the events of a migration to judge it.
         self.changes.poll();
         let dropped = self.store.drop_stale_statistics();
@@ -177,6 +187,7 @@ impl LaneConnection for SqliteLanes {
         if self.file.has_wal_conflict() {
             return false;
         }
+        self.disk.keep_reserve(&mut self.store);
         self.capture.poll(&self.path, &self.coverage);
         let written = self.wal.look(&mut self.store);
         if !written

@@ -2,7 +2,7 @@
 
 use litepost_core::{Millis, Stop, StopReason, Unavailable};
 
-use super::Problem;
+use super::{DISK_FULL_BELOW, Problem};
 use crate::breaker::{BreakerState, split_next_attempt};
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::operations::Pause;
@@ -11,8 +11,6 @@ use crate::snapshot::{BlockedTotals, Cursor};
 use crate::status::DestinationStatus;
 use crate::{Snapshot, StoreError};
 
-/// With less free space, a commit of a few pages fails.
-const DISK_FULL_BELOW: u64 = 256 << 10;
 /// A relay that cannot use a lane releases it, and takes it again within this time.
 const RETAKEN_WITHIN_MS: i64 = 10_000;
 
@@ -63,9 +61,7 @@ impl Evidence {
         let sleeps = self.sleeps.iter().filter(|sleep| sleep.destinations.contains(&found.destination));
         let left_ms = sleeps.map(|sleep| sleep.until - self.now.0).filter(|left| *left > -RETAKEN_WITHIN_MS).min();
         let mut holders = lanes.iter().filter_map(|lane| HolderInfo::of(lane.holder.as_deref()?));
-        if self.is_disk_full {
-            Problem::DiskFull
-        } else if let Some(left_ms) = left_ms {
+        if let Some(left_ms) = left_ms {
             Problem::Asleep { left_ms: left_ms.max(0) }
         } else if let Some(holder) = holders.find(HolderInfo::runs_here) {
             Problem::SilentRelay { pid: holder.pid }
@@ -111,6 +107,7 @@ pub(crate) fn problems(
         let error = Unavailable::stopped(StopReason::DestinationBehind, &cause, remedy).message;
         problems.push(Problem::Stopped { error });
     } else if !is_paused {
+        problems.extend(evidence.is_disk_full.then_some(Problem::DiskFull));
         problems.extend((!is_served).then(|| evidence.absence(found, lanes)));
         problems.extend(is_outage.then_some(Problem::Unavailable { error }));
         problems.extend(waiting(lanes, evidence.now).filter(|_| is_outage && is_served));

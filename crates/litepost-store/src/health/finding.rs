@@ -70,8 +70,8 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
         }
         Problem::DiskFull => (
             "is unavailable".into(),
-            Some("the disk of its database is full, so no progress can be saved"),
-            "free some space",
+            Some("the disk of its database is full, so the application cannot write"),
+            "free some space, or let a relay deliver and prune the backlog",
         ),
         Problem::SilentRelay { pid } => (
             format!("the relay (process {pid}) has not renewed its lease"),

@@ -15,6 +15,7 @@ mod prune;
 mod receipts;
 mod register;
 mod settle;
+mod space;
 mod statistics;
 mod sweep;
 pub(crate) mod tally;
@@ -22,6 +23,7 @@ mod vacuum;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
+use std::time::Instant;
 
 pub use litepost_core::Split;
 pub use litepost_store::lanes::{
@@ -71,6 +73,8 @@ pub struct LaneStore {
     analyzed_small: BTreeSet<&'static str>,
     /// Where [`LaneStore::tend_aside`] resumes among the events that are set aside.
     inspected_upto: i64,
+    /// When [`LaneStore::keep_reserve`] tries again to truncate the WAL.
+    truncate_at: Option<Instant>,
 }
 
 impl LaneStore {
@@ -87,7 +91,8 @@ impl LaneStore {
 
     /// As [`LaneStore::open`], waiting for a lock for `busy_timeout_ms`.
     pub fn open_with(path: impl AsRef<Path>, busy_timeout_ms: u32) -> Result<Self, StoreError> {
-        let connection = connection::Options::new(Access::ReadWrite).busy_timeout_ms(busy_timeout_ms).open(path)?;
+        let connection =
+            connection::Options::new(Access::ReadWrite).use_reserve().busy_timeout_ms(busy_timeout_ms).open(path)?;
         connection::plan_once(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         schema::require_known(&connection)?;
@@ -110,6 +115,7 @@ impl LaneStore {
             moves_wal: false,
             analyzed_small: BTreeSet::new(),
             inspected_upto: 0,
+            truncate_at: None,
         })
     }
 

@@ -61,7 +61,7 @@ pub struct CheckpointResult {
 const MAX_BYTES: i64 = 1 << 20;
 
 /// How long a truncating checkpoint waits for readers. It holds the write lock meanwhile, so producers wait with it.
-const TRUNCATE_PATIENCE_MS: u32 = 64;
+pub(super) const TRUNCATE_PATIENCE_MS: u32 = 64;
 /// A reader that keeps more frames than these from being moved is not waited for: they would be copied under the lock. More
 /// than producers write within the patience above, or short readers that overlap would let the WAL grow for ever.
 const PINNED_FRAMES_MAX: i64 = 10_000;
@@ -72,7 +72,14 @@ impl LaneStore {
     pub fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
         // Any commit may fail a transaction of a replicated application, so fewer commits matter more than short ones.
         let is_replicated = has_replica(&self.connection).doing("pruning the log")?;
-        let pruned = self.prune_at_most(keep, now_wall, if is_replicated { ROWS_MAX } else { self.pace.rows() })?;
+        let mut rows = if is_replicated { ROWS_MAX } else { self.pace.rows() };
+        let pruned = loop {
+            match self.with_space(|store| store.prune_at_most(keep, now_wall, rows)) {
+                // Fewer rows need a smaller journal.
+                Err(StoreError::DiskFull { .. }) if rows > 1 => rows = rows.div_ceil(8),
+                pruned => break pruned?,
+            }
+        };
         if pruned.rows > 0 {
             self.pace.held(pruned.held);
         }
@@ -248,7 +255,7 @@ impl CheckpointResult {
         self.wal_frames - self.moved
     }
 
-    fn of(row: &Row<'_>) -> rusqlite::Result<Self> {
+    pub(super) fn of(row: &Row<'_>) -> rusqlite::Result<Self> {
         let (busy, frames, moved): (i64, i64, i64) = (row.get(0)?, row.get(1)?, row.get(2)?);
         Ok(Self { wal_frames: frames.max(0), moved: moved.max(0), busy: busy != 0 })
     }

@@ -28,6 +28,10 @@ impl LaneStore {
         if items.is_empty() {
             return Ok(Vec::new());
         }
+        self.with_space(|store| store.try_settle(items, now_wall))
+    }
+
+    fn try_settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
         let mut shown = self.shown.clone();
         let tx = self.write(DOING)?;
         let mut settled = Vec::with_capacity(items.len());

@@ -29,7 +29,10 @@ pub(super) struct Sweeper {
 impl Sweeper {
     fn open(store: &LaneStore) -> Result<Self, StoreError> {
         let path = store.connection.path().unwrap_or_default();
-        let bare = connection::Options::new(Access::ReadWrite).busy_timeout_ms(store.busy_timeout_ms).open(path)?;
+        let bare = connection::Options::new(Access::ReadWrite)
+            .use_reserve()
+            .busy_timeout_ms(store.busy_timeout_ms)
+            .open(path)?;
         connection::plan_once(&bare)?;
         bare.set_prepared_statement_cache_capacity(super::STATEMENTS_MAX);
         let synchronous: i64 = store.connection.query_row("PRAGMA synchronous", [], |row| row.get(0)).doing(DOING)?;

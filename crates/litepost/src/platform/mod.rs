@@ -1,7 +1,7 @@
 //! Operating system calls for files and locks, with one implementation per platform.
 //!
-//! Shared with litepost's other crates; not a stable API. Invariant: only `sync_file` opens a file's contents, and it is
-//! never given a database in use, its -wal or its -shm.
+//! Shared with litepost's other crates; not a stable API. Invariant: only `sync_file` and `open_unless_link` open a file's contents, and
+//! they are never given a database in use, its -wal or its -shm.
 
 #[cfg(unix)]
 mod unix;
@@ -15,8 +15,8 @@ use windows as files;
 
 pub use files::{check_writable, file_id, free_bytes, is_deleted, open_file_id, pin, sync_directory, try_lock};
 pub(crate) use files::{
-    copy_group, copy_owner, downgrade_lock, file_mark, inherit_owner, make_writable, shared_access, sync_file,
-    try_lock_shared,
+    copy_group, copy_owner, downgrade_lock, file_mark, inherit_owner, make_writable, open_unless_link, share_like,
+    shared_access, sync_file, try_lock_shared,
 };
 #[cfg(unix)]
 pub use litepost_store::platform::process_name;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Metadata, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown, fchown, lchown};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
@@ -68,6 +68,17 @@ pub(crate) fn copy_owner(from: &Path, to: &Path) -> io::Result<()> {
     let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid()));
     let (user, group) = owner(from)?;
     if owner(to)? == (user, group) { Ok(()) } else { chown(to, Some(user), Some(group)) }
+}
+
+/// Opens an existing file for writing, but not through a symbolic link.
+pub(crate) fn open_unless_link(path: &Path) -> io::Result<File> {
+    File::options().write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
+}
+
+/// Gives `file` the mode of `other`, and its group and owner as far as this user may.
+pub(crate) fn share_like(file: &File, other: &Metadata) -> io::Result<()> {
+    let _ = fchown(file, geteuid().is_root().then(|| other.uid()), Some(other.gid()));
+    file.set_permissions(Permissions::from_mode(other.mode() & 0o666))
 }
 
 /// `None` if files that SQLite creates beside the database need no attention.

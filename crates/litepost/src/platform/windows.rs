@@ -14,8 +14,9 @@ use std::ptr;
 
 use windows_sys::Win32::Foundation::{ERROR_INVALID_FUNCTION, ERROR_LOCK_VIOLATION};
 use windows_sys::Win32::Storage::FileSystem::{
-    FILE_ADD_FILE, FILE_FLAG_BACKUP_SEMANTICS, FILE_ID_INFO, FileIdInfo, GetDiskFreeSpaceExW,
-    GetFileInformationByHandleEx, LOCKFILE_EXCLUSIVE_LOCK, LOCKFILE_FAIL_IMMEDIATELY, LockFileEx, UnlockFile,
+    FILE_ADD_FILE, FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT, FILE_ID_INFO, FileIdInfo,
+    GetDiskFreeSpaceExW, GetFileInformationByHandleEx, LOCKFILE_EXCLUSIVE_LOCK, LOCKFILE_FAIL_IMMEDIATELY, LockFileEx,
+    UnlockFile,
 };
 use windows_sys::Win32::System::IO::OVERLAPPED;
 
@@ -133,6 +134,16 @@ pub fn free_bytes(directory: &Path) -> Option<u64> {
 /// New files inherit their directory's permissions on Windows.
 pub(crate) fn shared_access(_: &Path) -> Option<super::SharedAccess> {
     None
+}
+
+/// Opens an existing file for writing, but not through a symbolic link.
+pub(crate) fn open_unless_link(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).custom_flags(FILE_FLAG_OPEN_REPARSE_POINT).open(path)
+}
+
+#[allow(clippy::unnecessary_wraps, reason = "the signature is the same on every platform")]
+pub(crate) fn share_like(_: &File, _: &fs::Metadata) -> io::Result<()> {
+    Ok(())
 }
 
 pub(crate) fn copy_group(_: &Path, _: &Path) {}

@@ -5,6 +5,8 @@ mod bulk;
 mod escaping;
 #[cfg(feature = "failpoints")]
 mod failpoints;
+#[cfg(target_os = "linux")]
+pub(crate) mod full_disk;
 mod hosted;
 mod hostile_config;
 mod limits;
