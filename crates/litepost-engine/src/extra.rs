@@ -24,7 +24,7 @@ pub enum OnCopy {
     New,
 }
 
-/// What the configuration adds to a destination.
+/// What the configuration, or its type, adds to a destination.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ExtraSettings {
@@ -32,6 +32,8 @@ pub struct ExtraSettings {
     pub tenant: Option<Arc<str>>,
     /// `ordering = "keyed"`: events without a key are not ordered.
     pub is_keyed: bool,
+    /// Whether it is a SQL database that is reached over a network.
+    pub is_sql_server: bool,
     /// The directories that hold a handler's code.
     pub code: Arc<[PathBuf]>,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.

@@ -141,7 +141,7 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.reads_ahead())
     }
 
-    /// Set by the configuration, not by destinations; see [`ExtraSettings::attach`].
+    /// Set by the configuration and by built-in types; see [`ExtraSettings::attach`].
     #[doc(hidden)]
     fn extra_settings(&self) -> ExtraSettings {
         self.wrapped_factory().map(|inner| inner.extra_settings()).unwrap_or_default()

@@ -15,6 +15,10 @@ use crate::{clock, recovery};
 /// Between two checks. Each opens a connection, so many lanes check less often.
 const EVERY_MS: u32 = 20_000;
 const LANES_PER_INTERVAL: u32 = 8;
+/// A connection to a SQL server costs traffic and keeps a serverless database awake. So each check makes that pause so many times
+/// as long, up to an hour. A delivery checks the ledger itself, and does not shorten the pause again.
+const BACKOFF: i64 = 8;
+const SERVER_EVERY_MS_MAX: u32 = 3_600_000;
 
 pub(super) struct Recheck {
     factory: Arc<dyn SinkFactory>,
@@ -52,6 +56,9 @@ impl Recheck {
                 self.request = Some(self.check());
             }
             let loss = super::pending(&mut self.request).await;
+            if self.factory.extra_settings().is_sql_server {
+                self.every_ms = (self.every_ms * BACKOFF).min(timer_ms(SERVER_EVERY_MS_MAX).into());
+            }
             self.postpone();
             if let Some(error) = loss {
                 return error;

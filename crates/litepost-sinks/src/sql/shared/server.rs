@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_engine::extra::ExtraSettings;
 use litepost_engine::recovery::Ledger;
 use litepost_sql::TimeLimits;
 
@@ -107,6 +108,12 @@ impl<S: Server> SinkFactory for Factory<S> {
 
     fn remembers(&self) -> bool {
         self.options.keeps_ledger()
+    }
+
+    fn extra_settings(&self) -> ExtraSettings {
+        let mut settings = ExtraSettings::default();
+        settings.is_sql_server = true;
+        settings
     }
 
     fn batches_at_once(&self) -> usize {
