@@ -25,6 +25,8 @@ pub struct Orders {
     pub waiting: Vec<oneshot::Sender<()>>,
     /// Set while the outbox is closed whenever it is idle, to make room for others.
     pub intermittent: Arc<AtomicBool>,
+    /// Whether it is also closed without that need, because of `sleep`.
+    pub sleeps: bool,
 }
 
 impl Orders {
@@ -44,6 +46,12 @@ impl Orders {
     #[must_use]
     pub fn is_intermittent(&self) -> bool {
         self.intermittent.load(Ordering::Relaxed)
+    }
+
+    /// Whether the outbox is closed whenever it is idle, for either reason.
+    #[must_use]
+    pub fn closes_when_idle(&self) -> bool {
+        self.sleeps || self.is_intermittent()
     }
 
     /// Keeps `start = "now"` from skipping what is written while the outbox waits for its turn.

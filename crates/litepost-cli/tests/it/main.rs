@@ -25,6 +25,8 @@ mod health;
 mod heartbeat;
 mod held;
 mod hostile;
+#[cfg(feature = "failpoints")]
+mod idle;
 mod import_forwarding;
 mod import_table;
 mod in_order;

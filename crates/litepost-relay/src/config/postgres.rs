@@ -21,10 +21,10 @@ impl AppSpec {
 pub(super) fn take_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<Problem>) {
     parse_url(spec, folder, problems);
     let Some(sleep) = spec.server.sleep.as_ref().filter(|sleep| sleep.value.0.is_some()) else { return };
-    match &mut spec.postgres {
-        Some(url) => url.sleep_ms = sleep.value.0,
-        None => problems
-            .push(sleep.error(format!("{} applies only to an outbox in PostgreSQL", sleep.key)).hint("remove it")),
+    if let Some(url) = &mut spec.postgres {
+        url.sleep_ms = sleep.value.0;
+    } else if spec.keys.db_dir.is_some() {
+        problems.push(sleep.error(format!("{} does not apply to a db_dir", sleep.key)).hint("remove it"));
     }
 }
 

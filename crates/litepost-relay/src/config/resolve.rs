@@ -35,6 +35,8 @@ pub struct App {
     pub(crate) pattern: Option<Pattern>,
     /// Set if `database` is a PostgreSQL URL.
     pub(crate) postgres: Option<crate::stores::PostgresUrl>,
+    /// `sleep`, unless `database` is a PostgreSQL URL.
+    pub(crate) file_sleep_ms: Option<i64>,
     pub(crate) unrouted: super::keys::UnroutedKeys,
     pub(crate) limits: super::keys::LimitKeys,
     pub(crate) replicas: Vec<Replica>,
@@ -198,6 +200,7 @@ fn app(
         changes: spec.changes.clone(),
         pattern,
         postgres: spec.postgres.clone(),
+        file_sleep_ms: spec.database_file().and(spec.server.sleep.as_ref()).and_then(|sleep| sleep.value.0),
         outbox: outbox?,
         destinations,
         level: spec.level.clone(),

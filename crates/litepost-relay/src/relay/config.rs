@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use litepost::lanes::{Retention, Start};
 use litepost_engine::DestinationConfig;
 
+use super::OutboxSettings;
 use crate::stores::Location;
 
 /// What a relay delivers.
@@ -63,6 +64,11 @@ impl SourceConfig {
         !self.may_be_missing && self.location().file().is_some()
     }
 
+    /// Set if the file is closed while it is idle, however few files there are.
+    pub(super) fn sleep_ms(&self) -> Option<i64> {
+        OutboxSettings::of(&self.destinations)?.sleep_ms.filter(|_| self.may_be_closed())
+    }
+
     /// The file's name among those of its pattern.
     pub(super) fn tenant(&self) -> Option<std::sync::Arc<str>> {
         self.destinations.first()?.factory.extra_settings().tenant
@@ -76,6 +82,7 @@ impl SourceConfig {
                 (&s.path, s.may_be_missing, s.durable_reads, s.max_pending, s.unlimited, s.retention, s.cleanup_every)
             )
         };
-        self.tenant() == other.tenant() && self.on_copy() == other.on_copy() && all(self) == all(other)
+        let hidden = |s: &Self| (s.on_copy(), s.sleep_ms());
+        self.tenant() == other.tenant() && hidden(self) == hidden(other) && all(self) == all(other)
     }
 }

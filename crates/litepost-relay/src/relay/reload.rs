@@ -172,6 +172,7 @@ impl Fleet {
                 inbox: self.reloads.then_some(receiver),
                 waiting,
                 intermittent: self.turns.limited_for(&config),
+                sleeps: config.sleep_ms().is_some(),
             },
             woken: Awakened::default(),
         };

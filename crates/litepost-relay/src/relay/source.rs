@@ -48,8 +48,8 @@ pub(super) struct Source {
 
 impl Source {
     /// Whether the file is closed while it is idle.
-    fn takes_turns(&self) -> bool {
-        self.orders.is_intermittent()
+    fn closes_when_idle(&self) -> bool {
+        self.orders.closes_when_idle()
     }
 
     fn names(&self) -> Vec<String> {

@@ -107,6 +107,8 @@ pub(crate) struct Stored {
 pub(crate) struct OutboxSettings {
     pub(crate) stored: Stored,
     pub(crate) changes: Option<Declaration>,
+    /// The `sleep` of an outbox in SQLite.
+    pub(crate) sleep_ms: Option<i64>,
 }
 
 impl OutboxSettings {
@@ -120,7 +122,7 @@ impl OutboxSettings {
         }
     }
 
-    fn of(destinations: &[DestinationConfig]) -> Option<Self> {
+    pub(super) fn of(destinations: &[DestinationConfig]) -> Option<Self> {
         destinations.iter().find_map(|destination| destination.factory.extra_settings().outbox?.downcast_ref().cloned())
     }
 }

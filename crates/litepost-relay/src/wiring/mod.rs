@@ -110,8 +110,10 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<Declaration>) -> S
             pipeline.save_idle_ms = REPLICAS_SAVE_MS / 2;
         }
     }
+    let app = config.apps.iter().find(|app| app.name == file.app);
     let settings = OutboxSettings {
-        stored: config.apps.iter().find(|app| app.name == file.app).map(stored).unwrap_or_default(),
+        stored: app.map(stored).unwrap_or_default(),
+        sleep_ms: app.and_then(|app| app.file_sleep_ms),
         changes: changes.filter(|declared| !declared.tables.is_empty()),
     };
     settings.attach(&mut destinations);

@@ -17,10 +17,11 @@ keys! {
 }
 
 keys! {
-    /// The keys of `[app.NAME]` for an outbox in PostgreSQL.
+    /// The keys of `[app.NAME]` for an idle outbox.
     pub #[non_exhaustive] struct ServerKeys / ServerOptions {
-        /// Lets a serverless PostgreSQL database suspend itself. When the outbox is idle, the relay disconnects for up to this
-        /// long, which delays new events by as much. See [PostgreSQL](postgres.md#idle-outboxes).
+        /// Closes an idle outbox. A [SQLite file](operations.md#keep-an-idle-relay-quiet) is opened at its next event, and
+        /// otherwise after this time or an hour, whichever is longer. From [PostgreSQL](postgres.md#idle-outboxes) the relay
+        /// disconnects for up to this long, which delays new events by as much. Not for a `db_dir`.
         #[default = "\"never\""]
         sleep: TimeOrNever,
     }

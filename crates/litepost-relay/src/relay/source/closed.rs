@@ -32,6 +32,8 @@ const RECHECK_MS_MAX: i64 = 3_600_000;
 const OBSTRUCTED_MS: i64 = 10_000;
 /// An idle file is opened this often for pruning.
 const HOUSEKEEPING_MS: i64 = 6 * 3_600_000;
+/// With `sleep`, it is opened after that time instead, but no more often than this. Events need not wait for it.
+const SLEEP_MS_MIN: i64 = 3_600_000;
 
 /// Limits the descriptors and threads used for reading closed files.
 static READING: Semaphore = Semaphore::const_new(8);
@@ -72,7 +74,7 @@ impl Source {
 
     /// Waits until the file differs from `seen`, at most until `until` on the monotonic clock.
     pub(super) async fn wait_for_change(&mut self, seen: &Stamps, until: Millis) -> Woken {
-        let (written, watched) = (Arc::new(Notify::new()), self.takes_turns());
+        let (written, watched) = (Arc::new(Notify::new()), self.closes_when_idle());
         let hint = Arc::clone(&written);
         let _subscription =
             watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || hint.notify_one())));
@@ -107,12 +109,13 @@ impl Source {
     /// Waits until the file has work, or cannot be read. `settings` are those that it was last opened with.
     pub(super) async fn wait_for_demand(&mut self, settings: &FileSettings) {
         let closed = clock::mono();
+        let idle_ms = self.config.sleep_ms().map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let mut recheck_ms = RECHECK_MS;
-        while self.takes_turns() && self.unrouted.all_of(&self.config.path) == *settings {
+        while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {
             let seen = stamps(&self.config.path);
             let Some(demand) = self.read_demand(&seen).await.filter(|demand| !demand.ready) else { return };
             let now = clock::mono();
-            let open_at = closed.plus(if demand.obstructed { OBSTRUCTED_MS } else { HOUSEKEEPING_MS });
+            let open_at = closed.plus(if demand.obstructed { OBSTRUCTED_MS } else { idle_ms });
             if now >= open_at {
                 return;
             }

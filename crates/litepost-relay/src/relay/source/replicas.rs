@@ -25,7 +25,7 @@ impl Source {
     /// Called when a turn begins and, for replicas that a reload has changed meanwhile, when it ends.
     pub(super) async fn wake_replicas(&mut self, is_beginning: bool) {
         let replicas: Vec<DestinationConfig> = self.replicas().cloned().collect();
-        if replicas.is_empty() || !self.takes_turns() || self.until_idle {
+        if replicas.is_empty() || !self.closes_when_idle() || self.until_idle {
             self.woken = Awakened::default();
             return;
         }

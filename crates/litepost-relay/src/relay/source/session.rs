@@ -74,7 +74,11 @@ impl Source {
                     self.orders.waiting.clear();
                     tokio::time::sleep(FAILED_PAUSE).await;
                     self.wait_for_change(&seen, clock::mono().plus(pause_ms)).await;
-                    pause_ms = (pause_ms * 2).min(if self.takes_turns() { OPEN_AGAIN_MS.2 } else { OPEN_AGAIN_MS.1 });
+                    pause_ms = (pause_ms * 2).min(if self.orders.is_intermittent() {
+                        OPEN_AGAIN_MS.2
+                    } else {
+                        OPEN_AGAIN_MS.1
+                    });
                 }
             }
         }
@@ -115,6 +119,7 @@ impl Source {
             coverage: opened.outbox.coverage.clone(),
             owner: self.owner.clone(),
             turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
+            sleeps: self.orders.sleeps,
             session: self.stop.clone(),
         };
         let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
@@ -123,7 +128,7 @@ impl Source {
         if let Some(monitor) = monitor {
             monitor.abort();
             replaced = monitor.await.unwrap_or(false) || opened.file.has_lost(&self.config.path);
-            if !replaced && !self.end.is_cancelled() && self.takes_turns() {
+            if !replaced && !self.end.is_cancelled() && self.closes_when_idle() {
                 self.wake_replicas(false).await;
                 let (names, holder) = (self.names(), HolderInfo::current().to_json());
                 let _ = opened
@@ -167,7 +172,7 @@ pub(super) fn merge(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
     }
 }
 
-/// Follows the schema of captured tables, and ends a session when the file is replaced or its turn is over.
+/// Follows the schema of captured tables, and ends a session when the file is replaced, may sleep or has had its turn.
 struct Monitor {
     path: PathBuf,
     file: Arc<OpenFile>,
@@ -175,6 +180,7 @@ struct Monitor {
     coverage: Coverage,
     owner: String,
     turns: Option<Arc<Turns>>,
+    sleeps: bool,
     session: CancellationToken,
 }
 
@@ -183,7 +189,7 @@ impl Monitor {
     async fn run(self) -> bool {
         let origin = async || self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store.origin()).await.ok();
         let mut first = origin().await;
-        let mut turn = Turn::new(clock::mono());
+        let mut turn = Turn::new(clock::mono(), self.sleeps);
         let replaced = loop {
             let turns = self.turns.as_ref().filter(|turns| turns.is_limited());
             let captures = self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.changes.poll())).await;
@@ -195,7 +201,9 @@ impl Monitor {
             {
                 break true;
             }
-            let Some(turns) = turns else { continue };
+            if turns.is_none() && !self.sleeps {
+                continue;
+            }
             let (wanted, replicas, owner) = (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.owner.clone());
             let read = move |SqliteLanes { store, .. }: &mut SqliteLanes| {
                 Ok((store.demand_of(&wanted, &owner, clock::wall())?, store.demand(&replicas, &owner, clock::wall())?))
@@ -203,7 +211,7 @@ impl Monitor {
             // A file that cannot be read must not keep its turn.
             let (demand, replicas) = self.writer.call_as(read).await.unwrap_or_default();
             let awaits_replica = turn.awaits_replica(replicas);
-            if turn.is_over(demand, turns.is_contended(), clock::mono()) && !awaits_replica {
+            if turn.is_over(demand, turns.is_some_and(|turns| turns.is_contended()), clock::mono()) && !awaits_replica {
                 break false;
             }
         };

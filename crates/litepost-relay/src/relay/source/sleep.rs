@@ -12,11 +12,10 @@ use litepost_store::relays::{Sleep, set_sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Source;
+use super::turns::SLEEP_AFTER_MS;
 use crate::clock;
 use crate::stores::PostgresOutbox;
 
-/// How long an outbox must have been idle.
-const IDLE_FOR_MS: u32 = 10_000;
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The relay stays connected for work that is due this soon.
 const SOON_MS: i64 = 10_000;
@@ -32,7 +31,7 @@ pub(super) async fn stop_when_idle(
 ) -> Millis {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
-        let idle_for = Duration::from_millis(timer_ms(IDLE_FOR_MS).into());
+        let idle_for = Duration::from_millis(timer_ms(SLEEP_AFTER_MS).into());
         let is_idle = store.idle_since().is_some_and(|since| clock::instant() >= since + idle_for);
         let Some(sleep_ms) = outbox.sleep_ms().filter(|_| is_idle) else { continue };
         let (queried, names) = (store.clone(), coverage.names());

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use litepost::lanes::Demand;
 use litepost_core::Millis;
-use litepost_store::failpoint::closes_idle_files;
+use litepost_store::failpoint::{closes_idle_files, timer_ms};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::relay::config::SourceConfig;
@@ -16,6 +16,8 @@ use crate::relay::config::SourceConfig;
 const OPEN_FILES_MAX: usize = 16;
 /// An idle file stays open this long, unless another one waits.
 const LINGER_MS: i64 = 3_000;
+/// With `sleep`, an outbox must have been idle this long.
+pub(super) const SLEEP_AFTER_MS: u32 = 10_000;
 /// Time for a lane to find out that its destination is back.
 const OBSTRUCTED_TURN_MS: i64 = 500;
 /// A busy file makes room after this long.
@@ -74,6 +76,7 @@ impl Turns {
 /// The time for which one file has been open.
 pub(super) struct Turn {
     began: Millis,
+    linger_ms: i64,
     active_at: Millis,
     progress: Option<i64>,
     has_progressed: bool,
@@ -82,8 +85,9 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    pub(super) fn new(now: Millis) -> Self {
-        Self { began: now, active_at: now, progress: None, has_progressed: false, replicated: None }
+    pub(super) fn new(now: Millis, sleeps: bool) -> Self {
+        let linger_ms = if sleeps { timer_ms(SLEEP_AFTER_MS).into() } else { LINGER_MS };
+        Self { began: now, linger_ms, active_at: now, progress: None, has_progressed: false, replicated: None }
     }
 
     /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts again, so a
@@ -99,7 +103,7 @@ impl Turn {
             self.active_at = now;
         }
         if !contended {
-            return now.since(self.active_at) >= LINGER_MS;
+            return now.since(self.active_at) >= self.linger_ms;
         }
         now.since(self.began)
             >= match (demand.ready, demand.obstructed) {

@@ -1,0 +1,106 @@
+//! An idle relay leaves its outbox and its SQL servers alone.
+
+use std::time::Duration;
+
+use litepost_testkit::until;
+use rusqlite::Connection;
+
+use crate::daemon::{Daemon, log_of};
+use crate::support::{Place, column};
+
+fn configure(place: &Place, keys: &str, destinations: &str) {
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\n{keys}\n{destinations}"));
+}
+
+fn start(place: &Place) -> Daemon {
+    Daemon::start(place, &["--admin", "127.0.0.1:0"], &[("LITEPOST_SHORT_TIMERS", "1")], None)
+}
+
+#[test]
+fn sleep_closes_an_idle_file_until_it_has_work() {
+    const SINK: &str = "[app.shop.sink.none]\ntype = 'blackhole'\nconnection = {}";
+    for journal_mode in ["WAL", "DELETE"] {
+        let place = Place::new();
+        configure(&place, "sleep = '1s'", SINK);
+        let application = Connection::open(place.path("shop.db")).unwrap();
+        application.pragma_update(None, "journal_mode", journal_mode).unwrap();
+        place.good(&["migrate"]);
+        let relay = start(&place);
+        let number = |sql: &str| application.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
+        let sleeps_after = |events: i64| {
+            let sql = format!(
+                "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL AND delivered = {events}"
+            );
+            until("the relay delivers and closes the file", || number(&sql) == 1);
+        };
+        application.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', '1')").unwrap();
+        sleeps_after(1);
+        until("the event has its receipt", || number("SELECT count(*) FROM litepost_receipt") == 1);
+
+        let version = number("PRAGMA data_version");
+        application.execute_batch("CREATE TABLE orders (id)").unwrap();
+        // Only gives a relay that writes the time to do so.
+        std::thread::sleep(Duration::from_secs(2));
+        assert!(relay.get("/ready").contains("200 OK") && place.good(&["status"]).contains("delivering"));
+        assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", log_of(&place));
+
+        let later =
+            "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '2', (unixepoch() + 4) * 1000)";
+        application.execute_batch(later).unwrap();
+        sleeps_after(2);
+
+        configure(&place, "", SINK);
+        place.good(&["reload"]);
+        let beat = || column(&place.path("shop.db"), "SELECT beat FROM litepost_cursor")[0];
+        let before = beat();
+        until("the relay stays awake without the key", || beat() > before + 6);
+    }
+}
+
+#[test]
+fn a_db_dir_cannot_sleep() {
+    let place = Place::new();
+    let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'copy.db' }";
+    place.write("litepost.toml", format!("[app.shop]\ndb_dir = 'data'\nsleep = '1h'\n{copy}"));
+    let answer = place.litepost(&["check"]);
+    assert!(answer.code == 1 && answer.says("does not apply to a db_dir"), "{answer:#?}");
+}
+
+#[cfg(feature = "postgres")]
+mod system {
+    use litepost_testkit::servers::Postgres;
+
+    use super::*;
+
+    #[test]
+    fn checks_of_a_sql_server_back_off_and_the_next_delivery_notices_a_restore() {
+        let (place, server) = (Place::new(), Postgres::start());
+        let restore = || server.psql("CREATE DATABASE copy TEMPLATE postgres");
+        server.psql("CREATE TABLE t (n int)");
+        restore();
+        let url = format!("{}copy", server.url().trim_end_matches("postgres"));
+        configure(
+            &place,
+            "",
+            &format!("[app.shop.db.copy]\ntype = 'postgres'\ntables = ['t']\nconnection.url = '{url}'"),
+        );
+        place.good(&["migrate"]);
+        let statement = r#"{"sql": "INSERT INTO t VALUES (1)", "args": []}"#;
+        let enqueue = || place.good(&["enqueue", "--topic", "t", "--type", "sql", "--payload", statement]);
+        enqueue();
+        let _relay = start(&place);
+        let sessions =
+            || server.psql("SELECT sessions FROM pg_stat_database WHERE datname = 'copy'").parse::<u32>().unwrap();
+        until("the idle relay checks the ledger", || sessions() >= 2);
+        let before = sessions();
+        // Time for four more checks without the backoff.
+        std::thread::sleep(Duration::from_secs(9));
+        assert!(sessions() <= before + 1);
+
+        server.psql("DROP DATABASE copy WITH (FORCE)");
+        restore();
+        assert!(place.litepost(&["verify", "--remote"]).code == 1);
+        enqueue();
+        until("the destination stops", || log_of(&place).contains("has lost data"));
+    }
+}
