@@ -5,6 +5,7 @@
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{self, Ledger, Outbox};
 use litepost_sql::Fault;
+use litepost_sql::ledger::records::{Kept, probes};
 use litepost_sql::ledger::{self, Claim, Guard, Statements};
 
 use super::session::{Request, Rows};
@@ -15,13 +16,22 @@ use crate::sink::{LedgerOf, SinkContext};
 /// Afterwards no older lease can commit.
 pub(crate) async fn claim(target: &mut impl Speak, who: &SinkContext, options: &Options) -> Result<Claim, Unavailable> {
     let (statements, outbox, now) = (Statements::new(who, target.dialect()), Outbox::of_lane(who), clock::wall().0);
-    let before = find_or_create(target, who, options).await?;
+    let with_records = read_with_records(target, who, options).await?;
+    let has_records = with_records.is_some();
+    let before = match with_records {
+        Some(ledger) => ledger,
+        None => find_or_create(target, who, options).await?,
+    };
     recovery::require_no_conflict(who, &before)?;
+    let keeps_records = has_records || records::prepare(target, options).await?;
     if before.row(who.epoch, who.generation, who.lane.index).is_none() {
         run(target, &[statements.insert(now)?], &[]).await.map_err(unavailable)?;
     }
     // The claim also syncs a transaction of ours that did not wait for the disk.
-    let mut ledger = write_and_read(target, &statements.claim()?, statements.read(None)?).await?;
+    let ends = keeps_records.then(|| Kept::query(who, target.dialect()));
+    let queries = ends.into_iter().chain([statements.read(None)]).collect::<Result<Vec<_>, _>>()?;
+    let mut answers = run_all(target, &statements.claim()?, &queries).await.map_err(unavailable)?;
+    let mut ledger = Ledger::read(&answers.pop().unwrap_or_default());
     recovery::require_no_conflict(who, &ledger)?;
 
     let own = ledger.row(who.epoch, who.generation, who.lane.index).ok_or_else(ledger::changed)?;
@@ -39,7 +49,10 @@ pub(crate) async fn claim(target: &mut impl Speak, who: &SinkContext, options: &
         ledger.of_first_origin = write_and_read(target, &[], query).await?.rows;
     }
     records::read(target, who, &mut ledger).await?;
-    let records = records::prepare(target, who, options, watermark).await?;
+    let records = match answers.pop().filter(|_| keeps_records) {
+        Some(ends) => records::continue_from(target, who, Kept::read(&ends), watermark).await?,
+        None => None,
+    };
     Ok(Claim { ledger, records, period_ms: options.retain_ledger_ms })
 }
 
@@ -70,6 +83,19 @@ pub(crate) async fn read_ledger(
     }
 }
 
+/// Reads the ledger in one round trip, if all three tables are usable.
+async fn read_with_records(
+    target: &mut impl Speak,
+    who: &SinkContext,
+    options: &Options,
+) -> Result<Option<Ledger>, Unavailable> {
+    if options.retain_ledger_ms == 0 {
+        return Ok(None);
+    }
+    let (probes, query) = (probes(target.dialect())?, ledger::whole(&who.ledger_of(), false, target.dialect())?);
+    Ok(records::unless_refused(run(target, &probes, &[query]).await)?.map(|rows| Ledger::read(&rows)))
+}
+
 /// Reads the ledger, and creates it if a table is missing.
 async fn find_or_create(target: &mut impl Speak, who: &SinkContext, options: &Options) -> Result<Ledger, Unavailable> {
     let query = ledger::whole(&who.ledger_of(), false, target.dialect())?;
@@ -94,10 +120,15 @@ async fn write_and_read(target: &mut impl Speak, writes: &[Guard], query: Guard)
     Ok(Ledger::read(&run(target, writes, &[query]).await.map_err(unavailable)?))
 }
 
-/// Runs `writes` and then `queries`, in one round trip where the target allows. Returns the last answer.
+/// The last answer of [`run_all`].
 pub(super) async fn run(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Rows, Fault> {
+    Ok(run_all(target, writes, queries).await?.pop().unwrap_or_default())
+}
+
+/// Runs `writes` and then `queries`, in one round trip where the target allows.
+async fn run_all(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Vec<Rows>, Fault> {
     let writes = writes.iter().map(|write| Request::Execute((&write.sql, write.values.clone())));
     let requests: Vec<_> =
         writes.chain(queries.iter().map(|query| Request::Query((&query.sql, query.values.clone())))).collect();
-    Ok(target.ask_all(&requests).await?.pop().unwrap_or_default())
+    target.ask_all(&requests).await
 }

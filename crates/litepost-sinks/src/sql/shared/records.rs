@@ -25,26 +25,29 @@ pub(super) fn unless_refused<T>(answer: Result<T, Fault>) -> Result<Option<T>, U
     }
 }
 
-/// Creates the table if necessary. `None` if the lane keeps no records.
-pub(super) async fn prepare(
+/// Whether the lane can keep records. Creates the table if necessary.
+pub(super) async fn prepare(target: &mut impl Speak, options: &Options) -> Result<bool, Unavailable> {
+    if options.retain_ledger_ms == 0 {
+        return Ok(false);
+    }
+    let probes = records::probes(target.dialect())?;
+    let is_usable = unless_refused(run(target, &probes, &[]).await)?.is_some();
+    if is_usable || !options.may_create_ledger() {
+        return Ok(is_usable);
+    }
+    // If it fails, another lane may have created the table.
+    unless_refused(target.define(records::schema(target.dialect())).await)?;
+    Ok(unless_refused(run(target, &probes, &[]).await)?.is_some())
+}
+
+/// Deletes the records beyond `watermark`. `None` if that is refused, and the lane must keep none.
+pub(super) async fn continue_from(
     target: &mut impl Speak,
     who: &SinkContext,
-    options: &Options,
+    kept: Kept,
     watermark: i64,
 ) -> Result<Option<Kept>, Unavailable> {
-    if options.retain_ledger_ms == 0 {
-        return Ok(None);
-    }
-    let dialect = target.dialect();
-    let (probes, query) = (records::probes(dialect)?, [Kept::query(who, dialect)?]);
-    let mut rows = unless_refused(run(target, &probes, &query).await)?;
-    if rows.is_none() && options.may_create_ledger() {
-        // If it fails, another lane may have created the table.
-        unless_refused(target.define(records::schema(dialect)).await)?;
-        rows = unless_refused(run(target, &probes, &query).await)?;
-    }
-    let Some(kept) = rows.map(|rows| Kept::read(&rows)) else { return Ok(None) };
-    match kept.delete_foreign(who, watermark, dialect)? {
+    match kept.delete_foreign(who, watermark, target.dialect())? {
         Some(delete) => Ok(unless_refused(run(target, &[delete], &[]).await)?.map(|_| kept)),
         None => Ok(Some(kept)),
     }
