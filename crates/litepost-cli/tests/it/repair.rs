@@ -290,9 +290,12 @@ fn a_lost_lane_assignment_applies_no_statement_twice() {
         configure(&place, changes[changes.len() - 1]);
         place.good(&["resume", "shop.copy"]);
         run(&place);
-        assert_eq!(applied(&place), "1 2 3 4 5", "{changes:?}");
+        assert_eq!(applied(&place), "1 2 3 4", "{changes:?}");
         let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
         assert_eq!(column(&place.path("shop.db"), doubtful), [2, 3], "the ledger has the hash of 4");
         assert!(report.contains("become dead letters"), "{report}");
+        place.good(&["dead", "discard", "--destination", "shop.copy"]);
+        run(&place);
+        assert_eq!(applied(&place), "1 2 3 4 5", "{changes:?}");
     }
 }

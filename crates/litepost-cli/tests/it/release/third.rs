@@ -39,17 +39,23 @@ pub(super) fn check_history(warehouse: &impl Warehouse) {
     assert_eq!(warehouse.rows(&place), ALL_ROWS);
 
     // The outbox goes back to before the adoption. The ledger has passed the blocked events without applying them.
-    let place = warehouse.install("warehouse");
-    unblock(&place);
-    std::fs::copy(place.path("shop-backup.db"), place.path("shop.db")).unwrap();
-    mark(&place.path("shop.db"));
-    assert!(place.bad(1, &["run", "--until-idle"]).contains("litepost adopt"));
-    assert_eq!(warehouse.rows(&place), "bolt1 bolt2 bolt3 late1");
-    place.good(&["adopt", "--in-place"]);
-    deliver(&place);
-    place.good(&["dead", "replay", "--all"]);
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(warehouse.rows(&place), "blocked1 blocked2 bolt1 bolt2 bolt3 late1");
+    for was_opened_by_a_relay in [true, false] {
+        let place = warehouse.install("warehouse");
+        unblock(&place);
+        std::fs::copy(place.path("shop-backup.db"), place.path("shop.db")).unwrap();
+        // Otherwise it gets its origin now, and has no adoption to miss.
+        if was_opened_by_a_relay {
+            execute(&place, "shop.db", "INSERT INTO litepost_meta VALUES ('file_mark', '')");
+            mark(&place.path("shop.db"));
+            assert!(place.bad(1, &["run", "--until-idle"]).contains("litepost adopt"));
+            place.good(&["adopt", "--in-place"]);
+        }
+        deliver(&place);
+        assert_eq!(warehouse.rows(&place), "bolt1 bolt2 bolt3 late1");
+        place.good(&["dead", "replay", "--all"]);
+        place.good(&["run", "--until-idle"]);
+        assert_eq!(warehouse.rows(&place), "blocked1 blocked2 bolt1 bolt2 bolt3 late1");
+    }
 }
 
 /// Finishes the delivery of the script's `cancelled` installation, in either store.
