@@ -84,7 +84,7 @@ class Function:
         self._reset_django()
         try:
             result = self._call_in_main_thread(event, cancellation)
-            if inspect.isawaitable(result):
+            if result is not None and inspect.isawaitable(result):
                 self.loop.run_until_complete(self._await(result, cancellation))
         finally:
             self._reset_django()

@@ -36,9 +36,12 @@ _REVISION = 2
 _GRACE_S = 5.0
 # The same if calls are running. The relay has then crashed, and its successor is about to repeat them.
 _CRASH_GRACE_S = 0.1
+# How long a call may run before a cancellation or the relay's end is noticed.
+_UNWATCHED_S = 0.02
 _MESSAGE_CHARS_MAX = 2000
 _TRACEBACK_CHARS_MAX = 7990
-_FIELDS = {field.name for field in dataclasses.fields(Event)}
+_DEFAULTS = dataclasses.asdict(Event())
+_DECODER = json.JSONDecoder()
 # Read without parsing the line, which Python may be unable to do.
 _NUMBER = re.compile(rb'\{"(batch|cancel)": ?(\d+)')
 
@@ -88,14 +91,21 @@ def _log(error: BaseException, name: str) -> None:
 
 def _read_event(line: bytes) -> Event:
     try:
-        batch = json.loads(line)
+        batch, _ = _DECODER.raw_decode(line.decode())
     except (ValueError, RecursionError) as error:
         raise Permanent(f"Python cannot parse the event: {error}") from None
-    [event] = batch["events"]
-    current_event.set(event.get("id"))
-    if "payload_base64" in event:
-        event["payload"] = base64.b64decode(event["payload_base64"])
-    return Event(attempt=batch.get("attempt", 1), **{name: value for name, value in event.items() if name in _FIELDS})
+    [sent] = batch["events"]
+    current_event.set(sent.get("id"))
+    fields: dict[str, Any] = {**_DEFAULTS, "headers": {}, **sent, "attempt": batch.get("attempt", 1)}
+    if "payload_base64" in sent:
+        fields["payload"] = base64.b64decode(fields.pop("payload_base64"))
+    # A newer relay may send more fields.
+    if len(fields) > len(_DEFAULTS):
+        fields = {name: fields[name] for name in _DEFAULTS}
+    # The constructor of a frozen dataclass takes longer than parsing the line.
+    event = object.__new__(Event)
+    vars(event).update(fields)
+    return event
 
 
 class _Host:
@@ -110,16 +120,18 @@ class _Host:
         # ``None`` follows the last call.
         self._calls: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
         self._take: Callable[[_Call | None], object] = self._calls.put
-        threading.Thread(target=self._read_lines, daemon=True).start()
+        # Held by the thread that reads stdin.
+        self._reading = threading.Lock()
+        self._is_closed = False
+        threading.Thread(target=self._watch_stdin, daemon=True).start()
 
     def send(self, message: dict[str, Any]) -> None:
-        self._out.write(json.dumps(message).encode() + b"\n")
-        self._out.flush()
+        self._send_line(json.dumps(message).encode() + b"\n")
 
     def serve(self, function: Function) -> None:
         """Runs one call at a time, until stdin is closed."""
         self._send_ready()
-        for call in iter(self._calls.get, None):
+        for call in iter(self._next_call, None):
             try:
                 function.call(_read_event(call.line), call.cancellation)
             except BaseException as error:  # Including SystemExit and CancelledError.
@@ -152,6 +164,10 @@ class _Host:
         else:
             self._answer(call, None)
 
+    def _send_line(self, line: bytes) -> None:
+        self._out.write(line)
+        self._out.flush()
+
     def _send_ready(self) -> None:
         self.send({"ready": {"protocol": _PROTOCOL, "revision": _REVISION}})
 
@@ -162,9 +178,9 @@ class _Host:
             self._output.flush()
             if error is not None:
                 _log(error, self._options["handler"])
-        outcome = {"ok": True} if error is None else self._failure(error)
+        outcome = b'{"ok":true}' if error is None else json.dumps(self._failure(error)).encode()
         current_event.set(None)
-        self.send({"batch": call.number, "outcomes": [outcome]})
+        self._send_line(b'{"batch":%d,"outcomes":[%b]}\n' % (call.number, outcome))
 
     def _failure(self, error: BaseException) -> dict[str, Any]:
         if isinstance(error, Unavailable):
@@ -184,18 +200,40 @@ class _Host:
             traceback.print_exception(error)
         return outcome
 
-    def _read_lines(self) -> None:
+    def _next_call(self) -> _Call | None:
+        """Reads it in this thread if it can, because a handover between threads costs more than a short call."""
+        if self._reading.acquire(blocking=False):
+            try:
+                if self._calls.empty():
+                    self._read_call()
+            finally:
+                self._reading.release()
+        return self._calls.get()
+
+    def _read_call(self) -> None:
+        """Passes on the next call or the end of stdin, and any cancellations before it."""
+        for line in self._source:
+            start = _NUMBER.match(line)
+            if start and start[1] == b"batch":
+                number = int(start[2])
+                self._open[number] = cancellation = Cancellation()
+                self._take(_Call(number, line, cancellation))
+                return
+            if start and (cancellation := self._open.get(int(start[2]))):
+                cancellation.request()
+        self._is_closed = True
+        self._take(None)
+
+    def _watch_stdin(self) -> None:
         """Runs in a thread, so that a call that hangs can be cancelled, and does not outlive the relay."""
         try:
-            for line in self._source:
-                start = _NUMBER.match(line)
-                if start and start[1] == b"batch":
-                    number = int(start[2])
-                    self._open[number] = cancellation = Cancellation()
-                    self._take(_Call(number, line, cancellation))
-                elif start and (cancellation := self._open.get(int(start[2]))):
-                    cancellation.request()
-            self._take(None)
+            while True:
+                with self._reading:
+                    self._read_call()
+                if self._is_closed:
+                    return
+                if not self._options.get("concurrent"):
+                    time.sleep(_UNWATCHED_S)
         finally:
             running = self._open.copy()
             self._is_abandoned = bool(running)

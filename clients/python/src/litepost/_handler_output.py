@@ -6,7 +6,6 @@ relay logs that failure itself, with the payload masked.
 
 from __future__ import annotations
 
-import contextlib
 import io
 import json
 import logging
@@ -71,8 +70,10 @@ class TaggedOutput(io.TextIOWrapper):
 
     def flush(self) -> None:
         """Sends the current event's unfinished line, and any bytes."""
-        with contextlib.suppress(ValueError):  # The handler has detached or closed the stream.
+        try:  # noqa: SIM105 - `suppress` is slower, and this runs after every call
             super().flush()
+        except ValueError:  # The handler has detached or closed the stream.
+            pass
         if self._unfinished:
             with self._lock:
                 self.record(_current_level.get(), self._unfinished.pop(current_event.get(), ""))
