@@ -9,6 +9,7 @@ use litepost_core::Millis;
 use litepost_store::LaneWrite;
 use litepost_store::StoreError;
 use litepost_store::lanes::Retention;
+use litepost_store::receipts::{PruneBudget, PrunedBatches, Written};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
@@ -180,10 +181,10 @@ impl Housekeeping {
         }
         let writes_rarely = connection.writes_rarely();
         let store = connection.lanes();
-        let unwritten = self.write_receipts(store);
         let more_aside = self.tend_aside(store);
         let before = store.data_version().ok();
-        let (rows, batches) = self.prune(store);
+        let Written { more: unwritten, pruned } = self.write_receipts(store);
+        let PrunedBatches { rows, batches } = pruned.unwrap_or_else(|| self.prune(store));
         if store.data_version().ok() != before {
             self.shared_until = clock::mono().plus(SHARED_FOR_MS);
         }
@@ -215,24 +216,24 @@ impl Housekeeping {
         self.behind = if batches == PRUNE_BATCHES && rows >= ROWS_BEHIND { self.behind.saturating_add(1) } else { 0 };
     }
 
-    /// Returns how many lanes have more to be written of.
-    fn write_receipts(&mut self, store: &mut dyn LaneWrite) -> usize {
-        let Some(keep_ms) = self.keep.retain_receipts_ms else { return 0 };
-        store.write_receipts(keep_ms, clock::wall(), RECEIPT_ROWS).unwrap_or_else(|error| {
+    fn write_receipts(&mut self, store: &mut dyn LaneWrite) -> Written {
+        let Some(keep_ms) = self.keep.retain_receipts_ms else { return Written::default() };
+        let budget = PruneBudget { keep: self.keep, batches: PRUNE_BATCHES };
+        store.write_receipts_ahead(keep_ms, clock::wall(), RECEIPT_ROWS, budget).unwrap_or_else(|error| {
             self.complain(&error, "cannot write receipts; pruning is suspended");
-            0
+            Written::default()
         })
     }
 
-    /// Deletes what may go; returns how many events that were, and in how many transactions.
-    fn prune(&mut self, store: &mut dyn LaneWrite) -> (u32, u32) {
+    /// Deletes what may go.
+    fn prune(&mut self, store: &mut dyn LaneWrite) -> PrunedBatches {
         // One time for all transactions, or they would chase the events that grow old meanwhile.
-        let (mut rows, mut batches, now) = (0, 0, clock::wall());
-        while batches < PRUNE_BATCHES {
+        let (mut done, now) = (PrunedBatches::default(), clock::wall());
+        while done.batches < PRUNE_BATCHES {
             match store.prune_some(self.keep, now) {
                 Ok(pruned) if pruned.rows == 0 => break,
                 Ok(pruned) => {
-                    (rows, batches) = (rows + pruned.rows, batches + 1);
+                    done.add(pruned.rows);
                     // Producers are waiting for the lock: let one in.
                     std::thread::yield_now();
                 }
@@ -242,7 +243,7 @@ impl Housekeeping {
                 }
             }
         }
-        (rows, batches)
+        done
     }
 
     /// What does not pass by itself needs an operator, who is told once.

@@ -14,6 +14,7 @@ use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retentio
 use crate::lineage::Lineage;
 use crate::loss::LossReport;
 use crate::out_of_order;
+use crate::receipts::{PruneBudget, Written};
 use crate::routing::{Configured, Differences, LanePosition, Routed};
 
 /// The answer to [`LaneWrite::load_until`].
@@ -78,8 +79,8 @@ pub trait LogRead: Send {
     fn epoch(&self) -> Result<i64, StoreError>;
 }
 
-/// Writes the delivery state. Each call is atomic, except [`LaneWrite::set_routing`], [`LaneWrite::write_receipts`] and
-/// [`LaneWrite::tend_aside`], which take several atomic steps.
+/// Writes the delivery state. Each call is atomic, except [`LaneWrite::set_routing`], [`LaneWrite::tend_aside`] and those that
+/// write receipts, which take several atomic steps.
 pub trait LaneWrite: Send {
     /// Creates the lanes of a new destination. Fails if it exists with another split.
     fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError>;
@@ -191,10 +192,21 @@ pub trait LaneWrite: Send {
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;
 
+    /// As [`LaneWrite::write_receipts`]. While it hashes a backlog, a store may prune the events of earlier receipts.
+    fn write_receipts_ahead(
+        &mut self,
+        keep_ms: i64,
+        now_wall: Millis,
+        limit: u32,
+        _budget: PruneBudget,
+    ) -> Result<Written, StoreError> {
+        self.write_receipts(keep_ms, now_wall, limit).map(|more| Written { more, pruned: None })
+    }
+
     /// Takes up to `steps` steps of classifying, expiring and deleting events that are set aside.
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError>;
 
-    /// A number that changes when another program commits, and not by [`LaneWrite::prune_some`].
+    /// A number that changes when another program commits, and not by receipts or pruning.
     fn data_version(&mut self) -> Result<i64, StoreError>;
 
     /// See [`crate::retention::track`]. [`LaneWrite::prune_some`] does this too.

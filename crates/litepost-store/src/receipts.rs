@@ -2,6 +2,7 @@
 
 use crate::StoreError;
 use crate::digest::RangeDigest;
+use crate::lanes::Retention;
 
 /// A range that has this many events is full.
 const RANGE_EVENTS: i64 = 10_000;
@@ -59,7 +60,48 @@ pub struct Change {
     pub extends: Option<i64>,
 }
 
+/// The pruning of one round of housekeeping.
+#[derive(Clone, Copy, Debug)]
+pub struct PruneBudget {
+    /// What must stay.
+    pub keep: Retention,
+    /// The most transactions.
+    pub batches: u32,
+}
+
+/// The result of [`crate::LaneWrite::write_receipts_ahead`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Written {
+    /// How many lanes have more receipts to write.
+    pub more: usize,
+    /// What was pruned meanwhile. `None` if the round's pruning is left to the caller.
+    pub pruned: Option<PrunedBatches>,
+}
+
+/// What several transactions of pruning have deleted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PrunedBatches {
+    /// The number of events.
+    pub rows: u32,
+    /// The number of transactions.
+    pub batches: u32,
+}
+
+impl PrunedBatches {
+    /// Counts a transaction that has deleted `rows` events.
+    pub fn add(&mut self, rows: u32) {
+        self.rows += rows;
+        self.batches += 1;
+    }
+}
+
 impl LaneReceipts {
+    /// The number of settled events that are in no receipt.
+    #[must_use]
+    pub fn unwritten(&self) -> i64 {
+        self.acked - self.after()
+    }
+
     fn after(&self) -> i64 {
         self.last.map_or(self.begin, |last| last.last_seq)
     }

@@ -16,6 +16,7 @@ use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
 use crate::connection::{Access, Options};
 use crate::dead::{self, DeadFilter};
+use crate::lanes::receipts::Plan;
 use crate::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
 use crate::log::LogReader;
 use crate::log::scan::Scanner;
@@ -171,6 +172,8 @@ fn what_a_relay_runs_all_the_time_searches() {
             reader.confirmed(D).unwrap();
             reader.forgotten_splits(D).unwrap();
             deliver(&mut store);
+            // The store runs this on another thread, where nothing is recorded.
+            Plan::read(&place.app, 0, Millis(3), 50).unwrap();
             // Days apart: a receipt, a second one, and the first one's end.
             for day in 1..=3 {
                 store.write_receipts(1_000, Millis(day * 86_400_000), 50).unwrap();
@@ -188,6 +191,7 @@ fn what_a_relay_runs_all_the_time_searches() {
                 "INTO main.litepost_receipt",
                 "DELETE FROM main.litepost_receipt",
                 "seq > ?1",
+                "only_for) IS NOT NULL",
             ],
         );
     }

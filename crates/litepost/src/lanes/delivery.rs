@@ -8,6 +8,7 @@ use litepost_store::horizon::Horizon;
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
 use litepost_store::out_of_order;
+use litepost_store::receipts::{PruneBudget, Written};
 use litepost_store::routing::{self, Configured, Routed};
 use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
 
@@ -197,6 +198,16 @@ impl LaneWrite for LaneStore {
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
         Self::write_receipts(self, keep_ms, now_wall, limit)
+    }
+
+    fn write_receipts_ahead(
+        &mut self,
+        keep_ms: i64,
+        now_wall: Millis,
+        limit: u32,
+        budget: PruneBudget,
+    ) -> Result<Written, StoreError> {
+        self.write_receipts_and_prune(keep_ms, now_wall, limit, Some(budget))
     }
 
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {

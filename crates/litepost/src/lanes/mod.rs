@@ -4,6 +4,7 @@
 //! write names the fencing token it was granted and checks the rows it changed; a relay whose lease is gone changes
 //! nothing.
 
+mod ahead;
 mod aside;
 pub(crate) mod blocked;
 mod delivery;
@@ -12,7 +13,7 @@ mod earlier;
 mod lease;
 mod pace;
 mod prune;
-mod receipts;
+pub(crate) mod receipts;
 mod register;
 mod settle;
 mod space;

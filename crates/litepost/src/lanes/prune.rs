@@ -10,7 +10,7 @@ use litepost_core::{Millis, Seq};
 use litepost_store::{retention, routing};
 use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
-use super::pace::ROWS_MAX;
+use super::pace::{Pace, ROWS_MAX};
 use super::{LaneStore, Pruned, Retention, sweep, tally};
 use crate::aside::{self, Routes};
 use crate::cached::Cached as _;
@@ -70,9 +70,7 @@ impl LaneStore {
     /// Deletes some of the oldest events that nobody needs, in one transaction: as many as the last ones have shown to
     /// keep producers waiting for no more than a moment. Call again until there was nothing to do.
     pub fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
-        // Any commit may fail a transaction of a replicated application, so fewer commits matter more than short ones.
-        let is_replicated = has_replica(&self.connection).doing("pruning the log")?;
-        let mut rows = if is_replicated { ROWS_MAX } else { self.pace.rows() };
+        let mut rows = self.pruner()?.0.batch_rows()?;
         let pruned = loop {
             match self.with_space(|store| store.prune_at_most(keep, now_wall, rows)) {
                 // Fewer rows need a smaller journal.
@@ -93,20 +91,56 @@ impl LaneStore {
     }
 
     fn prune_at_most(&mut self, keep: Retention, now_wall: Millis, limit: u32) -> Result<Pruned, StoreError> {
+        self.pruner()?.0.prune_at_most(keep, now_wall, limit, &|| Ok(()))
+    }
+}
+
+/// Called by a transaction of pruning just before its commit.
+pub(super) type BeforeCommit<'a> = &'a dyn Fn() -> Result<(), StoreError>;
+
+/// The parts of a store that prune. They leave its other connection free.
+pub(super) struct Pruner<'a> {
+    pub(super) connection: &'a mut rusqlite::Connection,
+    /// The version of the schema for which `connection` was chosen.
+    pub(super) version: i64,
+    pub(super) pace: &'a mut Pace,
+}
+
+impl Pruner<'_> {
+    /// The most events in the next transaction.
+    pub(super) fn batch_rows(&self) -> Result<u32, StoreError> {
+        // Any commit may fail a transaction of a replicated application, so fewer commits matter more than short ones.
+        Ok(if has_replica(self.connection).doing("pruning the log")? { ROWS_MAX } else { self.pace.rows() })
+    }
+
+    /// Deletes at most `limit` events in one transaction.
+    pub(super) fn prune_at_most(
+        &mut self,
+        keep: Retention,
+        now_wall: Millis,
+        limit: u32,
+        before_commit: BeforeCommit<'_>,
+    ) -> Result<Pruned, StoreError> {
         loop {
-            if let Some(pruned) = self.try_prune(keep, now_wall, limit)? {
+            if let Some(pruned) = self.try_prune(keep, now_wall, limit, before_commit)? {
                 return Ok(pruned);
             }
         }
     }
 
     /// `None` if another process has pruned the range meanwhile, so that the next one must be looked for.
-    fn try_prune(&mut self, keep: Retention, now_wall: Millis, limit: u32) -> Result<Option<Pruned>, StoreError> {
+    fn try_prune(
+        &mut self,
+        keep: Retention,
+        now_wall: Millis,
+        limit: u32,
+        before_commit: BeforeCommit<'_>,
+    ) -> Result<Option<Pruned>, StoreError> {
         let doing = "pruning the log";
         // Rows never change, so they are looked through outside the write lock: once read, they are in memory, too. Most
         // calls find nothing to do, and end here.
-        let (connection, version) = self.sweeper()?;
-        let expired = retention::track(&Routes(&*connection), keep.retain_ms, now_wall)?;
+        let (connection, version) = (&*self.connection, self.version);
+        let expired = retention::track(&Routes(connection), keep.retain_ms, now_wall)?;
         let snapshot = connection.unchecked_transaction().doing(doing)?;
         let found = prunable(&snapshot, keep, expired, now_wall, limit.min(ROWS_MAX))?;
         let Some(Prunable { first: found_first, last: found_last, topics }) = found else {
@@ -114,7 +148,7 @@ impl LaneStore {
         };
         require_continuous(&snapshot)?;
         snapshot.commit().doing(doing)?;
-        let checked = routing::check_upto(&Routes(&*connection), Seq(found_last), now_wall)?;
+        let checked = routing::check_upto(&Routes(connection), Seq(found_last), now_wall)?;
         if checked.upto.0 < found_first {
             return Ok(Some(Pruned::default()));
         }
@@ -143,12 +177,15 @@ impl LaneStore {
         // What was to be skipped and turned out to be settled.
         aside::keep::forget_marks(&tx, first, last)?;
         failpoint::pass(Point::PruneBeforeCommit, doing)?;
+        before_commit()?;
         tx.commit().doing(doing)?;
         let held = clock::mono().duration_since(locked);
         failpoint::hit(Point::PruneAfterCommit);
         Ok(Some(Pruned { rows: u32::try_from(deleted).unwrap_or(u32::MAX), held }))
     }
+}
 
+impl LaneStore {
     /// The newest position in the log; [`Seq::ZERO`] when it was never written to.
     pub fn head(&self) -> Result<Seq, StoreError> {
         log::newest(&self.connection)

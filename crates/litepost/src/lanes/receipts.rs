@@ -5,7 +5,7 @@
 //! per call, however many events it speaks of.
 
 use litepost_core::Millis;
-use litepost_store::receipts::{self, Change, LaneReceipts, Range};
+use litepost_store::receipts::{self, Change, LaneReceipts, PruneBudget, Range, Written};
 use rusqlite::{Connection, params};
 
 use super::LaneStore;
@@ -24,20 +24,29 @@ impl LaneStore {
     /// `keep_ms`, those of sqloutbox among them. Returns how many lanes have more to write, one more when more may be to
     /// forget.
     ///
-    /// The rows are read outside the write lock, which is held for one small row per lane.
+    /// The rows are hashed on another thread and outside the write lock, which is held for one small row per lane.
     pub fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
-        let snapshot = self.connection.unchecked_transaction().doing(DOING)?;
-        let hashes =
-            |first, last, visit: &mut dyn FnMut(i64, u128)| digest::rows(&snapshot, first, last, visit).doing(DOING);
-        let (changes, more) = receipts::plan(lanes(&snapshot)?, limit, now_wall.0, &hashes)?;
+        self.write_receipts_and_prune(keep_ms, now_wall, limit, None).map(|written| written.more)
+    }
+
+    /// Spends `budget` only during a backlog. Otherwise the caller prunes afterwards, which includes the new receipts' events.
+    pub(super) fn write_receipts_and_prune(
+        &mut self,
+        keep_ms: i64,
+        now_wall: Millis,
+        limit: u32,
+        budget: Option<PruneBudget>,
+    ) -> Result<Written, StoreError> {
+        let has_backlog = lanes(&self.connection)?.iter().any(|lane| lane.unwritten() > i64::from(limit));
         let before = now_wall.0.saturating_sub(keep_ms);
-        let old = expired(&snapshot, before)?;
-        let old_of_sqloutbox = retention::has_old(&snapshot, before)?;
-        snapshot.commit().doing(DOING)?;
+        let read = |snapshot: &Connection| Plan::read(snapshot, before, now_wall, limit);
+        let (plan, pruned) = self.read_while_pruning(read, budget.filter(|_| has_backlog), now_wall)?;
+        let Plan { changes, more, old, old_of_sqloutbox } = plan;
         if changes.is_empty() && old.is_empty() && !old_of_sqloutbox {
-            return Ok(0);
+            return Ok(Written { more: 0, pruned });
         }
-        let tx = self.write(DOING)?;
+        // A commit on the other connection would look like another program's, see `LaneWrite::data_version`.
+        let tx = crate::write_lock::begin(self.sweeper()?.0).doing(DOING)?;
         for change in &changes {
             save(&tx, change, now_wall.0)?;
         }
@@ -48,7 +57,27 @@ impl LaneStore {
         }
         let forgotten = if old_of_sqloutbox { retention::forget(&tx, before)? } else { 0 };
         tx.commit().doing(DOING)?;
-        Ok(more + usize::from(forgotten > 0))
+        Ok(Written { more: more + usize::from(forgotten > 0), pruned })
+    }
+}
+
+/// The receipts to write and to forget.
+pub(crate) struct Plan {
+    changes: Vec<Change>,
+    /// Lanes that have more to write after these changes.
+    more: usize,
+    old: Vec<(String, i64, i64)>,
+    old_of_sqloutbox: bool,
+}
+
+impl Plan {
+    /// Hashes up to `limit` events per lane, and finds the receipts that ended before the time `before`.
+    pub(crate) fn read(snapshot: &Connection, before: i64, now_wall: Millis, limit: u32) -> Result<Self, StoreError> {
+        let hashes =
+            |first, last, visit: &mut dyn FnMut(i64, u128)| digest::rows(snapshot, first, last, visit).doing(DOING);
+        let (changes, more) = receipts::plan(lanes(snapshot)?, limit, now_wall.0, &hashes)?;
+        let (old, old_of_sqloutbox) = (expired(snapshot, before)?, retention::has_old(snapshot, before)?);
+        Ok(Self { changes, more, old, old_of_sqloutbox })
     }
 }
 

@@ -1,13 +1,14 @@
 //! The connection that deletes events: without triggers, since a delete guard asked once per row keeps producers waiting
 //! three times as long as the deleting itself.
 //!
-//! Used by pruning alone. Invariants: it deletes a range only in the transaction that has found the range allowed, and
+//! Used by pruning, and to save receipts. Invariants: it deletes a range only in the transaction that has found the range allowed, and
 //! counts the rows; where somebody else has a trigger on the log, that trigger fires, and with it the guard.
 
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use super::LaneStore;
+use super::prune::Pruner;
 use crate::cached::Cached as _;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
@@ -73,13 +74,19 @@ pub(super) fn schema_version(connection: &Connection) -> Result<i64, StoreError>
 impl LaneStore {
     /// The connection to delete with, as a rule the one without triggers, and the version of the schema that this holds for.
     pub(super) fn sweeper(&mut self) -> Result<(&mut Connection, i64), StoreError> {
+        self.pruner().map(|(pruner, _)| (pruner.connection, pruner.version))
+    }
+
+    /// As [`LaneStore::sweeper`], with the store's other connection.
+    pub(super) fn pruner(&mut self) -> Result<(Pruner<'_>, &mut Connection), StoreError> {
         let mut sweeper = match self.sweeper.take() {
             Some(sweeper) => sweeper,
             None => Sweeper::open(self)?,
         };
         let (version, ours) = sweeper.look()?;
-        let sweeper = self.sweeper.insert(sweeper);
-        Ok((if ours { &mut sweeper.bare } else { &mut self.connection }, version))
+        let (bare, main) = (&mut self.sweeper.insert(sweeper).bare, &mut self.connection);
+        let (connection, other) = if ours { (bare, main) } else { (main, bare) };
+        Ok((Pruner { connection, version, pace: &mut self.pace }, other))
     }
 
     /// The connection without triggers, whatever triggers the log has.

@@ -1,9 +1,11 @@
 //! Receipts: what is written of lanes that stand at different places, of what comes late, and of nothing at all.
 
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Start};
+use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Retention, Start};
 use litepost::{Problem, verify};
 use litepost_core::pipeline::{Counters, Settlement};
 use litepost_core::{Millis, Seq};
+use litepost_store::LaneWrite;
+use litepost_store::receipts::{PruneBudget, PrunedBatches, Written};
 use rusqlite::Connection;
 
 use crate::support::{file, fill, open};
@@ -108,6 +110,47 @@ fn behind_a_receipt_that_is_full_a_whole_one_is_written_at_once() {
     settle(&mut store, &lease, 20_000, 20_000);
     assert_eq!(store.write_receipts(MONTH_MS, Millis(1), 10_000).unwrap(), 1, "there is more");
     assert_eq!(store.write_receipts(MONTH_MS, Millis(1), 10_000).unwrap(), 0);
+}
+
+/// Settles 1,000 events, and returns the rounds that write their receipts 300 at a time, and the receipt's digest.
+fn rounds_of_a_backlog(setup: &str) -> (Vec<Written>, String) {
+    let file = file();
+    let app = open(&file.path);
+    app.execute_batch(setup).unwrap();
+    app.execute_batch(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) \
+         INSERT INTO litepost_outbox (id, topic, payload, created_at) SELECT 'e' || i, 't', 'p' || i, 1700000000000 FROM n",
+    )
+    .unwrap();
+    let mut store = LaneStore::open(&file.path).unwrap();
+    let lease = begin(&mut store, "a", Start::Earliest);
+    settle(&mut store, &lease, 1_000, 1_000);
+    let keep = Retention { retain_receipts_ms: Some(MONTH_MS), ..Retention::default() };
+    let version = LaneWrite::data_version(&mut store).unwrap();
+    let mut round = || store.write_receipts_ahead(MONTH_MS, Millis(1), 300, PruneBudget { keep, batches: 50 }).unwrap();
+    let rounds = vec![round(), round(), round(), round()];
+    assert_eq!(LaneWrite::data_version(&mut store).unwrap(), version, "no other program has written");
+    assert_eq!(ranges(&app), [(1, 1_000, 1_000, 1)]);
+    (rounds, app.query_row("SELECT digest FROM litepost_receipt", [], |row| row.get(0)).unwrap())
+}
+
+#[test]
+fn a_backlog_is_pruned_while_it_is_hashed_and_gets_the_same_receipt() {
+    let trigger = |body| format!("CREATE TRIGGER theirs AFTER DELETE ON litepost_outbox BEGIN {body}; END");
+    let mut digests = Vec::new();
+    for (setup, expected) in [
+        (String::new(), [Some(0), Some(300), Some(300), None]),
+        // The two connections change roles.
+        (trigger("SELECT 1"), [Some(0), Some(300), Some(300), None]),
+        (trigger("SELECT RAISE(ABORT, 'no')"), [Some(0), None, None, None]),
+        ("PRAGMA journal_mode = DELETE".into(), [None; 4]),
+    ] {
+        let (rounds, digest) = rounds_of_a_backlog(&setup);
+        let rows: Vec<_> = rounds.iter().map(|round| round.pruned.map(|PrunedBatches { rows, .. }| rows)).collect();
+        assert_eq!(rows, expected, "{setup}");
+        digests.push(digest);
+    }
+    assert!(digests.iter().all(|digest| *digest == digests[0]), "{digests:?}");
 }
 
 #[test]
