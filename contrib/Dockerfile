@@ -5,7 +5,7 @@ FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
 ARG COMMIT
-RUN LITEPOST_COMMIT="${COMMIT}" cargo build --locked --release -p litepost-cli --bin litepost
+RUN LITEPOST_COMMIT="${COMMIT}" cargo build --locked --profile release-lto -p litepost-cli --bin litepost
 
 FROM debian:bookworm-slim
 # Debian keeps one version of a package at a time: a pinned one would be gone with the next.
@@ -15,7 +15,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --system --uid 10001 --no-create-home --shell /usr/sbin/nologin litepost \
     && install -d -o litepost -g litepost /data
-COPY --from=build /src/target/release/litepost /usr/local/bin/litepost
+COPY --from=build /src/target/release-lto/litepost /usr/local/bin/litepost
 USER 10001:10001
 WORKDIR /data
 VOLUME /data

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
+use crate::dist::PROFILE;
 use crate::quickstart::Folder;
 use crate::shell::{cargo, command, read, root, run, target};
 use crate::{Finding, blocks, dist, sandbox, sbom};
@@ -57,8 +58,17 @@ fn build(debug: bool, revision: u32) -> Result<PathBuf> {
     let (program, built) = if debug {
         (blocks::litepost()?, target().join("debug"))
     } else {
-        run(&mut cargo(&["build", "--locked", "--release", "--package", "litepost-cli", "--bin", "litepost"]))?;
-        (target().join("release/litepost"), target().join("release"))
+        run(&mut cargo(&[
+            "build",
+            "--locked",
+            "--profile",
+            PROFILE,
+            "--package",
+            "litepost-cli",
+            "--bin",
+            "litepost",
+        ]))?;
+        (target().join(PROFILE).join("litepost"), target().join(PROFILE))
     };
     package(&program, &built, revision, debug)
 }

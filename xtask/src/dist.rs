@@ -14,6 +14,8 @@ use crate::shell::{cargo, command, read, root, run as sh, target};
 use crate::summary::Summary;
 use crate::{deb, npm, sbom, setup, wheel};
 
+/// The Cargo profile of every package.
+pub const PROFILE: &str = "release-lto";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const ARCH: &str = std::env::consts::ARCH;
 
@@ -60,9 +62,9 @@ fn build() -> Result<PathBuf> {
     // An explicit target keeps the flag away from procedural macros, which cannot be static.
     let triple = format!("{ARCH}-unknown-linux-gnu");
     let flags = format!("CARGO_TARGET_{}_RUSTFLAGS", triple.to_uppercase().replace('-', "_"));
-    let mut build = cargo(&["build", "--release", "--locked", "--target", &triple]);
+    let mut build = cargo(&["build", "--profile", PROFILE, "--locked", "--target", &triple]);
     sh(build.args(["--package", "litepost-cli", "--bin", "litepost"]).env(flags, "-C target-feature=+crt-static"))?;
-    Ok(target().join(triple).join("release/litepost"))
+    Ok(target().join(triple).join(PROFILE).join("litepost"))
 }
 
 fn archive(program: &Path, out: &Path) -> Result<PathBuf> {

@@ -104,7 +104,7 @@ pub fn test() -> Result<(bool, String)> {
 
 /// Builds, installs, uses.
 pub fn wheel(args: &Args) -> Result<()> {
-    let wheel = build(if args.debug { "dev" } else { "release" })?;
+    let wheel = build(if args.debug { "dev" } else { crate::dist::PROFILE })?;
     used(&wheel)?;
     let bytes = std::fs::metadata(&wheel)?.len();
     println!("{} ({} MB)", wheel.display(), bytes / 1_000_000);
