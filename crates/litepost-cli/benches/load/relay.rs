@@ -82,15 +82,15 @@ impl Relay {
         self.began.elapsed()
     }
 
-    /// The most memory that it has had at any time, bytes. Leaves out the program's code: the kernel can evict it,
-    /// and how much of it is mapped depends on the page cache.
+    /// The most memory that it has had at any time, bytes. Only a debug build's code is left out, because that is
+    /// several times as large as the code that ships.
     pub(super) fn most_memory(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let bytes = |field: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
             line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
         };
-        bytes("VmHWM:") - bytes("RssFile:")
+        bytes("VmHWM:") - if cfg!(debug_assertions) { bytes("RssFile:") } else { 0 }
     }
 
     /// SIGTERM; it must end well.
