@@ -106,7 +106,7 @@ async fn an_event_is_passed_over_only_if_it_is_the_one_that_was_applied() {
         for (order, seq) in [(InOrder, 3), (OutOfOrder, 7)] {
             assert_eq!(deliver(&mut sink, order, seq, true).await, Outcome::Delivered);
             let other = deliver(&mut sink, order, seq, false).await;
-            let told = matches!(&other, Outcome::Unavailable(u) if u.message.contains("that position has changed"));
+            let told = matches!(&other, Outcome::Unavailable(u) if u.message.contains("[stop: outbox_behind]"));
             assert!(told, "{}: {other:?}", target.kind());
             sink = reconnected(2).await;
         }
@@ -157,12 +157,14 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
         "CREATE VIEW litepost_ledger AS SELECT 'o' AS origin, 1 AS epoch, 'shop.copy' AS destination, 0 AS generation, 0 AS lane,
            1 AS lanes, abs(-9223372036854775807 - 1) AS seq, 1 AS token, '' AS last_hash, 0 AS updated_at",
     );
+    target.sql(ledger_ddl(target.kind()).unwrap().0.split(';').nth(1).unwrap());
+    let objects = target.rows("SELECT count(*) FROM sqlite_master");
     for keys in ["", "auto_schema = false"] {
         let unreadable = said(keys).await;
         assert!(unreadable.contains("rejected a ledger statement"), "{keys}: {unreadable}");
     }
     assert!(factory(&target, "").ledger(&who).await.is_err());
-    assert_eq!(target.rows("SELECT count(*) FROM sqlite_master"), "2", "nothing was made");
+    assert_eq!(target.rows("SELECT count(*) FROM sqlite_master"), objects, "nothing was made");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,45 +210,6 @@ mod system {
                 assert!(told, "{}: {order:?}, {change}: {outcome:?}", target.kind());
                 assert_eq!(target.rows("SELECT n FROM stock"), "1", "{}: {order:?}, {change}", target.kind());
             }
-        }
-    }
-
-    /// Its settlement in the outbox file takes a moment, and a line may have waited for long: neither may be applied again.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn what_was_applied_out_of_order_is_forgotten_when_it_is_settled_and_old() {
-        for start in [Target::sqlite, Target::libsql, Target::postgres, Target::mariadb] {
-            let target = start();
-            target.sql(STOCK);
-            let factory = factory(&target, "");
-            let mut sink = connect(&factory, &context(0, Lane::ONLY, 9, &[])).await.unwrap();
-            for seq in [5, 6, 7, 8] {
-                assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, seq, true).await, Outcome::Delivered);
-            }
-            let former = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
-            let remembered = async |generation: i64, settled: i64| {
-                let former = if generation == 0 { &[][..] } else { &former };
-                let lane = context(generation, Lane::ONLY, 9, former);
-                let lane = SinkContext { acked: settled, settled_by_all: settled, ..lane };
-                let applied = connect(&factory, &lane).await.unwrap().applied().unwrap();
-                applied.one_by_one.iter().map(|seq| seq.0).collect::<Vec<_>>()
-            };
-            let age = |days: i64| {
-                target.sql(&format!("UPDATE litepost_ledger_event SET applied_at = applied_at - {days} * 86400000"));
-            };
-            assert_eq!(remembered(0, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
-            age(2);
-            assert_eq!(remembered(0, 4).await, [5, 6, 7, 8], "{}: not settled", target.kind());
-            age(-2);
-            // The same for the lanes of the next split.
-            assert_eq!(remembered(1, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
-            age(2);
-            assert_eq!(remembered(1, 7).await, [7, 8], "{}: only what is settled", target.kind());
-            assert_eq!(
-                target.rows("SELECT seq FROM litepost_ledger_event WHERE applied_at = 0"),
-                "7",
-                "{}",
-                target.kind()
-            );
         }
     }
 }

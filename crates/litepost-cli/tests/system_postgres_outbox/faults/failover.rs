@@ -267,8 +267,7 @@ fn lose_a_release(shop: &mut Shop, repair: impl Fn(), before_resuming: impl Fn(&
 }
 
 /// Makes a ledger look as if version 0.1.1 had written it.
-const AS_OF_0_1_1: &str =
-    "DELETE FROM litepost_ledger_event WHERE seq < 0; UPDATE litepost_ledger SET updated_at = 1700000000000";
+const AS_OF_0_1_1: &str = "DROP TABLE litepost_relay_applied; DELETE FROM litepost_ledger_event WHERE seq < 0; UPDATE litepost_ledger SET updated_at = 1700000000000";
 
 const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
 

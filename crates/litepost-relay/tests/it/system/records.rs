@@ -51,3 +51,40 @@ async fn records_settle_a_restored_outbox_and_are_deleted_or_made_again() {
         desk.verify();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_row_of_a_retry_is_deleted_when_it_is_settled_and_old() {
+    for target in Target::all() {
+        let (kind, mut desk) = (target.kind(), Desk::new());
+        let keys = "retain_ledger = '0s'\nretry = { first = '10ms', cap = '50ms' }";
+        target.config(&desk, keys);
+        for (key, table) in [("a", "early"), ("b", "early"), ("c", "late"), ("d", "early")] {
+            desk.statement(key, &format!("INSERT INTO {table} VALUES (?)"), &[1]);
+        }
+        let relay = desk.start();
+        desk.until("all keys are blocked", |desk| desk.number("SELECT count(*) FROM litepost_blocked") == 4).await;
+        target.sql("CREATE TABLE early (n INTEGER)");
+        desk.until("one is left", |desk| desk.number("SELECT count(*) FROM litepost_blocked") == 1).await;
+        relay.stop().await;
+
+        let rows = || target.rows("SELECT seq FROM litepost_ledger_event WHERE seq > 0 ORDER BY seq");
+        let age = || target.sql("UPDATE litepost_ledger_event SET applied_at = 1 WHERE seq > 0 AND applied_at > 0");
+        desk.drain().await;
+        assert_eq!(rows(), "1 2 4", "{kind}: they are new");
+        age();
+        desk.drain().await;
+        assert_eq!(rows(), "2 4", "{kind}: 3 is pending, and the last deleted row stays as a sign");
+        assert_eq!(target.rows("SELECT seq FROM litepost_ledger_event WHERE applied_at = 0"), "2", "{kind}");
+
+        target.sql("CREATE TABLE late (n INTEGER)");
+        let relay = desk.start();
+        desk.until("none is left", |desk| desk.number("SELECT count(*) FROM litepost_blocked") == 0).await;
+        relay.stop().await;
+        target.config(&desk, &format!("{keys}\nlanes = 2"));
+        age();
+        for _ in 0..2 {
+            desk.drain_everything().await;
+        }
+        assert_eq!(rows(), "4", "{kind}: the next lanes delete the rows of the earlier one");
+    }
+}

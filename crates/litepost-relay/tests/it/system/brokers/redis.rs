@@ -295,6 +295,8 @@ fn a_restored_outbox_is_recognised() {
     desk.write_many(10, 2);
     desk.drain_everything();
     let mut older = Desk::new("redis", "", &harness.connection(harness.port(), Target::Ready));
+    // The first relay chooses the origin.
+    older.drain_everything();
     let origin = desk.text("SELECT value FROM litepost_meta WHERE name = 'origin'");
     older.outbox().execute("UPDATE litepost_meta SET value = ?1 WHERE name = 'origin'", [origin]).unwrap();
     older.write(NewEvent::new("orders", "1").header("x", "y"), Some("k"), b"1");
