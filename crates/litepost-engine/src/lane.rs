@@ -216,10 +216,7 @@ impl LaneTask {
                 End::LeaseLost | End::Fenced | End::Behind(_) => {
                     self.count_takeover(&mut report, "lease lost: another relay has taken over");
                 }
-                End::Expired(error) => {
-                    let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
-                    self.count_takeover(&mut report, &format!("lease lost: it could not be renewed in time{cause}"));
-                }
+                End::Expired(error) => self.count_takeover(&mut report, &expiry_message(error)),
                 End::Elsewhere(error) => {
                     notices.unavailable(&lease, &error);
                     let _ = self.writer.release(lease).await;
@@ -489,4 +486,9 @@ async fn pending<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
         Some(future) => future.await,
         None => std::future::pending().await,
     }
+}
+
+fn expiry_message(error: Option<String>) -> String {
+    let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
+    format!("lease lost: it could not be renewed in time{cause}")
 }

@@ -86,8 +86,9 @@ pub(crate) fn derive_origin(connection: &Connection) -> Result<(), StoreError> {
     };
     let before = serde_json::json!([crate::log::meta(connection, "origin")?, head, crate::clock::wall().0]);
     if extend_origin(connection, &event)? {
-        let sql = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, ?2)";
-        connection.execute(sql, [litepost_store::lineage::FIRST_ORIGIN, &before.to_string()]).doing(DOING)?;
+        connection
+            .execute(crate::statements::SAVE_SETTING, [litepost_store::lineage::FIRST_ORIGIN, &before.to_string()])
+            .doing(DOING)?;
     }
     Ok(())
 }
