@@ -157,6 +157,12 @@ impl LaneStore {
         crate::incarnation::claim_as(&mut self.connection, path, Some(tenant))
     }
 
+    /// Whether the file at `path`, which this store has open, holds another file's outbox.
+    #[doc(hidden)]
+    pub fn is_copy(&self, path: &Path) -> Result<bool, StoreError> {
+        Ok(crate::incarnation::marked(&self.connection, path)? == crate::incarnation::Marked::Copy)
+    }
+
     /// Limits what may wait for delivery, see [`schema::set_max_pending`].
     pub fn set_max_pending(&mut self, limit: Option<i64>) -> Result<(), StoreError> {
         schema::set_max_pending(&mut self.connection, limit)

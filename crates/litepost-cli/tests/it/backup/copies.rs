@@ -1,9 +1,11 @@
 //! `on_copy`, and the clones of an image.
 
+use litepost_testkit::until;
 use rusqlite::Connection;
 
 use super::epochs::restore_in_place;
 use super::ledger::{back_up, uncertain};
+use crate::daemon::Daemon;
 use crate::recovery::{applied, run, shop, write};
 use crate::support::{Place, column};
 
@@ -184,4 +186,19 @@ fn check_says_that_a_restored_destination_needs_retain() {
     let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
     place.write("litepost.toml", config.replace("retain = '1h'", ""));
     assert!(place.good(&["check"]).contains("a restored shop.copy cannot be filled again; set retain"));
+}
+
+#[test]
+fn a_running_relay_adopts_the_backup_of_an_earlier_file_that_is_restored_in_place() {
+    let place = backed_up("continue");
+    replace_file(&place, 0);
+    write(&place, &[("a", 5)]);
+    run(&place);
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    write(&place, &[("a", 6)]);
+    until("it delivers", || applied(&place).ends_with('6'));
+    restore_in_place(&place);
+    write(&place, &[("a", 7)]);
+    until("it continues", || applied(&place).ends_with('7'));
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::lanes::HolderInfo;
+use litepost_engine::extra::OnCopy;
 use litepost_engine::{Coverage, LaneReport, WriterHandle, explain};
 use litepost_replicate::TOPIC;
 use tokio_util::sync::CancellationToken;
@@ -120,6 +121,7 @@ impl Source {
             owner: self.owner.clone(),
             turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
             sleeps: self.orders.sleeps,
+            settles_copies: self.config.on_copy() != OnCopy::Stop,
             session: self.stop.clone(),
         };
         let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
@@ -181,10 +183,18 @@ struct Monitor {
     owner: String,
     turns: Option<Arc<Turns>>,
     sleeps: bool,
+    /// Whether `on_copy` applies when the file is opened again.
+    settles_copies: bool,
     session: CancellationToken,
 }
 
 impl Monitor {
+    /// Whether another file's backup was restored into this one.
+    async fn is_copy(&self) -> bool {
+        let path = self.path.clone();
+        self.writer.call_as(move |lanes: &mut SqliteLanes| lanes.store.is_copy(&path)).await.unwrap_or(false)
+    }
+
     /// True if the file, or the outbox in it, was replaced.
     async fn run(self) -> bool {
         let origin = async || self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store.origin()).await.ok();
@@ -198,6 +208,7 @@ impl Monitor {
             self.file.note_wal();
             if self.file.has_lost(&self.path)
                 || origin().await.is_some_and(|now| *first.get_or_insert_with(|| now.clone()) != now)
+                || (self.settles_copies && self.is_copy().await)
             {
                 break true;
             }
