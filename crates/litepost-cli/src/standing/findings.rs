@@ -119,6 +119,10 @@ fn explain_topic(finding: &mut Finding, first: &Waiting) {
 fn release(name: &str, hold: &Hold) -> String {
     let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
     match &hold.refusal {
+        None if hold.is_in_doubt => format!(
+            "the destination may have applied those events, so check its data for each one in `litepost dead list \
+             --destination {name}`; discard those that it has, and replay the others"
+        ),
         None => format!(
             "run `litepost dead replay --in-order --destination {name}{scope}` to resend it in order, or \
              `litepost resume {name}{scope}` to continue without it"

@@ -25,7 +25,8 @@ pub struct Preview {
 impl Preview {
     /// Of the first event of a blocked key. `max_attempts` is that of the configuration.
     pub fn of_waiting(snapshot: &dyn Snapshot, row: &Waiting, max_attempts: Option<u32>) -> Result<Self, StoreError> {
-        Ok(Self::new(payload_start(snapshot, row.seq)?, row.attempts, max_attempts.map(i64::from)))
+        let start = if row.events > 0 { payload_start(snapshot, row.seq)? } else { String::new() };
+        Ok(Self::new(start, row.attempts, max_attempts.map(i64::from)))
     }
 
     /// Of a dead letter. One that has used up its attempts keeps the limit that applied to it.

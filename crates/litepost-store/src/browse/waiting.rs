@@ -141,16 +141,18 @@ pub fn waiting(
 }
 
 fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<Waiting, StoreError> {
-    let event = snapshot.envelope(key.first)?;
-    let found = event_from(snapshot, key.first)?.filter(|event| event.seq == key.first);
+    // The position of a held key without events is that of some other event.
+    let event = snapshot.envelope(key.first)?.filter(|_| key.events > 0);
+    let found = event_from(snapshot, key.first)?.filter(|event| event.seq == key.first && key.events > 0);
+    let name_of = |kind: &str| (key.kind == kind).then(|| key.name.clone());
     let held = key.state == "held";
     Ok(Waiting {
         destination: key.destination,
         seq: key.first,
         kind: found.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
         id: found.map(|event| event.id).unwrap_or_default(),
-        topic: event.as_ref().map(|event| event.topic.to_string()).unwrap_or_default(),
-        key: event.and_then(|event| event.key.as_deref().map(str::to_owned)),
+        topic: event.as_ref().map(|event| event.topic.to_string()).or_else(|| name_of("topic")).unwrap_or_default(),
+        key: event.and_then(|event| event.key.as_deref().map(str::to_owned)).or_else(|| name_of("key")),
         blocks: key.kind,
         events: key.events,
         state: if held && key.error_code.as_deref() == Some("paused") { "paused".into() } else { key.state },

@@ -131,20 +131,23 @@ pub struct Hold {
     pub scope: Scope,
     /// Why a replay in order would fail, if it would.
     pub refusal: Option<String>,
+    /// Whether the destination may have applied its dead letters.
+    pub is_in_doubt: bool,
 }
 
 /// The oldest hold of a destination, with the result of a dry run of its replay in order.
 pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<Hold>, StoreError> {
     let held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
     let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(Decisions::PAUSED));
-    let Some(scope) = oldest.map(|key| scope_of(&key.line)) else { return Ok(None) };
+    let Some(key) = oldest else { return Ok(None) };
+    let (scope, is_in_doubt) = (scope_of(&key.line), key.row.error_code.as_deref() == Some(Decisions::MAY_BE_APPLIED));
     let request = Request { destination, scope: &scope, error_code: None, edit: None };
     let dry_run = groups::select(state, request).and_then(|mut all| replay_chunk(Tx::DryRun(state), request, &mut all));
     let refusal = match dry_run {
         Ok((done, _)) => (!done.put_back).then(|| "its dead letters are already resolved".to_owned()),
         Err(error) => Some(error.to_string()),
     };
-    Ok(Some(Hold { scope, refusal }))
+    Ok(Some(Hold { scope, refusal, is_in_doubt }))
 }
 
 /// Whether a key or topic has unresolved dead letters at a destination.

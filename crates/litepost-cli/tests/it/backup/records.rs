@@ -118,6 +118,8 @@ fn all_events_in_doubt_become_dead_letters_and_hold_their_keys_until_they_are_re
         write(&place, &[("a", 7), ("b", 8), ("c", 9)]);
         run(&place);
         assert_state(&place, ("1 2 3 4 5 6 9", "2 3 4"));
+        let status = place.litepost(&["status"]);
+        assert!(status.says("discard those that it has") && !status.says("--in-order"), "{status:#?}");
         assert!(place.bad(1, &["dead", "replay", "1"]).contains("must keep their order"));
         place.good(command);
         run(&place);
@@ -188,4 +190,15 @@ fn a_dead_letter_that_is_put_back_before_forgotten_events_is_no_restore() {
     place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "a", "--in-order"]);
     run(&place);
     assert_state(&place, ("2 3 1", ""));
+}
+
+#[test]
+fn a_held_key_without_pending_events_is_listed_by_its_own_name() {
+    let place = ahead_of_the_backup(NO_RECORDS);
+    restore(&place);
+    write(&place, &[("c", 7), ("c", 8)]);
+    run(&place);
+    let listed: serde_json::Value = serde_json::from_str(&place.good(&["blocked", "--json"])).unwrap();
+    let rows = listed["events"].as_array().unwrap().iter().map(|row| (row["key"].as_str(), row["id"].as_str()));
+    assert_eq!(rows.collect::<Vec<_>>(), [(Some("b"), Some("")), (Some("a"), Some(""))]);
 }
