@@ -87,8 +87,14 @@ pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Pat
         (app.keys.db_dir.is_some(), "db_dir"),
         (is_pattern, "the pattern in database"),
     ];
+    let key = format!("{}.connection.exact_client_id", target.path);
+    let mut earlier = app.targets.iter().take_while(|other| other.path != target.path);
+    if let Some(other) = earlier.find(|other| broker_and_id(other) == broker_and_id(target)) {
+        let message = format!("{key} is also that of {}, so they would disconnect each other", other.path);
+        problems
+            .push(Problem::error(&key, message).at(entry.key_span.clone()).hint("give each destination its own id"));
+    }
     if let Some((_, cause)) = causes.into_iter().find(|(applies, _)| *applies) {
-        let key = format!("{}.connection.exact_client_id", target.path);
         problems.push(
             Problem::error(&key, format!("{key} requires a single connection, but {cause} opens several"))
                 .at(entry.key_span.clone())
@@ -96,6 +102,15 @@ pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Pat
                 .hint(format!("remove {cause}, or use client_id, which is a prefix")),
         );
     }
+}
+
+fn broker_and_id(target: &TargetSpec) -> [Option<&str>; 2] {
+    ["url", "exact_client_id"].map(|key| {
+        match &target.connection.iter().find(|entry| entry.key == key)?.node.as_ref()?.value {
+            Value::Text(text) => Some(text.as_str()),
+            _ => None,
+        }
+    })
 }
 
 fn nobody(target: &TargetSpec, span: Option<Span>, list: &str, problems: &mut Vec<Problem>) {

@@ -407,6 +407,11 @@ fn an_exact_client_id_allows_one_connection() {
         ("database = 'tenants/*.db'", "", "but the pattern"),
         ("db_dir = 'data'", "", "but db_dir"),
         ("database = 'a.db'", "connection.client_id = 'p'", "together with client_id"),
+        (
+            "database = 'a.db'",
+            "[app.a.sink.t]\ntype = 'mqtt'\nconnection = { url = 'mqtt://h', exact_client_id = 'd' }",
+            "also that of",
+        ),
     ] {
         let errors = errors(&text(outbox, keys));
         assert!(errors.iter().any(|error| error.contains(cause)), "{cause}: {errors:?}");
