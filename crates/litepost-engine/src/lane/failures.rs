@@ -127,7 +127,7 @@ impl FailureLog {
             let is_rejected = row.state == BlockedState::Backoff && row.error.is_some();
             if is_rejected && self.reported.insert(line.clone()) && self.rejections.admits(self.lines_max) {
                 let kind = match (row.attempts, row.error_code.as_deref()) {
-                    (1.., _) | (0, Some("unavailable")) => Kind::Rejected,
+                    (1.., _) | (0, Some("unavailable" | "too_large_for_timeout")) => Kind::Rejected,
                     (0, Some(Rejection::CONNECT_FAILED)) => Kind::Outage,
                     (0, _) => Kind::Missing,
                 };
