@@ -105,7 +105,6 @@ fn restore_after_each_kill(rounds: i64) {
     assert!(applied.len() > survived.len(), "no backup was behind the destination");
     assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead"), [0]);
     place.good(&["verify", "--remote"]);
-    println!("{n} written, {} in the last backup, {} applied", survived.len(), applied.len());
 }
 
 fn is_ltx(file: std::io::Result<std::fs::DirEntry>) -> bool {
