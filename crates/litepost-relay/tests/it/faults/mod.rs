@@ -249,7 +249,7 @@ async fn fault_15_no_setting_makes_litepost_drop_or_alter_a_table() {
     }
     assert_eq!(rows(&desk, "SELECT group_concat(id || '/' || outbox_seq) FROM stock"), "1/7,2/7,3/7,4/7");
     let tables = "SELECT group_concat(name) FROM (SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name)";
-    assert_eq!(rows(&desk, tables), "litepost_ledger,litepost_ledger_event,stock");
+    assert_eq!(rows(&desk, tables), "litepost_ledger,litepost_ledger_event,litepost_relay_applied,stock");
 }
 
 #[tokio::test(flavor = "multi_thread")]
