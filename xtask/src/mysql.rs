@@ -18,8 +18,17 @@ const VARIABLE: &str = "LITEPOST_TEST_MYSQL_BIN";
 /// The release that the system tier uses. The test kit looks for its folder.
 pub const RELEASE: &str = "9.6.0";
 /// Every test that starts the server has one of these in its name.
-const WORDS: [&str; 8] =
-    ["events_table::", "restored::", "mysql", "mariadb", "ledgers::", "secret", "dependent::", "renamed::"];
+const WORDS: [&str; 9] = [
+    "events_table::",
+    "restored::",
+    "mysql",
+    "mariadb",
+    "ledgers::",
+    "secret",
+    "dependent::",
+    "renamed::",
+    "records::",
+];
 
 /// Options of `cargo xtask mysql`.
 #[derive(clap::Args)]
