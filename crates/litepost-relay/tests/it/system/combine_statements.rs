@@ -67,8 +67,8 @@ async fn mariadb_merges_inserts_and_uses_compound_statements_unless_combining_is
     let server = MariaDb::start();
     let statements = [numbered("INSERT INTO stock VALUES (?, 1)"), numbered("UPDATE stock SET n = n + 1 WHERE id = ?")];
     let compound = if server.is_mysql() { 0 } else { 32 };
-    // Two of the INSERTs create the lane's row and its first gap in the ledger.
-    for (combine, expected) in [(true, [3, compound]), (false, [34, 0])] {
+    // Three of the INSERTs are the ledger's: the lane's row, its first gap and the transaction's record.
+    for (combine, expected) in [(true, [4, compound]), (false, [35, 0])] {
         server.sql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (id bigint PRIMARY KEY, n bigint)");
         let counters = || ["Com_insert", "Com_execute_sql"].map(|name| status(&server, name));
         let before = counters();
