@@ -73,8 +73,8 @@ pub(crate) fn claim_as(connection: &mut Connection, path: &Path, tenant: Option<
 /// has events must get the same origin as its original, so that is derived from the first event.
 pub(crate) fn derive_origin(connection: &Connection) -> Result<(), StoreError> {
     const DOING: &str = "recording the file's identity";
-    // The events in sqloutbox's queue are not in the log yet.
-    if crate::sqloutbox::is_present(connection)? {
+    // The events in sqloutbox's queue are not in the log yet, and a replica's target names the origin.
+    if crate::sqloutbox::is_present(connection)? || crate::lanes::has_replica(connection).doing(DOING)? {
         return Ok(());
     }
     let sql = "SELECT hex(id) || ' ' || hex(created_at) || ' ' || hex(substr(payload, 1, 1000)), \

@@ -26,6 +26,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::time::Instant;
 
+pub(crate) use self::prune::has_replica;
 pub use litepost_core::Split;
 pub use litepost_store::lanes::{
     Acquire, Beat, CursorRow, Demand, FormerSplit, HolderInfo, Lease, LeaseClaim, Pruned, Retention, Settled, Start,

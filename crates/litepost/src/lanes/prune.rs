@@ -31,7 +31,7 @@ pub(super) fn require_continuous(connection: &rusqlite::Connection) -> Result<()
 }
 
 /// Whether `litepost-replicate` has recorded a replica in the database.
-fn has_replica(connection: &rusqlite::Connection) -> rusqlite::Result<bool> {
+pub(crate) fn has_replica(connection: &rusqlite::Connection) -> rusqlite::Result<bool> {
     let sql = "SELECT 1 FROM main.litepost_meta WHERE name >= 'replica:' AND name < 'replica;' LIMIT 1";
     connection.prepare_cached(sql)?.exists([])
 }
