@@ -198,7 +198,7 @@ fn unrecorded_loss(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Seq> {
     after_recovery.chain(lineage.ends.last().filter(|_| is_new)).map(|end| Seq(end.head)).max()
 }
 
-/// Cursors that were made anew know nothing of the lane assignment that the ledger was written under.
+/// Recreated cursors may have a different lane count than the ledger rows of their generation.
 fn other_lanes(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
     let Scope::Lane(lane) = &outbox.scope else { return None };
     let mut counts =
