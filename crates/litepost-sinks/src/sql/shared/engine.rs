@@ -7,6 +7,7 @@
 mod answer;
 mod in_turn;
 mod planning;
+mod transfer;
 mod trial;
 
 use std::collections::HashSet;

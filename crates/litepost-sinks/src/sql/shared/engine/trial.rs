@@ -8,6 +8,7 @@ use std::time::Duration;
 use litepost_core::{EventRef, Rejection, UnavailableKind};
 use litepost_sql::dialect::Dialect;
 
+use super::transfer::TransferEstimate;
 use super::{SqlSink, late, unavailable};
 use crate::clock;
 use crate::sql::shared::timeouts::{trial_limit, was_stopped};
@@ -17,8 +18,6 @@ use crate::sql::shared::{Failure, Session, Work};
 const PROMPT_MAX: Duration = Duration::from_secs(1);
 /// The link is measured before the trial of an event of this size.
 const LARGE_EVENT_BYTES: usize = 8 << 10;
-/// The first sample of that measurement.
-const SAMPLE_BYTES_MIN: usize = 2 << 10;
 
 impl<S: Session> SqlSink<S> {
     /// Applies `work`, the statements of `events`.
@@ -61,27 +60,25 @@ impl<S: Session> SqlSink<S> {
         answer
     }
 
-    /// Holds an event that cannot be sent within `limit`. Samples double in size until one is fast enough for the whole event, or
-    /// takes so long that latency does not explain it.
+    /// Holds an event that cannot be sent within `limit`.
     async fn require_fit(&mut self, event: &EventRef, limit: Duration) -> Result<(), Failure> {
-        let (bytes, latency) = (event.payload.bytes().len(), self.time_to_send(0).await?);
-        let mut sample = SAMPLE_BYTES_MIN;
-        loop {
-            let took = self.time_to_send(sample).await?.saturating_sub(latency);
-            let needed = took.saturating_mul(u32::try_from(bytes.div_ceil(sample)).unwrap_or(u32::MAX));
-            if needed <= limit {
-                return Ok(());
+        let bytes = event.payload.bytes().len();
+        let mut estimate = TransferEstimate::new(bytes, limit);
+        let needed = loop {
+            let took = self.time_to_send(estimate.sample_bytes()).await?;
+            if let Some(needed) = estimate.measured(took) {
+                break needed;
             }
-            if took >= limit / 8 {
-                let message = format!(
-                    "the event is too large for the timeout on this link: its {bytes} bytes would take about {} s; raise \
-                     `timeout` and `batch_timeout_ms`",
-                    needed.as_secs().max(1)
-                );
-                return Err(Failure::Step(0, Rejection::hold("too_large_for_timeout", message)));
-            }
-            sample *= 2;
+        };
+        if needed <= limit {
+            return Ok(());
         }
+        let message = format!(
+            "the event is too large for the timeout on this link: its {bytes} bytes would take about {} s; raise \
+             `timeout` and `batch_timeout_ms`",
+            needed.as_secs().max(1)
+        );
+        Err(Failure::Step(0, Rejection::hold("too_large_for_timeout", message)))
     }
 
     async fn time_to_send(&mut self, bytes: usize) -> Result<Duration, Failure> {
