@@ -112,6 +112,8 @@ impl Event {
 pub struct Chunk {
     events: Vec<Event>,
     pruned_upto: Seq,
+    /// See [`EventRef::original`].
+    original: Option<EventRef>,
 }
 
 impl Chunk {
@@ -124,7 +126,7 @@ impl Chunk {
     /// Wraps events from a part of the log that was pruned up to `pruned_upto`, except for the events still needed.
     #[must_use]
     pub fn with_gaps(events: Vec<Event>, pruned_upto: Seq) -> Arc<Self> {
-        Arc::new(Self { events, pruned_upto })
+        Arc::new(Self { events, pruned_upto, original: None })
     }
 
     /// Up to this position, a gap before or between the events is not a loss.
@@ -158,6 +160,27 @@ impl EventRef {
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.chunk, &other.chunk) && self.index == other.index
+    }
+
+    /// Refers to `event`, which a destination gets in place of this one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replaced_by(&self, event: Event) -> Self {
+        let chunk = Chunk { events: vec![event], pruned_upto: Seq::ZERO, original: Some(self.original().clone()) };
+        Self { chunk: Arc::new(chunk), index: 0 }
+    }
+
+    /// The event as the log has it, before any [`EventRef::replaced_by`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn original(&self) -> &Self {
+        self.chunk.original.as_ref().unwrap_or(self)
+    }
+}
+
+impl From<Event> for EventRef {
+    fn from(event: Event) -> Self {
+        Self { chunk: Chunk::new(vec![event]), index: 0 }
     }
 }
 

@@ -30,22 +30,48 @@ impl Pipeline {
         self.may_defer_all = true;
     }
 
+    /// Splits a batch that the destination has deferred as a whole, until it rejects a single event. It ends a call after `timeout_ms`.
+    #[doc(hidden)]
+    pub fn bisect_failed_batches(&mut self, timeout_ms: i64) {
+        (self.may_defer_all, self.batch_timeout_ms) = (true, Some(timeout_ms));
+    }
+
     /// What became of a delivery: one outcome per event, in order. Answers [`super::Action::Deliver`].
     ///
     /// `chance` yields numbers in `0.0..1.0`, for jitter.
     pub fn outcomes(&mut self, id: DeliveryId, outcomes: Vec<Outcome>, now: Now, chance: &mut dyn FnMut() -> f64) {
+        self.screened_outcomes(id, outcomes, Vec::new(), now, chance);
+    }
+
+    /// As [`Pipeline::outcomes`], where the events at `unsent` were answered by the driver. For those, [`Outcome::Delivered`] means
+    /// that the event is left out.
+    #[doc(hidden)]
+    pub fn screened_outcomes(
+        &mut self,
+        id: DeliveryId,
+        outcomes: Vec<Outcome>,
+        unsent: Vec<Seq>,
+        now: Now,
+        chance: &mut dyn FnMut() -> f64,
+    ) {
         let answered = self.slots.iter_mut().enumerate().find_map(|(at, slot)| Some((at, slot.answered(id)?)));
         let Some((slot, delivery)) = answered else { return };
         self.last_activity = now.mono;
+        self.screened.begin(unsent);
         let mut outcomes = checked(outcomes, delivery.events.len(), self.may_defer_all);
-        self.congestion.answered(&delivery, &mut outcomes, now.mono);
         delivery.events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
         let was_early_probe = self.breaker.is_early_probe(id);
         let has_own_delay = matches!(&outcomes[..], [Outcome::Unavailable(trouble)] if is_throttled(trouble));
-        let blame = self.blame(slot, &delivery, &mut outcomes, now);
+        let first_sent = self.screened.sent(&delivery.events, &mut outcomes).next().map(|(_, outcome)| &*outcome);
+        let is_call = self.workers.is_some() || self.batch_timeout_ms.is_some();
+        let is_unsent = first_sent.is_none_or(|outcome| is_call && *outcome == Outcome::Deferred);
+        if let Some(timeout_ms) = self.batch_timeout_ms {
+            let has_timed_out = now.mono.since(delivery.sent_at) >= timeout_ms;
+            self.slots[slot].bisection(delivery.order).answered(delivery.events.len(), first_sent, has_timed_out);
+        }
+        let blame = self.assess(slot, &delivery, &mut outcomes, now);
         let InFlight { order, events, .. } = delivery;
-        let (hash, is_unsent) =
-            (self.grouping.hash(&events[0]), self.workers.is_some() && outcomes == [Outcome::Deferred]);
+        let hash = self.grouping.hash(&events[0]);
         let mut outage = None;
         let scouted = self.scout.sent.take_if(|sent| *sent == id).is_some();
         match order {
@@ -84,6 +110,25 @@ impl Pipeline {
             self.breaker.answered(id, outage.as_ref(), now.mono, chance());
         }
         self.set_throttled_aside(was_early_probe, now);
+    }
+
+    /// Learns about the link and the destination from the events that were sent.
+    fn assess(&mut self, slot: usize, delivery: &InFlight, outcomes: &mut [Outcome], now: Now) -> Blame {
+        if self.screened.is_empty() {
+            self.congestion.answered(delivery, outcomes, now.mono);
+            return self.blame(slot, delivery, outcomes, now);
+        }
+        let sent = self.screened.sent(&delivery.events, outcomes);
+        let (events, mut answers): (Vec<_>, Vec<_>) =
+            sent.map(|(event, outcome)| (event.clone(), outcome.clone())).unzip();
+        let sent = InFlight { events, ..*delivery };
+        self.congestion.answered(&sent, &mut answers, now.mono);
+        let blame = if answers.is_empty() { Blame::Destination } else { self.blame(slot, &sent, &mut answers, now) };
+        self.screened
+            .sent(&delivery.events, outcomes)
+            .zip(answers)
+            .for_each(|((_, outcome), answer)| *outcome = answer);
+        blame
     }
 
     pub(super) fn in_order(
@@ -229,6 +274,9 @@ impl Pipeline {
         for (event, outcome) in events.into_iter().zip(outcomes) {
             self.window = self.window.saturating_sub(event.weight());
             let line = self.line_of(&event);
+            // The driver has answered it without knowing that an earlier event would fail, and perhaps hold the key.
+            let is_premature = self.screened.contains(event.seq) && failed.contains(&line);
+            let outcome = if is_premature { Outcome::Deferred } else { outcome };
             let front = self.is_front(&line, event.seq);
             let delivered = front && outcome == Outcome::Delivered;
             match outcome {

@@ -91,14 +91,13 @@ impl Congestion {
         let is_overtaken = self.last_quick.0 > delivery.id.0 && self.last_quick.1 >= own / 2;
         let took_ms = now.since(delivery.sent_at);
         let is_slow = took_ms >= HUNG_MS;
-        let (mut answered, mut has_failed) = (own, false);
+        let (mut answered, mut has_failed) = (0, false);
         for (event, outcome) in delivery.events.iter().zip(&*outcomes) {
             match outcome {
-                Outcome::Delivered | Outcome::Rejected(_) => continue,
+                Outcome::Delivered | Outcome::Rejected(_) => answered += event.weight(),
                 Outcome::Unavailable(trouble) => has_failed |= can_be_congestion(trouble, is_alone),
                 Outcome::Deferred => {}
             }
-            answered -= event.weight();
         }
         let is_current = delivery.id.0 > self.lowered_at;
         if answered > 0 && is_current {

@@ -16,6 +16,7 @@
 
 mod admit;
 mod answers;
+mod bisection;
 mod blocked;
 mod breaker;
 mod cancel;
@@ -28,6 +29,7 @@ mod plan;
 mod queue;
 mod repair;
 mod scout;
+mod screened;
 mod search;
 mod slots;
 mod suspect;
@@ -49,6 +51,7 @@ pub use distant::ScheduledRows;
 use doubt::Doubt;
 use grouping::Grouping;
 use scout::Scout;
+use screened::Screened;
 use slots::Slot;
 use suspect::{Suspects, is_aside};
 pub use types::{
@@ -66,6 +69,9 @@ pub struct Pipeline {
     config: PipelineConfig,
     /// See [`Pipeline::allow_deferring`].
     may_defer_all: bool,
+    /// See [`Pipeline::bisect_failed_batches`].
+    batch_timeout_ms: Option<i64>,
+    screened: Screened,
     grouping: Grouping,
     /// See [`Pipeline::dispatch_per_event`].
     workers: Option<usize>,
@@ -162,6 +168,8 @@ impl Pipeline {
         let rebuild_until = state.acked_above.as_slice().last().map_or(state.acked, |r| r.1.max(state.acked));
         let mut pipeline = Self {
             may_defer_all: false,
+            batch_timeout_ms: None,
+            screened: Screened::default(),
             grouping: Grouping { ordering: config.ordering, keyed: false },
             workers: None,
             keeps_backlogs: false,
@@ -288,6 +296,12 @@ impl Pipeline {
         std::mem::take(&mut self.left)
     }
 
+    /// The events that were settled as left out since the last call. They count as events for others.
+    #[doc(hidden)]
+    pub fn take_left_out(&mut self) -> Vec<Seq> {
+        std::mem::take(&mut self.screened.left_out)
+    }
+
     /// Whether a hole in the log keeps it from going on, and nothing from before the hole is on its way.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
@@ -343,6 +357,10 @@ impl Pipeline {
     }
 
     fn count_delivered(&mut self, event: &Event, now: Now) {
+        if self.screened.contains(event.seq) {
+            self.screened.left_out.push(event.seq);
+            return self.count(now, |c| c.unrouted += 1);
+        }
         self.count(now, |c| c.delivered += 1);
         self.unsaved.delivered(&event.topic, event.weight());
     }

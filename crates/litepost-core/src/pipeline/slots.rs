@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use super::admit::fate;
+use super::bisection::Bisection;
 use super::congestion::Load;
 use super::grouping::Grouping;
 use super::queue::Queue;
@@ -27,6 +28,7 @@ pub(super) struct Slot {
     /// Most events in a batch after a failure that an event may have caused, in order and out of it. Starts at one and
     /// doubles with each success, so that a bad event takes few others with it.
     limit: [Option<usize>; 2],
+    bisections: [Bisection; 2],
 }
 
 #[derive(Debug)]
@@ -99,6 +101,10 @@ impl Slot {
         }
     }
 
+    pub(super) fn bisection(&mut self, order: DeliveryOrder) -> &mut Bisection {
+        &mut self.bisections[index(order)]
+    }
+
     /// Which of the two kinds leaves next.
     pub(super) fn next_order(&self) -> Option<DeliveryOrder> {
         match (!self.queue.is_empty(), !self.due.is_empty()) {
@@ -125,6 +131,7 @@ impl Slot {
         now: Now,
     ) -> Vec<EventRef> {
         let limit = if self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
+        let limit = limit.min(self.bisection(order).limit());
         let (most, bytes_max) = (limit.min(config.batch_events.max(1)), room.min(config.batch_bytes));
         let queue = self.events_mut(order);
         let mut events = Vec::with_capacity(most.min(queue.len_max()));

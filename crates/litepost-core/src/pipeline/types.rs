@@ -243,7 +243,7 @@ pub struct Counters {
     pub expired: i64,
     /// Taken out of the line by an operator.
     pub skipped: i64,
-    /// Not for this destination, not for this lane, or cancelled.
+    /// Not for this destination, not for this lane, left out by `where`, or cancelled.
     pub unrouted: i64,
 }
 

@@ -6,7 +6,7 @@
 use super::Pipeline;
 use super::slots::InFlight;
 use super::types::{BlockedLine, BlockedState, Delivery, DeliveryOrder};
-use crate::{Millis, Now};
+use crate::{Millis, Now, Seq};
 
 /// A line whose calls take this long may be moved out of the window.
 const SLOW_CALL_MS: i64 = 100;
@@ -38,6 +38,15 @@ impl Pipeline {
         let retried = delivery.events.first().filter(|_| delivery.order == DeliveryOrder::OutOfOrder);
         let entry = retried.and_then(|event| self.blocked.get(&self.line_of(event)));
         entry.map_or(0, |entry| entry.row.attempts).saturating_add(1)
+    }
+
+    /// The events of a delivery that have failed before, each with the number of this attempt.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retries_in(&self, delivery: &Delivery) -> Vec<(Seq, u32)> {
+        let retried = delivery.events.iter().filter(|_| delivery.order == DeliveryOrder::OutOfOrder);
+        let rows = retried.filter_map(|event| Some((event.seq, &self.blocked.get(&self.line_of(event))?.row)));
+        rows.filter(|(_, row)| row.attempts > 0).map(|(seq, row)| (seq, row.attempts.saturating_add(1))).collect()
     }
 
     /// The events of a delivery whose outcomes are not known yet.

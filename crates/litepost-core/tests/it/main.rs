@@ -4,6 +4,7 @@
 
 mod ahead;
 mod answers;
+mod bisection;
 mod congestion;
 mod distant;
 mod hint;
@@ -12,6 +13,7 @@ mod model;
 mod outage;
 mod poison;
 mod repair;
+mod screened;
 mod steps;
 mod throttle;
 mod time;

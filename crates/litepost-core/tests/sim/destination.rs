@@ -33,11 +33,13 @@ pub(crate) struct Destination {
     pub(crate) effects: Vec<i64>,
     poison: BTreeMap<i64, Poison>,
     pub(crate) down: bool,
+    /// Whether it has a `where`.
+    filters: bool,
 }
 
 impl Destination {
-    pub(crate) fn new(with_ledger: bool, poison: BTreeMap<i64, Poison>) -> Self {
-        Self { ledger: with_ledger.then(Ledger::default), effects: Vec::new(), poison, down: false }
+    pub(crate) fn new(with_ledger: bool, filters: bool, poison: BTreeMap<i64, Poison>) -> Self {
+        Self { ledger: with_ledger.then(Ledger::default), effects: Vec::new(), poison, down: false, filters }
     }
 
     pub(crate) fn has_ledger(&self) -> bool {
@@ -62,8 +64,27 @@ impl Destination {
         Ok(Some(Applied { in_order: Seq(ledger.watermark), one_by_one, former: Vec::new() }))
     }
 
-    /// One delivery takes effect.
+    pub(crate) fn leaves_out(&self, seq: Seq) -> bool {
+        self.filters && seq.0 % 5 < 2
+    }
+
+    /// One delivery takes effect, without the events that are left out.
     pub(crate) fn deliver(
+        &mut self,
+        order: DeliveryOrder,
+        events: &[EventRef],
+        token: i64,
+        ordering: Ordering,
+        chance: &mut Chance,
+    ) -> Vec<Outcome> {
+        let sent: Vec<_> = events.iter().filter(|event| !self.leaves_out(event.seq)).cloned().collect();
+        let mut outcomes = self.receive(order, &sent, token, ordering, chance).into_iter();
+        let outcome =
+            |event: &EventRef| if self.leaves_out(event.seq) { Outcome::Delivered } else { outcomes.next().unwrap() };
+        events.iter().map(outcome).collect()
+    }
+
+    fn receive(
         &mut self,
         order: DeliveryOrder,
         events: &[EventRef],

@@ -78,7 +78,7 @@ impl World {
             }
             if held(event) {
                 waiting += 1;
-            } else if delivered == 0 && !dead.contains_key(&seq) {
+            } else if delivered == 0 && !dead.contains_key(&seq) && !self.destination.leaves_out(event.seq) {
                 return Err(format!("event {seq} is lost: neither delivered nor a dead letter"));
             }
             // A ledger is asked before an event that was sent is called expired.
@@ -100,6 +100,9 @@ impl World {
                     return Err(format!("{line}: event {seq} overtook event {before}"));
                 }
             }
+        }
+        if usize::try_from(disk.counters.delivered).unwrap_or(0) > times.len() {
+            return Err(format!("{} events have arrived, but the counters are {:?}", times.len(), disk.counters));
         }
         let all = i64::try_from(self.log.len()).unwrap_or(0);
         if disk.counters.total() + waiting != all || disk.lane.acked != Seq(all) {

@@ -98,7 +98,7 @@ impl World {
             log,
             written: 0,
             commits: vec![Disk::default()],
-            destination: Destination::new(with_ledger, poison),
+            destination: Destination::new(with_ledger, seed % 4 == 3, poison),
             relay,
             late: Vec::new(),
             deed: None,
@@ -365,18 +365,21 @@ impl World {
         let token = self.relay.token;
         let mut outcomes =
             self.destination.deliver(delivery.order, &delivery.events, token, ordering, &mut self.chance);
+        let unsent: Vec<_> =
+            delivery.events.iter().map(|e| e.seq).filter(|seq| self.destination.leaves_out(*seq)).collect();
         if outcomes.iter().any(|o| matches!(o, Outcome::Rejected(_))) {
             self.marks.hit("rejected");
         }
         if !self.calm && self.faults && self.chance.percent(5) {
             self.marks.hit("reply lost after the effect");
-            outcomes = vec![unavailable(UnavailableKind::Timeout); delivery.events.len()];
+            let sent = delivery.events.iter().zip(&mut outcomes).filter(|(event, _)| !unsent.contains(&event.seq));
+            sent.for_each(|(_, outcome)| *outcome = unavailable(UnavailableKind::Timeout));
         }
         if self.trace {
             println!("answer {:?} {:?}", delivery.events.iter().map(|e| e.seq.0).collect::<Vec<_>>(), outcomes);
         }
         let chance = &mut self.chance;
-        self.relay.pipeline.outcomes(delivery.id, outcomes, self.now, &mut || chance.unit());
+        self.relay.pipeline.screened_outcomes(delivery.id, outcomes, unsent, self.now, &mut || chance.unit());
         true
     }
 

@@ -1,0 +1,39 @@
+//! The events of a delivery that the driver has answered itself, because of the destination's `where` or `body`.
+//!
+//! They are settled in their key's order like any other. Invariant: they say nothing about the destination or the link, so they neither
+//! close the breaker nor make another event a suspect.
+
+use crate::{EventRef, Outcome, Seq};
+
+/// The positions of such events. One with [`Outcome::Delivered`] was left out.
+#[derive(Debug, Default)]
+pub(super) struct Screened {
+    /// Of the delivery that is being answered, ascending.
+    current: Vec<Seq>,
+    /// Settled as left out, and not yet taken by the driver.
+    pub(super) left_out: Vec<Seq>,
+}
+
+impl Screened {
+    pub(super) fn begin(&mut self, mut seqs: Vec<Seq>) {
+        seqs.sort_unstable();
+        self.current = seqs;
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.current.is_empty()
+    }
+
+    pub(super) fn contains(&self, seq: Seq) -> bool {
+        self.current.binary_search(&seq).is_ok()
+    }
+
+    /// The events that the destination got, with their outcomes.
+    pub(super) fn sent<'a>(
+        &'a self,
+        events: &'a [EventRef],
+        outcomes: &'a mut [Outcome],
+    ) -> impl Iterator<Item = (&'a EventRef, &'a mut Outcome)> {
+        events.iter().zip(outcomes).filter(|(event, _)| !self.contains(event.seq))
+    }
+}
