@@ -233,6 +233,10 @@ impl LaneWrite for Lanes {
         out_of_order::record(&self.db, lease, applied)
     }
 
+    fn record_left_out(&mut self, lease: &Lease, events: &[Seq]) -> Result<(), StoreError> {
+        litepost_store::left_out::record(&self.db, lease, events)
+    }
+
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
         Horizon::read(&self.db, destination, lane)
     }

@@ -183,6 +183,9 @@ pub trait LaneWrite: Send {
     /// Adds transactions to that record, unless the lease is lost. Those of one lane are ascending.
     fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError>;
 
+    /// See [`crate::left_out::record`].
+    fn record_left_out(&mut self, lease: &Lease, events: &[Seq]) -> Result<(), StoreError>;
+
     /// See [`Horizon::read`].
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError>;
 

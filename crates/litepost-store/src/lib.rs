@@ -24,6 +24,7 @@ pub mod horizon;
 pub mod lanes;
 pub mod lease;
 pub mod ledger;
+pub mod left_out;
 pub mod lineage;
 pub mod locate;
 #[doc(hidden)]

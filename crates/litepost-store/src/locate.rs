@@ -132,6 +132,10 @@ pub enum State {
     FastForwarded,
     /// The destination confirmed it, and has lost data since.
     PossiblyLost,
+    /// The destination's `where` left it out.
+    LeftOut,
+    /// It was delivered or left out. The record of which was pruned with the log.
+    Settled,
 }
 
 /// When the range that holds the event was delivered.
@@ -338,6 +342,10 @@ pub(crate) fn passed_state(
     if undelivered == Some(Undelivered::Purged) {
         return Ok(State::Purged);
     }
+    let is_left_out = crate::left_out::contains(snapshot.routes(), &snapshot.state_name(destination)?, seq)?;
+    if is_left_out == Some(true) {
+        return Ok(State::LeftOut);
+    }
     // The configuration decides about a pending event, and the filter of that time about a settled one.
     let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
     let is_taken = event.map_or(Ok(None), |event| has_taken(snapshot.routes(), destination, event))?;
@@ -363,6 +371,7 @@ pub(crate) fn passed_state(
         Some(false) => State::NotForIt,
         _ if undelivered == Some(Undelivered::PossiblyLost) => State::PossiblyLost,
         _ if undelivered.is_some() => State::FastForwarded,
+        _ if is_left_out.is_none() => State::Settled,
         known => State::Delivered { routed: known.is_some(), receipt },
     })
 }

@@ -273,6 +273,8 @@ fn words(state: &State) -> String {
             why(error)
         ),
         State::Purged => "became a dead letter, which was purged or belongs to its table's previous destination".into(),
+        State::LeftOut => "left out by the destination's `where`".into(),
+        State::Settled => "settled; whether `where` left it out is no longer recorded".into(),
         State::FastForwarded => "passed by a fast-forward; it may not have been sent".into(),
         State::PossiblyLost => "possibly lost: the destination has lost data since this event was settled".into(),
         State::Delivered { routed, receipt } => {

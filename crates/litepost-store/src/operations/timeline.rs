@@ -65,6 +65,7 @@ fn settled(
         State::Pending { .. } => "waiting",
         State::BeforeStart => "before_start",
         State::NotForIt => "not_for_it",
+        State::LeftOut => "left_out",
         State::PossiblyLost => "possibly_lost",
         State::FastForwarded => "fast_forwarded",
         State::Delivered { receipt, .. } if rules.is_some() && event.is_some() => {

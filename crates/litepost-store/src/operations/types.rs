@@ -129,7 +129,7 @@ pub struct Moment {
 pub struct Journey {
     /// The destination's full name.
     pub destination: String,
-    /// `delivered`, `not_for_it`, `settled` (one of the two), `before_start`, `waiting`, `backoff`, `held`, `scheduled`,
+    /// `delivered`, `not_for_it`, `left_out`, `settled` (one of the three), `before_start`, `waiting`, `backoff`, `held`, `scheduled`,
     /// `releasing`, `behind` (another event of its ordering group comes first), `skipping`, `dead`, `replayed`, `discarded`,
     /// `purged`, `fast_forwarded`, `cancelled` or `elsewhere` (a replay for another destination).
     pub standing: String,

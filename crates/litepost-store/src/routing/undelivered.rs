@@ -103,6 +103,7 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
 
 /// Deletes the records from `first` on, because those events will be read again.
 pub fn clear(store: &dyn RouteState, state_name: &str, first: Seq) -> Result<(), StoreError> {
+    crate::left_out::clear(store, state_name, first)?;
     let later = Undelivered::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
     let end = format!("purged:{state_name};");
     while store.has_settings(&later, &end)? {

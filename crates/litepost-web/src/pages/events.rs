@@ -100,6 +100,7 @@ fn delivery(journeys: &[Journey]) -> Markup {
     for journey in journeys {
         let state = match journey.standing.as_str() {
             "not_for_it" | "elsewhere" => continue,
+            "left_out" => ("", "left out by the destination's where"),
             "before_start" => ("", "before start"),
             "settled" => ("", "settled"),
             "backoff" | "releasing" => ("warn", "retrying"),

@@ -188,6 +188,10 @@ impl LaneWrite for LaneStore {
         out_of_order::record(&Routes(&self.connection), lease, applied)
     }
 
+    fn record_left_out(&mut self, lease: &Lease, events: &[Seq]) -> Result<(), StoreError> {
+        litepost_store::left_out::record(&Routes(&self.connection), lease, events)
+    }
+
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
         Horizon::read(&Routes(&self.connection), destination, lane)
     }

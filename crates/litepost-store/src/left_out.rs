@@ -1,0 +1,117 @@
+//! Records the events that a destination's `where` has left out, so that none of them is reported as delivered.
+//!
+//! The record is a bitmap in `litepost_meta`, under the destination's state name. It is split into pages, which are deleted once the log
+//! is pruned past them. Invariant: an event is recorded before it is settled. Neither routing nor delivery reads the record.
+
+use std::collections::BTreeMap;
+
+use litepost_core::Seq;
+
+use crate::StoreError;
+use crate::lanes::Lease;
+use crate::lineage::state_name;
+use crate::routing::RouteState;
+
+/// The positions in one page. Each hexadecimal digit has four, the lowest in its lowest bit.
+const PAGE_POSITIONS: i64 = 2_048;
+
+const DAMAGED: StoreError = StoreError::BadSetting { setting: "the record of left-out events", rule: "hexadecimal" };
+
+struct Bitmap<'a> {
+    store: &'a dyn RouteState,
+    state_name: &'a str,
+}
+
+impl Bitmap<'_> {
+    fn setting(&self, page: i64) -> String {
+        format!("left_out:{}:{page:016}", self.state_name)
+    }
+
+    fn first_page_setting(&self) -> String {
+        format!("left_out_from:{}", self.state_name)
+    }
+
+    /// The first page that is still kept; `None` if no event was ever left out.
+    fn first_page(&self) -> Result<Option<i64>, StoreError> {
+        self.store.setting(&self.first_page_setting())?.map(|text| text.parse().map_err(|_| DAMAGED)).transpose()
+    }
+
+    fn read(&self, page: i64) -> Result<Vec<u32>, StoreError> {
+        let text = self.store.setting(&self.setting(page))?.unwrap_or_default();
+        text.chars().map(|digit| digit.to_digit(16).ok_or(DAMAGED)).collect()
+    }
+
+    fn write(&self, page: i64, digits: &[u32]) -> Result<(), StoreError> {
+        let text: String = digits.iter().filter_map(|digit| char::from_digit(*digit, 16)).collect();
+        self.store.save_setting(&self.setting(page), &text)
+    }
+
+    fn delete(&self, pages: std::ops::Range<i64>) -> Result<(), StoreError> {
+        let (from, to) = (self.setting(pages.start), self.setting(pages.end));
+        while self.store.has_settings(&from, &to)? {
+            self.store.delete_settings(&from, &to)?;
+        }
+        Ok(())
+    }
+}
+
+fn page_of(seq: Seq) -> i64 {
+    seq.0 / PAGE_POSITIONS
+}
+
+/// The digit of a position within its page, and its bit.
+fn place_of(seq: Seq) -> (usize, u32) {
+    let offset = usize::try_from(seq.0 % PAGE_POSITIONS).unwrap_or(0);
+    (offset / 4, 1 << (offset % 4))
+}
+
+/// Adds events to the record, unless the lease is lost.
+pub fn record(store: &dyn RouteState, lease: &Lease, events: &[Seq]) -> Result<(), StoreError> {
+    let tx = store.begin_write("recording events that were left out")?;
+    let held = (&*lease.destination, lease.lane, lease.token);
+    if !store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
+        return Ok(());
+    }
+    let bitmap = Bitmap { store, state_name: &state_name(store, &lease.destination)? };
+    let first_page = store.oldest_position()?.map_or(0, page_of);
+    if bitmap.first_page()? < Some(first_page) {
+        bitmap.delete(0..first_page)?;
+        store.save_setting(&bitmap.first_page_setting(), &first_page.to_string())?;
+    }
+    let mut pages = BTreeMap::<i64, Vec<_>>::new();
+    for &seq in events {
+        pages.entry(page_of(seq)).or_default().push(place_of(seq));
+    }
+    for (page, places) in pages {
+        let mut digits = bitmap.read(page)?;
+        for (digit, bit) in places {
+            digits.resize(digits.len().max(digit + 1), 0);
+            digits[digit] |= bit;
+        }
+        bitmap.write(page, &digits)?;
+    }
+    tx.commit()
+}
+
+/// Whether the settled event at `seq` was left out; `None` if that is no longer known.
+pub(crate) fn contains(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option<bool>, StoreError> {
+    let (bitmap, (digit, bit)) = (Bitmap { store, state_name }, place_of(seq));
+    let Some(first_page) = bitmap.first_page()? else { return Ok(Some(false)) };
+    let is_set = bitmap.read(page_of(seq))?.get(digit).is_some_and(|digit| digit & bit != 0);
+    Ok((is_set || page_of(seq) >= first_page).then_some(is_set))
+}
+
+/// Deletes the record from `first` on, because those events will be read again.
+pub(crate) fn clear(store: &dyn RouteState, state_name: &str, first: Seq) -> Result<(), StoreError> {
+    let (bitmap, page, (digit, bit)) = (Bitmap { store, state_name }, page_of(first), place_of(first));
+    let mut digits = bitmap.read(page)?;
+    bitmap.delete(page..page_of(Seq(i64::MAX)))?;
+    if first <= Seq(1) {
+        return store.delete_setting(&bitmap.first_page_setting());
+    }
+    digits.truncate(digit + 1);
+    if let Some(last) = digits.get_mut(digit) {
+        *last &= bit - 1;
+    }
+    if digits.is_empty() { Ok(()) } else { bitmap.write(page, &digits) }
+}
