@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::Unavailable;
 
 use crate::sink::{Sink, SinkContext, SinkFactory};
+use crate::transform::Transform;
 
 /// What a relay does with an outbox that was moved, restored or copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +39,10 @@ pub struct ExtraSettings {
     pub code: Arc<[PathBuf]>,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.
     pub receiver: Option<String>,
+    /// A sink's `where` and `body`.
+    pub transform: Option<Arc<dyn Transform>>,
+    /// Whether a delivery is one call of a handler, which limits its own time, and defers a batch that fails.
+    pub calls_with_batches: bool,
     /// The outbox's `on_copy`.
     pub on_copy: OnCopy,
     /// Settings of the whole outbox. Their type belongs to the relay.

@@ -6,6 +6,7 @@
 
 mod adoption;
 mod cancellations;
+mod dispatch;
 mod distant;
 mod draining;
 mod failures;
@@ -418,13 +419,6 @@ impl LaneTask {
         let acked = loaded.acked;
         let mut pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
         pipeline.leave_distant(standing.horizon, standing.has_distant);
-        if self.factory.orders_lanes() {
-            pipeline.allow_deferring();
-        }
-        // A replica reads its own rows, and a handler's timeout is not due to a link.
-        if self.factory.is_long_running() || self.factory.per_event().is_some_and(|calls| calls.limits_time) {
-            pipeline.ignore_congestion();
-        }
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();
         }

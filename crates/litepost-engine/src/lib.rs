@@ -37,6 +37,8 @@ mod share;
 pub mod sink;
 mod slot;
 pub mod trace;
+#[doc(hidden)]
+pub mod transform;
 mod writer;
 
 pub use coverage::Coverage;

@@ -50,7 +50,7 @@ pub(crate) struct Meter {
 /// A delivery under way.
 pub(crate) struct Underway {
     began: Instant,
-    created: Vec<Millis>,
+    pub(crate) created: Vec<Millis>,
     /// Its last event, when the row can be known again by its id.
     pub(crate) witness: Option<Witness>,
 }
@@ -87,6 +87,9 @@ impl Meter {
 
     /// Its outcomes are known, at `now` by the wall clock that producers write.
     pub(crate) fn answered(&self, underway: &Underway, outcomes: &[Outcome], mono: Instant, now: Millis) {
+        if outcomes.is_empty() {
+            return;
+        }
         self.duration.record(mono.duration_since(underway.began).as_secs_f64());
         let mut counts = [0u64; 4];
         let mut same = (Millis(0), 0usize);

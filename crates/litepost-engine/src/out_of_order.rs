@@ -4,16 +4,24 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
 pub use litepost_store::out_of_order::{Applied, Record, Stamp};
 use litepost_store::{LaneWrite, StoreError};
 
 use crate::sink::SinkContext;
 
-/// The transactions of a lane that are committed and not recorded yet.
+/// What the outbox must record before a lane's next settlement.
 #[derive(Clone, Debug, Default)]
-pub struct Unrecorded(Arc<Mutex<Vec<Applied>>>);
+pub struct Unrecorded(Arc<Mutex<Pending>>);
+
+#[derive(Clone, Debug, Default)]
+struct Pending {
+    /// Committed transactions.
+    applied: Vec<Applied>,
+    /// See [`litepost_store::left_out`].
+    left_out: Vec<Seq>,
+}
 
 impl Unrecorded {
     /// Those of the lane that `context` belongs to.
@@ -24,20 +32,28 @@ impl Unrecorded {
 
     /// Adds a transaction, which is recorded with the lane's next settlement.
     pub fn push(&self, applied: Applied) {
-        self.lock().push(applied);
+        self.lock().applied.push(applied);
+    }
+
+    pub(crate) fn add_left_out(&self, events: Vec<Seq>) {
+        self.lock().left_out.extend(events);
     }
 
     /// Writes them to the outbox. Only the writer's thread calls this.
     pub(crate) fn record(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
-        let applied = self.lock().clone();
+        let Pending { applied, left_out } = self.lock().clone();
         if !applied.is_empty() {
             store.record_out_of_order(lease, &applied)?;
-            self.lock().drain(..applied.len());
+            self.lock().applied.drain(..applied.len());
+        }
+        if !left_out.is_empty() {
+            store.record_left_out(lease, &left_out)?;
+            self.lock().left_out.drain(..left_out.len());
         }
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Applied>> {
+    fn lock(&self) -> MutexGuard<'_, Pending> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -70,7 +86,7 @@ pub(crate) async fn catch_up(
     if applied.is_empty() {
         return Ok(record.due_stamp());
     }
-    context.log.unrecorded.lock().extend(applied);
+    context.log.unrecorded.lock().applied.extend(applied);
     read(context).await.map(|record| record.due_stamp())
 }
 

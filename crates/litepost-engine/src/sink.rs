@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
+use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Rejection, Seq, SeqRanges, Unavailable};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::lineage::Lineage;
 
@@ -82,6 +82,10 @@ pub trait Sink: Send {
         Box::pin(async {})
     }
 
+    /// Called before each delivery to a handler that takes batches, with the attempt numbers of the events that have failed before.
+    #[doc(hidden)]
+    fn note_retries(&mut self, _attempts: &[(Seq, u32)]) {}
+
     /// Called before the sink is dropped on a graceful stop: flush, say good-bye. The default does nothing.
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
@@ -97,6 +101,18 @@ pub struct PerEvent {
     pub parallel: usize,
     /// Whether the sink ends a call that exceeds the deadline. The relay then sets none.
     pub limits_time: bool,
+}
+
+/// A request or a message, for people to read.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Preview {
+    /// Where it goes, if that can depend on the event: a method and a URL, or a broker's topic.
+    pub target: Option<String>,
+    /// Names and values.
+    pub headers: Vec<(String, String)>,
+    /// Before compression.
+    pub body: Vec<u8>,
 }
 
 /// Makes sinks: one per lane and slot, again after each that failed. Holds the destination's settings and whatever
@@ -145,6 +161,19 @@ pub trait SinkFactory: Send + Sync {
     #[doc(hidden)]
     fn extra_settings(&self) -> ExtraSettings {
         self.wrapped_factory().map(|inner| inner.extra_settings()).unwrap_or_default()
+    }
+
+    /// Whether the event's payload is sent at all.
+    #[doc(hidden)]
+    fn sends_payload(&self, event: &Event) -> bool {
+        self.wrapped_factory().is_none_or(|inner| inner.sends_payload(event))
+    }
+
+    /// What the destination would get for an event of the outbox `origin`. Connects nowhere and writes nothing.
+    #[doc(hidden)]
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        let payload = || Ok(Preview { body: event.payload.bytes().to_vec(), ..Preview::default() });
+        self.wrapped_factory().map_or_else(payload, |inner| inner.preview(event, origin))
     }
 
     /// Whether a single process can have the destination. Another one is told so with [`UnavailableKind::Fenced`], and leaves its

@@ -39,9 +39,11 @@ pub(crate) struct Answer {
     pub(crate) reached: Option<Seq>,
 }
 
-/// A delivery to a destination that answers per event.
+/// A delivery to a destination that answers per event, or to a handler that takes batches.
 pub(crate) struct Call {
     pub(crate) attempt: u32,
+    /// See [`Sink::note_retries`].
+    pub(crate) retries: Vec<(Seq, u32)>,
     pub(crate) limits_time: bool,
     pub(crate) stopping: CancellationToken,
 }
@@ -180,7 +182,8 @@ async fn attempt(
     let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
     let is_new = connection.is_none();
     let is_withdrawn = || call.is_some_and(|call| call.is_withdrawn(&events));
-    let withdrawn = |connection| Answer { slot, connection, id, outcomes: vec![Outcome::Deferred], reached: None };
+    let withdrawn =
+        |connection| Answer { slot, connection, id, outcomes: vec![Outcome::Deferred; events.len()], reached: None };
     if is_withdrawn() {
         return withdrawn(connection);
     }
@@ -191,6 +194,7 @@ async fn attempt(
         }
     };
     if let Some(call) = call {
+        sink.note_retries(&call.retries);
         call.stopping.run_until_cancelled(sink.prepare_call(call.attempt)).await;
     }
     if is_withdrawn() {

@@ -16,6 +16,7 @@ use litepost_store::lanes::{Lease, Settled};
 use tokio_util::sync::CancellationToken;
 
 use super::cancellations::{self, Fetched, Poller};
+use super::dispatch::{self, Calls, Dispatch};
 use super::draining::Outages;
 use super::failures::FailureLog;
 use super::notices::Notices;
@@ -26,8 +27,9 @@ use crate::meter::{Meter, Underway};
 use crate::pace::{self, Looked};
 use crate::reader::{Identity, ReadError};
 use crate::report::Drained;
-use crate::sink::{PerEvent, SinkContext};
+use crate::sink::SinkContext;
 use crate::slot::{self, Answer, Call, Connection, Opened};
+use crate::transform::{Screen, Screened};
 use crate::writer::WriteError;
 use crate::{clock, rng};
 
@@ -51,14 +53,15 @@ pub(crate) struct LeaseSession<'a> {
     slots: Vec<Connection>,
     /// Of each slot, as last used.
     contexts: Vec<Option<Arc<SinkContext>>>,
-    per_event: Option<PerEvent>,
+    calls: Option<Calls>,
+    screen: Option<Screen>,
     reading: Option<Reading>,
     looked: Option<Looked>,
     fetching: Option<Fetching>,
     cancellations: Poller,
     settling: Option<Settling>,
     opening: Option<BoxFuture<'static, (Opened, Result<Seq, ReadError>)>>,
-    deliveries: FuturesUnordered<BoxFuture<'static, Answer>>,
+    deliveries: FuturesUnordered<BoxFuture<'static, (Answer, Screened)>>,
     underway: HashMap<DeliveryId, Underway>,
     /// The last event of the delivery that was answered last, since the last settlement.
     witness: Option<Witness>,
@@ -92,11 +95,7 @@ impl<'a> LeaseSession<'a> {
         taken: Millis,
         notices: &'a mut Notices,
     ) -> Self {
-        let (per_event, mut slots) = (task.factory.per_event(), task.config.concurrency.max(1));
-        if let Some(PerEvent { parallel, .. }) = per_event {
-            slots *= parallel.min(task.batch_events).max(1);
-            pipeline.dispatch_per_event(slots);
-        }
+        let (slots, calls) = dispatch::configure(task, &mut pipeline);
         Self {
             task,
             lease,
@@ -108,7 +107,8 @@ impl<'a> LeaseSession<'a> {
             fresh: true,
             slots: (0..slots).map(|_| None).collect(),
             contexts: vec![None; slots],
-            per_event,
+            calls,
+            screen: task.factory.extra_settings().transform.map(|transform| Screen::new(transform, &task.config)),
             reading: None,
             looked: None,
             fetching: None,
@@ -232,6 +232,7 @@ impl<'a> LeaseSession<'a> {
     fn settle(&mut self, settlement: Settlement) {
         let (id, reader) = (settlement.id.unwrap_or(SettlementId(0)), self.task.reader.of(&self.identity));
         let (lease, unrecorded) = (self.lease.clone(), self.standing.unrecorded.clone());
+        unrecorded.add_left_out(self.pipeline.take_left_out());
         let settled = self.failures.settle(self.task.writer.clone(), reader, lease, unrecorded, settlement);
         self.settling = Some(settled.map(move |settled| (id, settled)).boxed());
     }
@@ -244,28 +245,18 @@ impl<'a> LeaseSession<'a> {
         let connection = self.slots.get_mut(delivery.slot).and_then(Option::take);
         let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
         let factory = Arc::clone(&self.task.factory);
-        let (mut context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
+        let (context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
         let outbox = (connection.is_none() && slot::asks_what_is_settled(&*factory))
             .then(|| Box::new((self.task.writer.clone(), self.task.reader.of(&self.identity))));
-        let rate = self.task.shared.rate.clone();
-        let call = self.per_event.map(|PerEvent { limits_time, .. }| Call {
+        let call = self.calls.map(|Calls { limits_time }| Call {
             attempt: self.pipeline.attempt_of(&delivery),
+            retries: self.pipeline.retries_in(&delivery),
             limits_time,
             stopping: self.stopping.clone(),
         });
-        // Rare steps are boxed, which keeps the future of each event small.
-        let deliver = async move {
-            match (rate, &call) {
-                (Some(rate), Some(call)) => _ = call.stopping.run_until_cancelled(rate.pass(1)).boxed().await,
-                (Some(rate), None) => rate.pass(delivery.events.len()).boxed().await,
-                (None, _) => {}
-            }
-            if let Some((writer, reader)) = outbox.as_deref() {
-                slot::look_up_settled(Arc::make_mut(&mut context), writer, reader).boxed().await;
-            }
-            slot::deliver(connection, &*factory, &context, delivery, deadline, call.as_ref()).await
-        };
-        self.deliveries.push(deliver.boxed());
+        let (screen, rate) = (self.screen.clone(), self.task.shared.rate.clone());
+        let dispatch = Dispatch { connection, factory, context, deadline, outbox, screen, rate, call };
+        self.deliveries.push(dispatch.run(delivery).boxed());
     }
 
     fn context_of(&mut self, slot: usize) -> Arc<SinkContext> {
@@ -364,8 +355,10 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
-    fn answered(&mut self, answer: Answer) {
-        if let Some(underway) = self.underway.remove(&answer.id) {
+    fn answered(&mut self, (answer, screened): (Answer, Screened)) {
+        let was_sent = !answer.outcomes.is_empty() || self.screen.is_none();
+        if let Some(mut underway) = self.underway.remove(&answer.id) {
+            screened.keep_sent(&mut underway.created);
             self.task.meter.answered(&underway, &answer.outcomes, clock::instant(), clock::wall());
             self.witness = underway.witness.or(self.witness.take());
         }
@@ -378,13 +371,18 @@ impl<'a> LeaseSession<'a> {
             _ => None,
         });
         self.note_fence(troubles);
-        self.notices.answered(&answer.outcomes, || self.pipeline.in_flight_events(answer.id));
-        self.pipeline.outcomes(answer.id, answer.outcomes, clock::now(), &mut rng::chance);
+        let (outcomes, unsent) = screened.merge(answer.outcomes);
+        if was_sent {
+            self.notices.answered(&outcomes, || self.pipeline.in_flight_events(answer.id));
+        }
+        self.pipeline.screened_outcomes(answer.id, outcomes, unsent, clock::now(), &mut rng::chance);
         for error_code in self.pipeline.take_repairs() {
             // Cannot fail: this lane is a receiver, too.
             let _ = self.task.shared.repairs.send((self.task.lane.index, error_code));
         }
-        self.outages.count(self.pipeline.health());
+        if was_sent {
+            self.outages.count(self.pipeline.health());
+        }
     }
 
     fn opened(&mut self, opened: Opened, head: Seq) {
@@ -427,8 +425,7 @@ impl<'a> LeaseSession<'a> {
     /// Whether deliveries may go on until a late renewal is answered. In a local file it is late because of the write lock, which
     /// a standby needs too. If it was not even requested, this process was frozen, and must not send the rest of a batch.
     fn may_wait_for_renewal(&self) -> bool {
-        self.task.outbox.is_local()
-            && (self.renewal.is_requested() || self.underway.is_empty() || self.per_event.is_some())
+        self.task.outbox.is_local() && (self.renewal.is_requested() || self.underway.is_empty() || self.calls.is_some())
     }
 
     /// Ends the session with an error, after the deliveries in flight.
@@ -487,7 +484,7 @@ impl<'a> LeaseSession<'a> {
 
     pub(crate) async fn close(&mut self) {
         self.failures.summarise();
-        if self.per_event.is_some() && !self.underway.is_empty() {
+        if self.calls.is_some() && !self.underway.is_empty() {
             let (destination, calls) = (&self.task.destination, self.underway.len());
             tracing::warn!(%destination, calls, "aborting calls, because the lane is no longer held; they will be repeated");
         }

@@ -1,0 +1,83 @@
+//! How a lane's deliveries reach its destination: through the sink's expressions, the rate limit, and then the connection.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use litepost_core::Pipeline;
+use litepost_core::pipeline::Delivery;
+
+use super::LaneTask;
+use crate::rate::RateLimit;
+use crate::reader::ReaderHandle;
+use crate::sink::{PerEvent, SinkContext, SinkFactory};
+use crate::slot::{self, Answer, Call, Connection};
+use crate::transform::{Screen, Screened};
+use crate::writer::WriterHandle;
+
+/// Marks a destination whose deliveries are single calls, which can be withdrawn until they begin.
+#[derive(Clone, Copy)]
+pub(super) struct Calls {
+    /// See [`PerEvent::limits_time`].
+    pub(super) limits_time: bool,
+}
+
+/// Tells the pipeline how the destination takes events. Returns the number of connections.
+pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Option<Calls>) {
+    let (mut connections, mut calls) = (task.config.concurrency.max(1), None);
+    if let Some(PerEvent { parallel, limits_time }) = task.factory.per_event() {
+        connections *= parallel.min(task.batch_events).max(1);
+        pipeline.dispatch_per_event(connections);
+        calls = Some(Calls { limits_time });
+    } else if task.factory.extra_settings().calls_with_batches {
+        pipeline.bisect_failed_batches(i64::try_from(task.deadline.as_millis()).unwrap_or(i64::MAX));
+        calls = Some(Calls { limits_time: true });
+    }
+    if task.factory.orders_lanes() {
+        pipeline.allow_deferring();
+    }
+    // A replica reads its own rows, and a handler's timeout is not due to a link.
+    if task.factory.is_long_running() || calls.is_some_and(|calls| calls.limits_time) {
+        pipeline.ignore_congestion();
+    }
+    (connections, calls)
+}
+
+/// Everything that a delivery needs, so that it borrows nothing from its lane.
+pub(super) struct Dispatch {
+    pub(super) connection: Connection,
+    pub(super) factory: Arc<dyn SinkFactory>,
+    pub(super) context: Arc<SinkContext>,
+    pub(super) deadline: Duration,
+    /// Set if a new connection must first learn what is settled.
+    pub(super) outbox: Option<Box<(WriterHandle, ReaderHandle)>>,
+    pub(super) screen: Option<Screen>,
+    pub(super) rate: Option<Arc<RateLimit>>,
+    pub(super) call: Option<Call>,
+}
+
+impl Dispatch {
+    /// The answer has the outcomes of the events that were sent. Rare steps are boxed, which keeps the future of each event small.
+    pub(super) async fn run(mut self, mut delivery: Delivery) -> (Answer, Screened) {
+        let screened = match self.screen {
+            Some(screen) => screen.apply(&mut delivery).await,
+            None => Screened::default(),
+        };
+        let (count, connection, call) = (delivery.events.len(), self.connection, self.call.as_ref());
+        if count == 0 {
+            // A long run of such deliveries must let the lane save its progress and renew its lease.
+            tokio::task::coop::consume_budget().await;
+            let Delivery { slot, id, .. } = delivery;
+            return (Answer { slot, connection, id, outcomes: Vec::new(), reached: None }, screened);
+        }
+        match (self.rate, call) {
+            (Some(rate), Some(call)) => _ = call.stopping.run_until_cancelled(rate.pass(count)).boxed().await,
+            (Some(rate), None) => rate.pass(count).boxed().await,
+            (None, _) => {}
+        }
+        if let Some((writer, reader)) = self.outbox.as_deref() {
+            slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).boxed().await;
+        }
+        (slot::deliver(connection, &*self.factory, &self.context, delivery, self.deadline, call).await, screened)
+    }
+}

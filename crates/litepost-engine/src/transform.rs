@@ -1,0 +1,127 @@
+//! Applies a sink's `where` and `body` to a delivery, before it takes a connection or counts against a rate limit.
+//!
+//! The pipeline keeps the original events. Invariant: no event is sent that must follow a rejected one.
+
+use std::collections::HashSet;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use litepost_core::pipeline::Delivery;
+use litepost_core::{
+    EventRef, Ordering, Outcome, PipelineConfig, Rejection, Seq, Unavailable, UnavailableKind, line_hash,
+};
+
+use crate::clock;
+
+/// Up to this size, a delivery is screened in less time than it takes to hand it to another thread.
+const INLINE_BYTES_MAX: usize = 16 << 10;
+/// The rest of a delivery is deferred after this time.
+const SCREEN_WITHIN: Duration = Duration::from_secs(1);
+
+/// Decides what a destination gets for an event.
+pub trait Transform: Debug + Send + Sync {
+    /// The event to send; `None` if it is left out.
+    fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection>;
+
+    /// Whether even a small event can take long.
+    fn may_block(&self) -> bool;
+}
+
+/// A transform, with the settings of its lane.
+#[derive(Clone)]
+pub(crate) struct Screen {
+    transform: Arc<dyn Transform>,
+    ordering: Ordering,
+    /// A watermark must not pass an event before its rejection is saved, whatever its key.
+    has_watermark: bool,
+    batch_bytes: usize,
+}
+
+/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out.
+struct Withheld {
+    index: usize,
+    seq: Seq,
+    outcome: Outcome,
+}
+
+/// The events that were taken out of a delivery, in its order.
+#[derive(Default)]
+pub(crate) struct Screened(Vec<Withheld>);
+
+impl Screen {
+    pub(crate) fn new(transform: Arc<dyn Transform>, config: &PipelineConfig) -> Self {
+        Self { transform, ordering: config.ordering, has_watermark: config.watermark, batch_bytes: config.batch_bytes }
+    }
+
+    /// Replaces the delivery's events with those to send, which may be none.
+    pub(crate) async fn apply(self, delivery: &mut Delivery) -> Screened {
+        let is_small = delivery.events.iter().map(|event| event.weight()).sum::<usize>() <= INLINE_BYTES_MAX;
+        let (sent, screened) = if is_small && !self.transform.may_block() {
+            self.split(&delivery.events)
+        } else {
+            let events = delivery.events.clone();
+            tokio::task::spawn_blocking(move || self.split(&events)).await.unwrap_or_else(|_| {
+                let trouble = Unavailable::new(UnavailableKind::Server, "evaluating `where` or `body` was aborted");
+                (Vec::new(), Screened::all(&delivery.events, &Outcome::Unavailable(trouble.unsent())))
+            })
+        };
+        (delivery.events, delivery.upcoming) = (sent, Arc::default());
+        screened
+    }
+
+    fn split(&self, events: &[EventRef]) -> (Vec<EventRef>, Screened) {
+        let (mut sent, mut withheld, mut stopped) = (Vec::with_capacity(events.len()), Vec::new(), HashSet::new());
+        let (until, mut bytes) = (clock::instant() + SCREEN_WITHIN, 0);
+        for (index, event) in events.iter().enumerate() {
+            let group = || if self.has_watermark { 0 } else { line_hash(event, self.ordering) };
+            let waits =
+                index > 0 && (bytes >= self.batch_bytes || clock::instant() >= until || stopped.contains(&group()));
+            let mut outcome = match (!waits).then(|| self.transform.apply(event)) {
+                None => Outcome::Deferred,
+                Some(Ok(None)) => Outcome::Delivered,
+                Some(Ok(Some(event))) => {
+                    bytes += event.weight();
+                    sent.push(event);
+                    continue;
+                }
+                Some(Err(rejection)) => {
+                    stopped.insert(group());
+                    Outcome::Rejected(rejection)
+                }
+            };
+            outcome.shorten();
+            withheld.push(Withheld { index, seq: event.seq, outcome });
+        }
+        (sent, Screened(withheld))
+    }
+}
+
+impl Screened {
+    fn all(events: &[EventRef], outcome: &Outcome) -> Self {
+        let withhold =
+            |(index, event): (usize, &EventRef)| Withheld { index, seq: event.seq, outcome: outcome.clone() };
+        Self(events.iter().enumerate().map(withhold).collect())
+    }
+
+    /// Of items that belong to the whole delivery, keeps those of the events that were sent.
+    pub(crate) fn keep_sent<T>(&self, items: &mut Vec<T>) {
+        let (mut withheld, mut indexes) = (self.0.iter().peekable(), 0..);
+        items.retain(|_| indexes.next().is_some_and(|index| withheld.next_if(|event| event.index == index).is_none()));
+    }
+
+    /// The outcomes of the whole delivery, and the positions of the events that were not sent.
+    pub(crate) fn merge(self, of_sent: Vec<Outcome>) -> (Vec<Outcome>, Vec<Seq>) {
+        if self.0.is_empty() {
+            return (of_sent, Vec::new());
+        }
+        let (mut all, mut unsent, mut of_sent) = (Vec::new(), Vec::new(), of_sent.into_iter());
+        for Withheld { index, seq, outcome } in self.0 {
+            all.extend(of_sent.by_ref().take(index - all.len()));
+            all.push(outcome);
+            unsent.push(seq);
+        }
+        all.extend(of_sent);
+        (all, unsent)
+    }
+}
