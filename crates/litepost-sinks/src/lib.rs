@@ -8,6 +8,8 @@
 )]
 
 mod brokers;
+#[doc(hidden)]
+pub mod expression;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;

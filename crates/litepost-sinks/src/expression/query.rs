@@ -1,0 +1,102 @@
+//! Turns an expression into a query over one row of bound values.
+//!
+//! Invariant: the text is a single scalar expression, and an event's values are never part of any SQL text.
+
+use litepost_core::{Event, Payload};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::dialect::lexer::{Kind, Token, lex};
+use rusqlite::types::ValueRef;
+
+use super::sandbox::Sandbox;
+
+/// A column of `litepost_outbox`.
+struct Column {
+    name: &'static str,
+    /// A parameter has no affinity, so without a cast `key = 7` would differ from the same test on the table.
+    parameter: &'static str,
+    value: fn(&Event) -> ValueRef<'_>,
+}
+
+const TEXT: &str = "CAST(? AS TEXT)";
+const INTEGER: &str = "CAST(? AS INTEGER)";
+
+fn integer(value: Option<i64>) -> ValueRef<'static> {
+    value.map_or(ValueRef::Null, ValueRef::Integer)
+}
+
+fn payload(event: &Event) -> ValueRef<'_> {
+    match &event.payload {
+        Payload::Text(bytes) => ValueRef::Text(bytes),
+        Payload::Blob(bytes) => ValueRef::Blob(bytes),
+    }
+}
+
+static COLUMNS: [Column; 12] = [
+    Column { name: "seq", parameter: INTEGER, value: |event| ValueRef::Integer(event.seq.0) },
+    Column { name: "id", parameter: TEXT, value: |event| (&*event.id).into() },
+    Column { name: "topic", parameter: TEXT, value: |event| (&*event.topic).into() },
+    Column { name: "key", parameter: TEXT, value: |event| event.key.as_deref().into() },
+    Column { name: "type", parameter: TEXT, value: |event| (&*event.kind).into() },
+    Column { name: "payload", parameter: "?", value: payload },
+    Column { name: "headers", parameter: TEXT, value: |event| event.headers.as_deref().into() },
+    Column { name: "version", parameter: INTEGER, value: |event| integer(event.version) },
+    Column { name: "source", parameter: TEXT, value: |event| event.source.as_deref().into() },
+    Column { name: "created_at", parameter: INTEGER, value: |event| ValueRef::Integer(event.created_at.0) },
+    Column { name: "deliver_after", parameter: INTEGER, value: |event| integer(event.deliver_after.map(|at| at.0)) },
+    Column { name: "expires_at", parameter: INTEGER, value: |event| integer(event.expires_at.map(|at| at.0)) },
+];
+
+/// A valid SQLite expression over an event's columns. It may contain a secret.
+pub struct Query {
+    pub(super) sql: String,
+    /// Only the columns that the expression may name are bound.
+    columns: Vec<&'static Column>,
+    /// Only a subquery can loop.
+    pub(super) has_subquery: bool,
+}
+
+impl Query {
+    /// Compiles `expression`. The error may quote parts of it.
+    pub fn new(expression: &str) -> Result<Self, String> {
+        let tokens = lex(expression, Dialect::Sqlite).map_err(|error| error.to_string())?;
+        require_one_expression(&tokens)?;
+        let lower = expression.to_ascii_lowercase();
+        let columns: Vec<_> = COLUMNS.iter().filter(|column| lower.contains(column.name)).collect();
+        let row: Vec<_> = columns.iter().map(|column| format!("{} AS {}", column.parameter, column.name)).collect();
+        let from = if row.is_empty() { String::new() } else { format!("FROM (SELECT {}) AS event", row.join(", ")) };
+        // Unlike a result column, a condition cannot be an aggregate. The line break ends a comment.
+        Sandbox::open()?.compile(&format!("SELECT 1 {from} WHERE ({expression}\n)"))?;
+        let has_subquery = tokens.iter().any(|token| token.is("select"));
+        Ok(Self { sql: format!("SELECT ({expression}\n) {from}"), columns, has_subquery })
+    }
+
+    /// The names that an expression can use.
+    #[must_use]
+    pub fn column_names() -> Vec<&'static str> {
+        COLUMNS.iter().map(|column| column.name).collect()
+    }
+
+    pub(super) fn values<'a>(&'a self, event: &'a Event) -> impl Iterator<Item = ValueRef<'a>> {
+        self.columns.iter().map(move |column| (column.value)(event))
+    }
+}
+
+fn require_one_expression(tokens: &[Token<'_>]) -> Result<(), String> {
+    let mut depth = 0_usize;
+    for Token { kind, text } in tokens {
+        match (kind, *text) {
+            // SQLite would take "id" for the column, and "total" for a string.
+            _ if text.starts_with('"') => {
+                return Err(format!(
+                    "{text} is in double quotes; write strings in single quotes, and columns without quotes"
+                ));
+            }
+            (Kind::Anonymous | Kind::Numbered | Kind::Named, _) => return Err(format!("{text} is a parameter")),
+            (Kind::Semicolon, _) => return Err("an expression cannot contain a semicolon".into()),
+            (Kind::Symbol, "(") => depth += 1,
+            (Kind::Symbol, ")") => depth = depth.checked_sub(1).ok_or("a ) has no matching (")?,
+            _ => {}
+        }
+    }
+    if depth > 0 { Err("a ( is never closed".into()) } else { Ok(()) }
+}
