@@ -33,7 +33,7 @@ pub fn templates(text: &str, key: &str, headers: &str) {
     event.headers = Some(headers.into());
     for rules in [&ESCAPING, &STRICT] {
         let Ok(template) = Template::compile(text, rules) else { continue };
-        if let Ok(name) = template.render(&event) {
+        if let Ok(name) = template.render(&event.clone().into()) {
             let fits = !name.is_empty() && name.len() <= rules.bytes_max && (rules.check)(&name).is_ok();
             assert!(fits, "{name:?} breaks the rules of a {}", rules.what);
         }

@@ -47,17 +47,18 @@ its own batch compression instead.
 
 ## Templates
 
-Topics, subjects, routing keys, streams and the values of `headers` are templates. Their syntax is checked when the
-configuration is loaded.
+Topics, subjects, routing keys, streams, a webhook's path and query, and the values of `headers` are templates. Their
+syntax is checked when the configuration is loaded.
 
 | Placeholder | Replaced with |
 |---|---|
 | `{topic}` `{key}` `{type}` `{id}` `{seq}` `{source}` `{version}` | The event's column of that name |
 | `{header.NAME}` | The event's header NAME |
-| `{key\\|none}` | The column, or `none` if it is absent or empty |
+| `{payload.a.b}` | A field of the JSON payload, before `body` and encryption. A number selects an array's element |
+| `{key\\|none}` | The value, or `none` if it is absent or empty |
 | `{{` `}}` | A literal brace |
 
-If a value is missing, or invalid for the destination, the event is dead-lettered with the code `template`. NATS and
+If a value is missing, or invalid for the destination, the event is dead-lettered with the code `template`. URLs, NATS and
 MQTT escape their special characters in values as `%XX`.
 
 ## Order and redelivery

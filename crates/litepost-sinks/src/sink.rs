@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 pub use litepost_connect::settings::{SinkConfigError, SinkSettings};
+#[doc(hidden)]
+pub use litepost_engine::sink::Preview;
 pub use litepost_engine::sink::{Batch, LedgerOf, LedgerRow, LogPeek, Sink, SinkContext, SinkFactory};
 
 /// What a sink type tells about itself: one entry in the registry, from which configuration, `litepost sinks`, docs

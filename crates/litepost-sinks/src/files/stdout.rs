@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
-use litepost_core::{Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "stdout",
@@ -44,6 +44,10 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        Ok(encode::preview(event, self.format, origin))
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         let sink = Stdout { format: self.format, origin: Arc::clone(&context.origin) };
         Box::pin(async { Ok(Box::new(sink) as Box<dyn Sink>) })

@@ -9,7 +9,7 @@ use litepost_connect::http::{from_now_ms, retry_after};
 use litepost_connect::mask;
 use litepost_core::{Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 use reqwest::header::{DATE, RETRY_AFTER};
-use reqwest::{Response, StatusCode};
+use reqwest::{Method, Response, StatusCode};
 
 use super::Endpoint;
 use super::addresses::Refused;
@@ -27,9 +27,10 @@ const GONE_PAUSE_MS: i64 = 3_600_000;
 const SKEW_MAX_MS: i64 = 290_000;
 
 /// Sorts a response.
-pub(super) async fn outcome(endpoint: &Endpoint, mut response: Response) -> Outcome {
+pub(super) async fn outcome(endpoint: &Endpoint, method: &Method, mut response: Response) -> Outcome {
     let status = response.status();
-    if status.is_success() {
+    let is_deleted = method == Method::DELETE && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
+    if status.is_success() || is_deleted {
         read(&mut response, DRAIN_MAX).await;
         return Outcome::Delivered;
     }
@@ -41,6 +42,10 @@ pub(super) async fn outcome(endpoint: &Endpoint, mut response: Response) -> Outc
     if let Some(ms) = skew_ms {
         message =
             format!("{message} (its clock differs from this machine's by {} s; synchronise them)", ms.abs() / 1_000);
+    }
+    // Only this event's resource is gone, not the endpoint.
+    if status == StatusCode::GONE && endpoint.url_template.is_some() {
+        return Outcome::Rejected(Rejection { retry_after_ms, ..Rejection::hold(status.as_str(), message) });
     }
     match classify(status, message, retry_after_ms) {
         // Many receivers answer 400 to a signature whose timestamp is out of range.

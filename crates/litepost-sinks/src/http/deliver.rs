@@ -11,6 +11,7 @@ use litepost_core::{Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 use reqwest::Client;
 
 use super::limit::{Limiter, Pass, TooLate};
+use super::method::has_body;
 use super::request::{self, Parts};
 use super::{Endpoint, SharedClient, answer};
 use crate::clock;
@@ -79,20 +80,14 @@ impl HttpSink {
     /// All events in one request.
     async fn whole(&self, batch: &Batch, until: Instant) -> Result<Outcome, Outcome> {
         let pass = self.pass(until, true).await?;
-        let events: Vec<_> = batch.events.iter().map(|event| &**event).collect();
-        let parts = request::batch(&self.endpoint, &self.mapping, &events).map_err(Outcome::Rejected)?;
+        let parts = request::batch(&self.endpoint, &self.mapping, &batch.events).map_err(Outcome::Rejected)?;
         Ok(self.send(parts, pass, true).await)
     }
 
     /// One event in one request: the future sends it.
     async fn begin(&self, batch: &Batch, at: usize, until: Instant) -> Result<impl Future<Output = Outcome>, Outcome> {
         let pass = self.pass(until, at == 0).await?;
-        let event = &*batch.events[at];
-        let parts = match self.endpoint.batch {
-            Some(_) => request::batch(&self.endpoint, &self.mapping, &[event]),
-            None => request::single(&self.endpoint, &self.mapping, event),
-        };
-        let parts = parts.map_err(Outcome::Rejected)?;
+        let parts = request::single(&self.endpoint, &self.mapping, &batch.events[at]).map_err(Outcome::Rejected)?;
         Ok(self.send(parts, pass, batch.events.len() == 1))
     }
 
@@ -129,13 +124,16 @@ impl HttpSink {
 
     /// `alone`: no other answer depends on this one.
     async fn send(&self, parts: Parts, pass: Option<Pass>, alone: bool) -> Outcome {
-        let request = self.client.post(self.endpoint.url.expose().clone()).headers(parts.headers);
+        let request = self.client.request(parts.method.clone(), parts.url).headers(parts.headers);
         // The client sends no length for an empty body, and some servers refuse a POST without one.
-        let request =
-            if parts.body.is_empty() { request.header("content-length", 0) } else { request.body(parts.body) };
+        let request = match (has_body(&parts.method), parts.body.is_empty()) {
+            (false, _) => request,
+            (true, true) => request.header("content-length", 0),
+            (true, false) => request.body(parts.body),
+        };
         let request = request.timeout(if alone { self.timeout_alone } else { self.timeout });
         let outcome = match request.send().await {
-            Ok(response) => answer::outcome(&self.endpoint, response).await,
+            Ok(response) => answer::outcome(&self.endpoint, &parts.method, response).await,
             // Nothing was sent, and no later attempt builds it better.
             Err(e) if e.is_builder() => {
                 Outcome::Rejected(Rejection::never("request", answer::failed(&self.endpoint, e).message))

@@ -1,4 +1,4 @@
-//! `http` and `webhook`: POSTs events to a URL, one a request or a batch in one body.
+//! `http` and `webhook`: sends events to a URL, one a request or a batch in one body.
 //!
 //! Events of one line go one after the other; the relay sends different lines side by side, up to `parallel`. Redirects are not
 //! followed, names that lead inside the own networks are refused, response bodies are read up to a bound, and what is
@@ -9,8 +9,10 @@ mod answer;
 mod deliver;
 mod inspect;
 mod limit;
+mod method;
 mod request;
 mod sign;
+mod url_template;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,7 +24,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
 use litepost_connect::mask::{HIDDEN, Secrets};
 use litepost_connect::{defaults, settings};
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost_core::{Event, EventRef, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use reqwest::header::{HeaderName, HeaderValue};
 use reqwest::{Certificate, Client, ClientBuilder, Url};
@@ -31,12 +33,14 @@ use serde::Deserialize;
 
 use self::deliver::HttpSink;
 use self::limit::{Limiter, Limits};
+use self::method::{MethodSetting, Methods};
 use self::sign::Signer;
+use self::url_template::UrlTemplate;
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
-use crate::shared::message::{Body, HeaderTemplates, Mapping};
+use crate::shared::message::Body;
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "http",
@@ -59,8 +63,11 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(50);
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `http://` or `https://` URL to post to. `user:password@` is sent as basic authentication.
+    /// `http://` or `https://` URL. Its path and query are a template. `user:password@` is sent as basic authentication.
     url: SecretUrl,
+    /// `POST`, `PUT`, `PATCH`, `DELETE` or `GET`, or a table of them by event type, which rejects events of other types.
+    #[serde(default)]
+    method: MethodSetting,
     /// Additional request headers, such as `Authorization`. Values are templates. Constant values are treated as
     /// secrets and never logged.
     #[serde(default)]
@@ -71,9 +78,10 @@ struct Connection {
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     signing_secrets: Vec<SecretString>,
-    /// Body format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
-    #[serde(default = "default_format")]
-    format: Body,
+    /// Body format: `raw`, `json`, `cloudevents` or `cloudevents_binary`. If unset, `raw` for a sink with `body`, and
+    /// otherwise `json`.
+    #[serde(default)]
+    format: Option<Body>,
     /// `Content-Type` template for the formats `raw` and `cloudevents_binary`, such as `application/xml`. If unset,
     /// the event's `content-type` header, or else detected from the payload: JSON, text or binary.
     #[serde(default)]
@@ -82,8 +90,8 @@ struct Connection {
     /// `content-encoding`.
     #[serde(default)]
     compression: Option<Compression>,
-    /// Sends each batch in one request, as `array` or `ndjson`. Requires the format `json` or `cloudevents`. If unset,
-    /// one request per event.
+    /// Sends each batch in one request, as `array` or `ndjson`. Requires the format `json` or `cloudevents`, or a sink
+    /// with `body`, and a constant `url` and `method`. If unset, one request per event.
     #[serde(default)]
     batch: Option<BatchForm>,
     /// Allow loopback, private and link-local addresses.
@@ -122,13 +130,12 @@ enum BatchForm {
     Ndjson,
 }
 
-fn default_format() -> Body {
-    Body::Json
-}
-
 /// The checked settings, shared by all connections of the destination.
 struct Endpoint {
+    /// Without any placeholders.
     url: Hidden<Url>,
+    url_template: Option<UrlTemplate>,
+    methods: Methods,
     /// The URL as people may see it.
     shown: String,
     headers: Vec<(HeaderName, Value)>,
@@ -217,7 +224,12 @@ fn error(key: &str, message: impl Into<String>) -> SinkConfigError {
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
-    let url = url(&given)?;
+    let url_template = UrlTemplate::compile(given.url.expose()).map_err(|why| error("url", why))?;
+    let url_with = |value| match &url_template {
+        Some(template) => url(&given, &template.with_every_value(value)),
+        None => url(&given, given.url.expose()),
+    };
+    let (url, pattern) = (url_with("")?, url_with("*")?);
     settings::within([
         ("parallel", given.parallel as u64, None),
         ("host_parallel", given.host_parallel.unwrap_or(1) as u64, None),
@@ -225,21 +237,20 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ("timeout_ms", given.timeout_ms.unwrap_or(1), None),
         ("connect_timeout_ms", given.connect_timeout_ms, None),
     ])?;
-    let payload = matches!(given.format, Body::Raw | Body::CloudeventsBinary);
-    if given.batch.is_some() && payload {
-        return Err(error(
-            "batch",
-            "requires format = \"json\" or \"cloudevents\"; the other formats send one event per request",
-        ));
+    // Set by the configuration if the sink has a `body` expression.
+    let has_body = settings.options.contains_key("body");
+    let format = given.format.unwrap_or(if has_body { Body::Raw } else { Body::Json });
+    let (methods, content_type) = (Methods::new(&given.method)?, content_type(&given, format)?);
+    if given.batch.is_some() {
+        if format == Body::CloudeventsBinary || (format == Body::Raw && !has_body) {
+            let message =
+                "requires format = \"json\" or \"cloudevents\", or a `body` expression whose results are joined";
+            return Err(error("batch", message));
+        }
+        if url_template.is_some() || !methods.allows_batches() {
+            return Err(error("batch", "requires a url without placeholders, and one method: POST, PUT or PATCH"));
+        }
     }
-    if given.content_type.is_some() && !payload {
-        return Err(error(
-            "content_type",
-            "requires format = \"raw\" or \"cloudevents_binary\"; the other formats have a fixed content type",
-        ));
-    }
-    let content_type = given.content_type.as_deref().map(|text| Template::compile(text, &VALUE)).transpose();
-    let content_type = content_type.map_err(|e| error("content_type", e.to_string()))?;
     let (headers, shown) = headers(&given)?;
     let mut secrets = hidden_parts(&url);
     let signing = given.signing_secrets.iter().map(|secret| secret.expose_secret().to_owned());
@@ -250,13 +261,15 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         limiter: Limiter::of(&limits),
         client: SharedClient::default(),
         endpoint: Arc::new(Endpoint {
-            shown: without_secrets(&url),
+            shown: without_secrets(&pattern),
             url: Hidden::new(url),
+            url_template,
+            methods,
             headers,
             signer: Signer::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
             secrets,
             destination: Arc::clone(&settings.destination),
-            body: given.format,
+            body: format,
             content_type,
             batch: given.batch,
             compression: given.compression,
@@ -270,11 +283,23 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }))
 }
 
-fn url(given: &Connection) -> Result<Url, SinkConfigError> {
-    let url = Url::parse(given.url.expose()).map_err(|e| error("url", format!("is not a URL: {e}")))?;
-    if given.url.expose().contains(['{', '}']) {
-        return Err(error("url", "cannot be a template; write a literal brace as %7B or %7D"));
+fn content_type(given: &Connection, format: Body) -> Result<Option<Template>, SinkConfigError> {
+    let Some(text) = &given.content_type else { return Ok(None) };
+    if !matches!(format, Body::Raw | Body::CloudeventsBinary) {
+        return Err(error(
+            "content_type",
+            "requires format = \"raw\" or \"cloudevents_binary\"; the other formats have a fixed content type",
+        ));
     }
+    let template = Template::compile(text, &VALUE).map_err(|e| error("content_type", e.to_string()))?;
+    if given.batch.is_some() && template.constant().is_none() {
+        return Err(error("content_type", "cannot use a template together with `batch`; remove one of them"));
+    }
+    Ok(Some(template))
+}
+
+fn url(given: &Connection, text: &str) -> Result<Url, SinkConfigError> {
+    let url = Url::parse(text).map_err(|e| error("url", format!("is not a URL: {e}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(error("url", format!("must begin with http:// or https://, not {}:", url.scheme())));
     }
@@ -331,8 +356,16 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        request::preview(&self.endpoint, &request::mapping(&self.endpoint, origin), event)
+    }
+
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move { inspect::inspect(&self.endpoint).await.map(|()| Vec::new()) })
+    }
+
+    fn sends_payload(&self, event: &Event) -> bool {
+        self.endpoint.methods.of(event).is_ok_and(method::has_body)
     }
 
     fn per_event(&self) -> Option<PerEvent> {
@@ -348,14 +381,7 @@ impl SinkFactory for Factory {
             // One request must not take the answers of the others with it: beside others it ends before the delivery does.
             let timeout = timeout_alone.min(context.deadline * 3 / 4);
             let client = self.client.get(endpoint)?;
-            let mapping = Mapping {
-                body: endpoint.body,
-                origin: Arc::clone(&context.origin),
-                headers: HeaderTemplates::default(),
-                rules: &request::RULES,
-                // A request's body is compressed when it is whole.
-                compression: None,
-            };
+            let mapping = request::mapping(endpoint, &context.origin);
             let limited = endpoint.limits.parallel.is_some() || endpoint.limits.per_second.is_some();
             Ok(Box::new(HttpSink {
                 endpoint: Arc::clone(endpoint),

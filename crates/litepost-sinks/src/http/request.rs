@@ -3,14 +3,22 @@
 //! Called by the http sink for each request. Invariant: nothing an event holds can add a header, end one early, or
 //! replace one that the configuration or the signature sets; what HTTP cannot carry unchanged is a rejection.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use litepost_core::{Event, Rejection};
-use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use litepost_connect::mask::HIDDEN;
+use litepost_core::{Event, EventRef, Rejection};
+use reqwest::header::{CONTENT_ENCODING, HeaderMap, HeaderName, HeaderValue};
+use reqwest::{Method, Url};
 use sha2::{Digest as _, Sha256};
 
+use super::method::has_body;
 use super::{BatchForm, Endpoint, Value};
 use crate::clock;
-use crate::shared::message::{self, Body, HeaderRules, Mapping};
+use crate::shared::encode;
+use crate::shared::media_type::media_type;
+use crate::shared::message::{self, Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::sink::Preview;
 
 /// The most headers of a request, and their most bytes. Servers allow less by default, and some close the connection
 /// instead of answering 431.
@@ -19,12 +27,15 @@ const HEADER_BYTES_MAX: usize = 1 << 20;
 
 /// What is sent.
 pub(super) struct Parts {
+    pub(super) method: Method,
+    pub(super) url: Url,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
+    uncompressed: Bytes,
 }
 
 /// Headers that belong to the connection, to the configuration or to the body, never to an event.
-pub(super) static RULES: HeaderRules = HeaderRules {
+static RULES: HeaderRules = HeaderRules {
     cloudevents_prefix: "ce-",
     cloudevents_percent: true,
     reserved: &[
@@ -50,9 +61,39 @@ pub(super) static RULES: HeaderRules = HeaderRules {
     value: |_| true,
 };
 
+/// The mapping for the events of one outbox. A request's body is compressed later, when it is whole.
+pub(super) fn mapping(endpoint: &Endpoint, origin: &Arc<str>) -> Mapping {
+    let (origin, headers) = (Arc::clone(origin), HeaderTemplates::default());
+    Mapping { body: endpoint.body, origin, headers, rules: &RULES, compression: None }
+}
+
+/// The request for one event, without anything that would let a reader send it.
+pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<Preview, Rejection> {
+    let Parts { method, mut url, headers, uncompressed, .. } = single(endpoint, mapping, event)?;
+    let shown = |(name, value): (&HeaderName, &HeaderValue)| {
+        let value = if value.is_sensitive() { HIDDEN.into() } else { String::from_utf8_lossy(value.as_bytes()) };
+        (name.to_string(), value.into_owned())
+    };
+    // Neither fails for a URL with a host.
+    let _ = (url.set_username(""), url.set_password(None));
+    let host = url.origin().ascii_serialization();
+    let rest = endpoint.secrets.mask(url.as_str().strip_prefix(&host).unwrap_or_default());
+    let target = Some(format!("{method} {host}{rest}"));
+    Ok(Preview { target, headers: headers.iter().map(shown).collect(), body: uncompressed.into() })
+}
+
 /// The request for one event.
-pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> Result<Parts, Rejection> {
-    let message = mapping.message(event)?;
+pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<Parts, Rejection> {
+    if endpoint.batch.is_some() {
+        return batch(endpoint, mapping, std::slice::from_ref(event));
+    }
+    let has_body = has_body(endpoint.methods.of(event)?);
+    // A URL can carry any key, so the header `litepost-key` is omitted where it cannot.
+    let is_unfit = |key: &str| key.contains(char::is_control) || key.trim_matches(' ') != key;
+    let omits_key =
+        endpoint.url_template.is_some() && endpoint.body == Body::Raw && event.key.as_deref().is_some_and(is_unfit);
+    let keyless = omits_key.then(|| event.replaced_by(Event { key: None, ..Event::clone(event) }));
+    let message = mapping.message(keyless.as_ref().unwrap_or(event))?;
     let count = message.headers.len();
     let bytes: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     if count > HEADERS_MAX || bytes > HEADER_BYTES_MAX {
@@ -69,6 +110,7 @@ pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> R
     // For receivers that deduplicate before they parse.
     set(&mut headers, "idempotency-key", &event.id)?;
     match &endpoint.content_type {
+        _ if !has_body => {}
         Some(template) => set(&mut headers, "content-type", &template.render(event)?)?,
         None => set(&mut headers, "content-type", &message.content_type)?,
     }
@@ -77,12 +119,12 @@ pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> R
             set(&mut headers, name.as_str(), &template.render(event)?)?;
         }
     }
-    finish(endpoint, headers, &event.id, &message.body)
+    finish(endpoint, event, headers, &event.id, if has_body { message.body } else { Bytes::new() })
 }
 
 /// The request for these events together. They stand in the body with all that they have; of the headers, only what
 /// holds for all.
-pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[&Event]) -> Result<Parts, Rejection> {
+pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[EventRef]) -> Result<Parts, Rejection> {
     let lines = endpoint.batch == Some(BatchForm::Ndjson);
     let (open, between, close) = if lines { ("", "\n", "\n") } else { ("[", ",", "]") };
     let mut body = Vec::with_capacity(events.iter().map(|e| e.weight() + 256).sum());
@@ -91,7 +133,10 @@ pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[&Event]) -
         if at > 0 {
             body.extend_from_slice(between.as_bytes());
         }
-        mapping.push_structured(&mut body, event);
+        match endpoint.body {
+            Body::Raw => push_payload(&mut body, event)?,
+            _ => mapping.push_structured(&mut body, event),
+        }
     }
     body.extend_from_slice(close.as_bytes());
     let content_type = match (lines, endpoint.body) {
@@ -100,16 +145,25 @@ pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[&Event]) -
         (false, _) => "application/json",
     };
     let mut headers = HeaderMap::with_capacity(8);
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    let configured = endpoint.content_type.as_ref().and_then(|template| template.constant());
+    set(&mut headers, "content-type", configured.unwrap_or(content_type))?;
     let id = match events {
         [event] => event.id.to_string(),
         _ => batch_id(events),
     };
-    finish(endpoint, headers, &id, &body.into())
+    finish(endpoint, &events[0], headers, &id, body.into())
+}
+
+/// Adds a payload as exactly one JSON value on one line. An encrypted one becomes a string.
+fn push_payload(body: &mut Vec<u8>, event: &Event) -> Result<(), Rejection> {
+    let text = event.payload.as_str().filter(|_| matches!(media_type(event), "application/json" | "application/jose"));
+    let refuse = || Rejection::never("expression", "`batch` joins JSON values, and the result of `body` is not JSON");
+    encode::push_document(body, text.ok_or_else(refuse)?);
+    Ok(())
 }
 
 /// The same events together have the same id each time they are sent.
-fn batch_id(events: &[&Event]) -> String {
+fn batch_id(events: &[EventRef]) -> String {
     const DIGEST_BYTES: usize = 16;
     let mut hash = Sha256::new();
     for event in events {
@@ -119,8 +173,19 @@ fn batch_id(events: &[&Event]) -> String {
     format!("batch_{}", hex::encode(&hash.finalize()[..DIGEST_BYTES]))
 }
 
-/// Compression, the headers of Standard Webhooks, and those that are configured.
-fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, plain: &Bytes) -> Result<Parts, Rejection> {
+/// Compression, the headers of Standard Webhooks, and those that are configured. The method and the URL are those of `event`.
+fn finish(
+    endpoint: &Endpoint,
+    event: &EventRef,
+    mut headers: HeaderMap,
+    id: &str,
+    plain: Bytes,
+) -> Result<Parts, Rejection> {
+    let method = endpoint.methods.of(event)?.clone();
+    let url = match &endpoint.url_template {
+        Some(template) => template.render(event)?,
+        None => endpoint.url.expose().clone(),
+    };
     let (body, coding) = match endpoint.compression {
         Some(compression) => compression.compressed(plain.clone()),
         None => (plain.clone(), None),
@@ -140,7 +205,7 @@ fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, plain: &Bytes) 
         // The official libraries verify text, and many frameworks decompress before the handler runs. A receiver accepts
         // any one matching signature, so it may verify before or after decompressing.
         if coding.is_some() {
-            signatures = format!("{signatures} {}", endpoint.signer.sign(id, timestamp, plain));
+            signatures = format!("{signatures} {}", endpoint.signer.sign(id, timestamp, &plain));
         }
         set(&mut headers, "webhook-signature", &signatures)?;
     }
@@ -149,7 +214,7 @@ fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, plain: &Bytes) 
             headers.insert(name, value.clone());
         }
     }
-    Ok(Parts { headers, body })
+    Ok(Parts { method, url, headers, body, uncompressed: plain })
 }
 
 /// Sets one header, as UTF-8. HTTP takes blanks from the ends of a value, so a value that has them is refused.

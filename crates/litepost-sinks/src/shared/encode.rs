@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::media_type::{declared, is_json, media_type};
+use crate::sink::Preview;
 
 /// Output format of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
@@ -46,6 +47,13 @@ pub(crate) fn push_line(out: &mut Vec<u8>, event: &Event, format: Format, origin
         out.extend_from_slice(b",\"payload_quoted\":true}");
     }
     out.push(b'\n');
+}
+
+/// An event as a file or a program gets it.
+pub(crate) fn preview(event: &Event, format: Format, origin: &str) -> Preview {
+    let mut preview = Preview::default();
+    push_event(&mut preview.body, event, format, origin);
+    preview
 }
 
 fn push_json(out: &mut Vec<u8>, event: &Event) {
@@ -199,7 +207,7 @@ fn push_payload(out: &mut Vec<u8>, event: &Event, name: &str, base64_name: &str)
 }
 
 /// Embeds JSON text as it is, other text as a string.
-fn push_document(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn push_document(out: &mut Vec<u8>, text: &str) {
     match serde_json::from_str::<&RawValue>(text) {
         Ok(raw) => {
             // JSON allows a line break between tokens only, never inside a string: a space says the same.

@@ -21,6 +21,10 @@ macro_rules! forward_sink {
             self.$inner.prepare_call(attempt)
         }
 
+        fn note_retries(&mut self, attempts: &[(litepost_core::Seq, u32)]) {
+            self.$inner.note_retries(attempts);
+        }
+
         fn close(&mut self) -> futures_util::future::BoxFuture<'_, ()> {
             self.$inner.close()
         }

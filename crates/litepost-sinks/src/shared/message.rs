@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use litepost_core::{Event, Rejection};
+use litepost_core::{Event, EventRef, Rejection};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 
@@ -19,7 +19,7 @@ use super::compress::Compression;
 use super::encode::{self, Format};
 use super::media_type::{declared, media_type};
 use super::template::{Otherwise, Rules, Template};
-use crate::sink::SinkConfigError;
+use crate::sink::{Preview, SinkConfigError};
 
 /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
@@ -89,6 +89,15 @@ impl MessageSettings {
     pub(crate) fn mapping(&self, origin: &Arc<str>) -> Mapping {
         let Self { body, rules, compression, .. } = *self;
         Mapping { body, origin: Arc::clone(origin), headers: self.headers.clone(), rules, compression }
+    }
+
+    /// The message for an event, addressed to `target`.
+    pub(crate) fn preview(&self, target: &Template, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        let target = Some(target.render(event)?);
+        let message = Mapping { compression: None, ..self.mapping(origin) }.message(event)?;
+        let headers = message.headers.into_iter().chain([("content-type".into(), message.content_type)]);
+        let headers = headers.map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
+        Ok(Preview { target, headers, body: message.body.into() })
     }
 }
 
@@ -174,7 +183,7 @@ const HEADERS_MAX: usize = 10_000;
 
 impl Mapping {
     /// The message for this event, or why there can be none.
-    pub(crate) fn message<'a>(&self, event: &'a Event) -> Result<Message<'a>, Rejection> {
+    pub(crate) fn message<'a>(&self, event: &'a EventRef) -> Result<Message<'a>, Rejection> {
         let mut headers: Vec<Header<'a>> = Vec::with_capacity(8);
         headers.push(("litepost-id".into(), Cow::Borrowed(&*event.id)));
         headers.push(("litepost-seq".into(), event.seq.to_string().into()));
@@ -232,7 +241,7 @@ impl Mapping {
     fn push_own<'a>(
         &self,
         headers: &mut Vec<Header<'a>>,
-        event: &'a Event,
+        event: &'a EventRef,
         own: Vec<(String, String)>,
     ) -> Result<(), Rejection> {
         for (name, template) in self.headers.0.iter() {

@@ -10,11 +10,13 @@
 //! |---|---|
 //! | `{topic}` `{key}` `{type}` `{id}` `{seq}` `{source}` `{version}` | the event's column of that name |
 //! | `{header.NAME}` | the header NAME of the event |
+//! | `{payload.a.b}` | a field of the event's original JSON payload |
 //! | `{key\|none}` | the column, or `none` when it is absent or empty |
 //! | `{{` `}}` | a brace |
 //! | anything else | itself |
 
-use litepost_core::{Event, Rejection};
+use litepost_core::{Event, EventRef, Rejection};
+use serde_json::value::RawValue;
 
 use super::encode;
 
@@ -66,17 +68,19 @@ enum Field {
     Source,
     Version,
     Header(String),
+    /// Names and array indexes, separated by dots.
+    Payload(String),
 }
 
 /// The names that may stand in braces, for messages.
-const NAMES: &str = "topic, key, type, id, seq, source, version, header.NAME";
+const NAMES: &str = "topic, key, type, id, seq, source, version, header.NAME, payload.FIELD";
 
 /// A mistake in a template.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message} (character {position} of {text:?})")]
 pub(crate) struct TemplateError {
     /// What is wrong and what would be right.
-    message: String,
+    pub(crate) message: String,
     /// Which character, counted from 1.
     position: usize,
     text: String,
@@ -134,7 +138,7 @@ impl Template {
     }
 
     /// The name for this event. A value that is absent, or one that does not fit, is a rejection that no retry changes.
-    pub(crate) fn render(&self, event: &Event) -> Result<String, Rejection> {
+    pub(crate) fn render(&self, event: &EventRef) -> Result<String, Rejection> {
         let mut out = String::with_capacity(64);
         for part in &self.parts {
             match part {
@@ -174,7 +178,7 @@ impl Template {
             return Vec::new();
         }
         let event = |topic: &String| Event::new(litepost_core::Seq(1), "look", topic.as_str(), "");
-        topics.iter().filter_map(|topic| self.render(&event(topic)).ok()).collect()
+        topics.iter().filter_map(|topic| self.render(&event(topic).into()).ok()).collect()
     }
 
     /// Whether the event's value of this name stands in it.
@@ -190,7 +194,7 @@ impl Template {
         })
     }
 
-    fn push(&self, out: &mut String, event: &Event, field: &Field, fallback: Option<&str>) -> Result<(), Rejection> {
+    fn push(&self, out: &mut String, event: &EventRef, field: &Field, fallback: Option<&str>) -> Result<(), Rejection> {
         let (owned, borrowed);
         let value = match field {
             Field::Topic => Some(&*event.topic),
@@ -208,6 +212,10 @@ impl Template {
             }
             Field::Header(name) => {
                 borrowed = encode::header(event, name);
+                borrowed.as_deref()
+            }
+            Field::Payload(path) => {
+                borrowed = payload_field(event.original(), path);
                 borrowed.as_deref()
             }
         };
@@ -246,8 +254,19 @@ impl Field {
             Self::Source => "source".into(),
             Self::Version => "version".into(),
             Self::Header(name) => format!("header.{name}"),
+            Self::Payload(path) => format!("payload.{path}"),
         }
     }
+}
+
+/// A field of a JSON payload, as the text that it would be as a header. Numbers keep their digits.
+fn payload_field(event: &Event, path: &str) -> Option<String> {
+    let whole: &RawValue = serde_json::from_slice(event.payload.bytes()).ok()?;
+    let found = path.split('.').try_fold(whole, |value, name| match litepost_core::headers(value.get()) {
+        Some(mut object) => object.remove(name),
+        None => serde_json::from_str::<Vec<&RawValue>>(value.get()).ok()?.get(name.parse::<usize>().ok()?).copied(),
+    });
+    litepost_core::header_text(found?)
 }
 
 /// What stands between the braces.
@@ -267,8 +286,9 @@ fn value(inside: &str) -> Result<Part, String> {
         "seq" => Field::Seq,
         "source" => Field::Source,
         "version" => Field::Version,
-        _ => match name.strip_prefix("header.") {
-            Some(header) if !header.is_empty() => Field::Header(header.to_owned()),
+        _ => match name.split_once('.') {
+            Some(("header", header)) if !header.is_empty() => Field::Header(header.to_owned()),
+            Some(("payload", path)) if !path.split('.').any(str::is_empty) => Field::Payload(path.to_owned()),
             _ => return Err(format!("unknown placeholder {{{name}}}; use one of: {NAMES}")),
         },
     };
@@ -317,7 +337,7 @@ mod tests {
 
     fn rendered(text: &str) -> Result<String, String> {
         let template = Template::compile(text, &ESCAPING).map_err(|e| e.to_string())?;
-        template.render(&event()).map_err(|r| r.message)
+        template.render(&event().into()).map_err(|r| r.message)
     }
 
     #[test]
@@ -330,6 +350,20 @@ mod tests {
         assert_eq!(ok("{source|none}.{version|0}.{topic|t}"), "none.0.orders");
         assert_eq!(Template::compile("a{{b", &ESCAPING).unwrap().constant(), Some("a{b"));
         assert_eq!(Template::compile("a.{key}", &ESCAPING).unwrap().with_every_value("*"), "a.*");
+    }
+
+    #[test]
+    fn payload_fields_come_from_the_original_payload() {
+        let payload = r#"{"a":{"id":12345678901234567890,"tags":["x y"],"none":null}}"#;
+        let sent =
+            EventRef::from(Event::new(Seq(7), "id", "orders", payload)).replaced_by(event()).replaced_by(event());
+        let render = |text| Template::compile(text, &ESCAPING).unwrap().render(&sent).map_err(|why| why.message);
+        assert_eq!(
+            render("{payload.a.id}.{payload.a.tags.0}.{payload.a.none|-}").unwrap(),
+            "12345678901234567890.x%20y.-"
+        );
+        assert!(render("{payload.a.id.b}").unwrap_err().contains("payload.a.id.b, which is absent"));
+        assert!(rendered("{payload.a.}").unwrap_err().contains("unknown placeholder"));
     }
 
     #[test]
@@ -361,7 +395,7 @@ mod tests {
         assert!(rendered("{header.none}").unwrap_err().contains("header.none"));
         assert!(rendered(&"{id}".repeat(11)).unwrap_err().contains("44 bytes; the limit is 40"));
         let strict = Template::compile("{key}", &STRICT).unwrap();
-        assert!(strict.render(&event()).unwrap_err().message.contains("the event's key contains '.'"));
+        assert!(strict.render(&event().into()).unwrap_err().message.contains("the event's key contains '.'"));
     }
 
     proptest! {
@@ -375,7 +409,7 @@ mod tests {
         fn different_keys_have_different_names_of_the_same_shape(a in "\\PC{1,8}", b in "\\PC{1,8}") {
             static LONG: Rules = Rules { bytes_max: 4_096, ..ESCAPING };
             let template = Template::compile("t.{key}", &LONG).unwrap();
-            let name = |key: &str| template.render(&Event { key: Some(key.into()), ..event() }).unwrap();
+            let name = |key: &str| template.render(&Event { key: Some(key.into()), ..event() }.into()).unwrap();
             prop_assert_eq!(name(&a).matches(['.', ' ', '*', '>']).count(), 1);
             prop_assert_eq!(a == b, name(&a) == name(&b));
         }

@@ -261,7 +261,7 @@ fn settings_that_cannot_work_are_told_at_start() {
         ("headers = { Webhook-Id = \"x\" }", "is set by litepost"),
         ("headers = { A = \"{nothing}\" }", "is not a valid template"),
         ("headers = { A = \"{key}\" }, batch = \"array\"", "cannot use a template together with `batch`"),
-        ("format = \"raw\", batch = \"array\"", "one event per request"),
+        ("format = \"raw\", batch = \"array\"", "or a `body` expression"),
         ("content_type = \"text/plain\"", "requires format"),
         ("host_per_second = 0", "must be at least 1"),
     ] {

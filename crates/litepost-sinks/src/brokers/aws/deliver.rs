@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use aws_types::SdkConfig;
 use futures_util::future::{BoxFuture, join_all};
-use litepost_core::{Ordering, Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 use tokio::sync::OnceCell;
 
 use super::credentials::Chain;
@@ -18,7 +18,7 @@ use super::message::Entry;
 use crate::inspect::Finding;
 use crate::shared::message::Mapping;
 use crate::shared::windows::Windows;
-use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
+use crate::sink::{Batch, Preview, Sink, SinkContext, SinkFactory};
 
 /// What becomes of each entry of a request, in its order.
 pub(super) type Answers = Vec<Result<(), Failure>>;
@@ -66,6 +66,10 @@ impl Factory {
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        self.settings.messages.preview(&self.settings.target, event, origin)
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let client = Arc::clone(self.client().await?);
@@ -144,7 +148,7 @@ impl BatchSink {
     fn requests(&self, batch: &Batch, window: &[usize], lines: &mut Windows) -> Vec<Request> {
         let mut requests: Vec<Request> = Vec::new();
         for &at in window {
-            let event = &*batch.events[at];
+            let event = &batch.events[at];
             let made = self.settings.target.render(event).and_then(|target| {
                 let fifo = keeps_order(&target).then_some(&*self.destination);
                 Ok((Entry::new(&self.mapping, event, fifo, self.ordering)?, target))

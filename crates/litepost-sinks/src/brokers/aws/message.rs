@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use litepost_core::{Event, Ordering, Rejection};
+use litepost_core::{Event, EventRef, Ordering, Rejection};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
@@ -40,7 +40,7 @@ impl Entry {
     /// since another one's copy of the event is no duplicate of this one's.
     pub(super) fn new(
         mapping: &Mapping,
-        event: &Event,
+        event: &EventRef,
         fifo: Option<&str>,
         ordering: Ordering,
     ) -> Result<Self, Rejection> {
@@ -195,7 +195,7 @@ mod tests {
     fn entry_as(body: Body, event: &Event) -> Entry {
         let headers = HeaderTemplates::default();
         let mapping = Mapping { body, origin: "0af3".into(), headers, rules: &HEADERS, compression: None };
-        Entry::new(&mapping, event, Some("shop.q"), Ordering::Key).unwrap()
+        Entry::new(&mapping, &event.clone().into(), Some("shop.q"), Ordering::Key).unwrap()
     }
 
     fn event(payload: Payload, headers: &str) -> Event {

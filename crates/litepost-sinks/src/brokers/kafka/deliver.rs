@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
-use litepost_core::{Event, Line, Ordering, Outcome, Rejection, UnavailableKind};
+use litepost_core::{EventRef, Line, Ordering, Outcome, Rejection, UnavailableKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::FutureRecord;
@@ -117,7 +117,7 @@ impl KafkaSink {
             if !windows.is_open(at) {
                 continue;
             }
-            let event = &*batch.events[at];
+            let event = &batch.events[at];
             let topic = match self.settings.topic.render(event) {
                 Ok(topic) => topic,
                 Err(rejection) => {
@@ -159,7 +159,7 @@ impl KafkaSink {
     }
 
     /// Queues one record; the error is the event's own, or librdkafka's.
-    fn hand_over(&self, event: &Event, topic: &str) -> Result<DeliveryFuture, Result<Rejection, RDKafkaErrorCode>> {
+    fn hand_over(&self, event: &EventRef, topic: &str) -> Result<DeliveryFuture, Result<Rejection, RDKafkaErrorCode>> {
         let message = self.mapping.message(event).map_err(Ok)?;
         let content_type = Header { key: "content-type", value: Some(&*message.content_type) };
         let headers = OwnedHeaders::new_with_capacity(message.headers.len() + 1).insert(content_type);

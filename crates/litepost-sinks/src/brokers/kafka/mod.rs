@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::{defaults, settings};
-use litepost_core::Unavailable;
+use litepost_core::{EventRef, Rejection, Unavailable};
 use rdkafka::ClientConfig;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
@@ -26,7 +26,7 @@ use self::security::Brokers;
 use crate::inspect::Finding;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "kafka",
@@ -295,6 +295,10 @@ fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<()
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        self.settings.messages.preview(&self.settings.topic, event, origin)
+    }
+
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(inspect::look(&self.settings, &context.topics))
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Event, Line, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Line, Outcome, Rejection, Unavailable, UnavailableKind};
 use rumqttc::mqttbytes::v5::{PubAckReason, PubCompReason, PubRecReason, PublishProperties};
 use rumqttc::{PublishNotice, PublishNoticeError, PublishOptions, PublishResult, QoS};
 use tokio::sync::watch;
@@ -78,7 +78,7 @@ impl MqttSink {
         }
     }
 
-    async fn alone(&mut self, event: &Event) -> Outcome {
+    async fn alone(&mut self, event: &EventRef) -> Outcome {
         if let Err(trouble) = self.reconnect_after_refusal().await {
             return Outcome::Unavailable(trouble);
         }
@@ -90,7 +90,7 @@ impl MqttSink {
     }
 
     /// Hands one event to the client.
-    async fn publish(&self, event: &Event) -> Result<PublishNotice, Outcome> {
+    async fn publish(&self, event: &EventRef) -> Result<PublishNotice, Outcome> {
         let message = self.message(event).map_err(Outcome::Rejected)?;
         let qos = if self.settings.exactly_once { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
         let options = PublishOptions::new(qos).retain(self.settings.retain).properties(message.properties);
@@ -100,7 +100,7 @@ impl MqttSink {
         }
     }
 
-    fn message(&self, event: &Event) -> Result<Outgoing, Rejection> {
+    fn message(&self, event: &EventRef) -> Result<Outgoing, Rejection> {
         let topic = self.settings.topic.render(event)?;
         let (properties, body) = if self.settings.version == Version::V3 {
             (PublishProperties::default(), self.mapping.body(event).0)

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::SecretUrl;
 use litepost_connect::{defaults, settings};
-use litepost_core::Unavailable;
+use litepost_core::{EventRef, Rejection, Unavailable};
 use secrecy::SecretString;
 use serde::Deserialize;
 
@@ -28,7 +28,7 @@ use crate::shared::compress::Compression;
 use crate::shared::lines::Width;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "mqtt",
@@ -316,6 +316,15 @@ fn fits_3_1_1(
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        let Settings { messages, topic, version, .. } = &*self.settings;
+        if *version == Version::V3 {
+            let body = messages.mapping(origin).body(event).0.into();
+            return Ok(Preview { target: Some(topic.render(event)?), headers: Vec::new(), body });
+        }
+        messages.preview(topic, event, origin)
+    }
+
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(inspect::look(&self.settings, context))
     }
@@ -367,11 +376,11 @@ mod tests {
         let mut event = litepost_core::Event::new(litepost_core::Seq(1), "i", "t", "");
         event.key = Some("a/b+#$%".into());
         let topic = Template::compile("x/{key}", &TOPIC).unwrap();
-        assert_eq!(topic.render(&event).unwrap(), "x/a%2Fb%2B%23$%25");
+        assert_eq!(topic.render(&event.clone().into()).unwrap(), "x/a%2Fb%2B%23$%25");
         for wrong in ["x/+", "x/#", "$SYS/{key}", "a\u{0}b"] {
             assert!(Template::compile(wrong, &TOPIC).is_err(), "{wrong}");
         }
         event.key = Some("$SYS".into());
-        assert!(Template::compile("{key}", &TOPIC).unwrap().render(&event).is_err());
+        assert!(Template::compile("{key}", &TOPIC).unwrap().render(&event.into()).is_err());
     }
 }

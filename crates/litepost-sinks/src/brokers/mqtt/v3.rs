@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Event, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
 use rumqttc_v4::{
     AsyncClient, ConnectReturnCode, ConnectionError, Event as Incoming, EventLoop, MqttOptions, Packet, PublishNotice,
     PublishOptions, PublishResult, QoS, SessionMode, StateError, TlsConfiguration, Transport,
@@ -107,7 +107,7 @@ fn options(settings: &Settings, context: &SinkContext) -> Result<MqttOptions, Un
 
 impl Mqtt3Sink {
     /// The topic and body of an event, when its packet has at most `most` bytes.
-    fn packet(&self, event: &Event, most: usize) -> Result<(String, bytes::Bytes), Rejection> {
+    fn packet(&self, event: &EventRef, most: usize) -> Result<(String, bytes::Bytes), Rejection> {
         let topic = self.settings.topic.render(event)?;
         let (body, _) = self.mapping.body(event);
         // The topic's length, the topic, the packet identifier and the body follow the fixed header.
@@ -135,7 +135,7 @@ impl Mqtt3Sink {
     }
 
     /// Hands one event to the client.
-    async fn publish(&self, event: &Event) -> Result<PublishNotice, Outcome> {
+    async fn publish(&self, event: &EventRef) -> Result<PublishNotice, Outcome> {
         let (topic, body) = self.packet(event, self.settings.packet_bytes_max).map_err(Outcome::Rejected)?;
         let qos = if self.settings.exactly_once { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
         let options = PublishOptions::new(qos).retain(self.settings.retain);

@@ -11,7 +11,7 @@ use async_nats::jetstream::context::{PublishAckFuture, PublishError, PublishErro
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, ErrorCode};
 use futures_util::future::{BoxFuture, Either, select};
-use litepost_core::{Event, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 
 use super::Settings;
 use super::connection::{self, Connected, unavailable};
@@ -122,12 +122,12 @@ impl Sink for NatsSink {
 
 impl NatsSink {
     /// Hands one event to the client.
-    async fn publish(&self, event: &Event) -> Result<PublishAckFuture, Outcome> {
+    async fn publish(&self, event: &EventRef) -> Result<PublishAckFuture, Outcome> {
         let (subject, message) = self.message(event).map_err(Outcome::Rejected)?;
         self.connected.context.send_publish(subject, message).await.map_err(|e| self.failed(&e))
     }
 
-    fn message_id(&self, event: &Event, subject: &str) -> Result<String, Rejection> {
+    fn message_id(&self, event: &EventRef, subject: &str) -> Result<String, Rejection> {
         // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
         let id = format!("{}@{}", event.id, self.sender);
         let Known::NeedsInterest(interests) = &self.stream else { return Ok(id) };
@@ -137,7 +137,7 @@ impl NatsSink {
         Ok(format!("{id}@{}", interest.ok_or_else(|| Rejection::hold("no_consumer", why))?.mark()))
     }
 
-    fn message(&self, event: &Event) -> Result<(String, PublishMessage), Rejection> {
+    fn message(&self, event: &EventRef) -> Result<(String, PublishMessage), Rejection> {
         let subject = self.settings.subject.render(event)?;
         let message = self.mapping.message(event)?;
         let mut headers = HeaderMap::new();

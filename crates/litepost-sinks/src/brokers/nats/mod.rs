@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::SecretUrl;
 use litepost_connect::uri::decoded;
 use litepost_connect::{defaults, settings};
-use litepost_core::Unavailable;
+use litepost_core::{EventRef, Rejection, Unavailable};
 use secrecy::SecretString;
 use serde::Deserialize;
 
@@ -29,7 +29,7 @@ use crate::shared::compress::Compression;
 use crate::shared::lines::Width;
 use crate::shared::message::{self, Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "nats",
@@ -272,6 +272,10 @@ fn credentials(
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        self.settings.messages.preview(&self.settings.subject, event, origin)
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let mapping = self.settings.messages.mapping(&context.origin);

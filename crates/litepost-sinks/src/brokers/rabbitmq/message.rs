@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use litepost_core::{Event, Rejection};
+use litepost_core::{EventRef, Rejection};
 
 use super::Settings;
 use crate::shared::message::Mapping;
@@ -31,7 +31,7 @@ pub(super) fn outgoing(
     settings: &Settings,
     mapping: &Mapping,
     frame_max: usize,
-    event: &Event,
+    event: &EventRef,
 ) -> Result<Outgoing, Rejection> {
     let exchange = match &settings.exchange {
         Some(template) => template.render(event)?,

@@ -18,14 +18,14 @@ use futures_util::future::BoxFuture;
 use lapin::uri::{AMQPScheme, AMQPUri};
 use litepost_connect::hidden::{Hidden, SecretUrl};
 use litepost_connect::{defaults, settings};
-use litepost_core::Unavailable;
+use litepost_core::{EventRef, Rejection, Unavailable};
 use serde::Deserialize;
 
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "rabbitmq",
@@ -199,6 +199,14 @@ fn uri(url: &str) -> Option<AMQPUri> {
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        let mut preview = self.settings.messages.preview(&self.settings.routing_key, event, origin)?;
+        if let (Some(exchange), Some(routing_key)) = (&self.settings.exchange, &mut preview.target) {
+            *routing_key = format!("{} {routing_key}", exchange.render(event)?);
+        }
+        Ok(preview)
+    }
+
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
             let connection = connection::open(&self.settings).await?;

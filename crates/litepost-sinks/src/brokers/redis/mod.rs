@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::{Hidden, SecretUrl};
 use litepost_connect::{defaults, settings};
-use litepost_core::Unavailable;
+use litepost_core::{EventRef, Rejection, Unavailable};
 use redis::{Client, IntoConnectionInfo as _, TlsCertificates};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
@@ -35,7 +35,7 @@ use crate::inspect::Finding;
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "redis",
@@ -218,6 +218,10 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkC
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        self.settings.messages.preview(&self.settings.stream, event, origin)
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let mapping = self.settings.messages.mapping(&context.origin);

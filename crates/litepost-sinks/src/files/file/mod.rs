@@ -17,14 +17,16 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
-use litepost_core::{EventRef, Ordering, Outcome, Stop, StopReason, Unavailable, UnavailableKind, line_hash};
+use litepost_core::{
+    EventRef, Ordering, Outcome, Rejection, Stop, StopReason, Unavailable, UnavailableKind, line_hash,
+};
 use serde::Deserialize;
 
 use self::recent::{Identity, Writer};
 use self::writer::EventFile;
 use crate::inspect::Finding;
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, LogPeek, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, LogPeek, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "file",
@@ -95,6 +97,10 @@ fn shared(path: &Path, destination: &Arc<str>) -> Arc<Shared> {
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        Ok(encode::preview(event, self.format, origin))
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let run = format!("{} {} {}", context.epoch, context.restarts(), context.state_name());

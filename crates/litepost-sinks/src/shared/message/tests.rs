@@ -17,16 +17,16 @@ fn mapping(body: Body) -> Mapping {
     Mapping { body, origin: "0af3".into(), headers, rules: &RULES, compression: None }
 }
 
-fn event(headers: &str) -> Event {
+fn event(headers: &str) -> EventRef {
     let mut event = Event::new(Seq(9), "id-9", "orders", "[1]");
     event.key = Some("k 1".into());
     event.kind = "Créé".into();
     event.created_at = Millis(1_795_000_000_123);
     event.headers = Some(headers.into());
-    event
+    event.into()
 }
 
-fn headers(body: Body, event: &Event) -> Vec<(String, String)> {
+fn headers(body: Body, event: &EventRef) -> Vec<(String, String)> {
     let message = mapping(body).message(event).unwrap();
     message.headers.into_iter().map(|(n, v)| (n.into_owned(), v.into_owned())).collect()
 }
@@ -53,8 +53,10 @@ fn the_events_own_content_type_describes_its_unchanged_payload() {
 #[test]
 fn raw_is_the_payload_and_the_columns_are_headers() {
     let bytes = Payload::Blob(Bytes::from_static(&[0, 255]));
-    let event =
-        Event { payload: bytes, ..event(r#"{"traceparent":"00-ab","n":12345678901234567890.10,"o":{"a":[]}}"#) };
+    let event = EventRef::from(Event {
+        payload: bytes,
+        ..Event::clone(&event(r#"{"traceparent":"00-ab","n":12345678901234567890.10,"o":{"a":[]}}"#))
+    });
     let message = mapping(Body::Raw).message(&event).unwrap();
     assert_eq!((message.key, &message.body[..]), (Some(&b"k 1"[..]), &[0, 255][..]));
     assert_eq!(message.content_type, "application/octet-stream");
@@ -131,7 +133,7 @@ fn line_breaks_nul_and_impossible_names_are_refused() {
         let refused = mapping(Body::Raw).message(&event(text)).unwrap_err();
         assert_eq!((refused.code.as_str(), refused.retry), ("header", litepost_core::RetryHint::Never), "{text}");
     }
-    let event = Event { key: Some("a\nb".into()), ..event("{}") };
+    let event = EventRef::from(Event { key: Some("a\nb".into()), ..Event::clone(&event("{}")) });
     assert!(mapping(Body::Raw).message(&event).unwrap_err().message.contains("litepost-key"));
     assert!(mapping(Body::Json).message(&event).is_ok(), "JSON escapes it");
 }
@@ -149,7 +151,7 @@ fn an_event_with_too_many_headers_is_refused() {
 
 #[test]
 fn the_cloudevents_source_is_a_uri_reference() {
-    let event = Event { source: Some("billing job 100%".into()), ..event("{}") };
+    let event = EventRef::from(Event { source: Some("billing job 100%".into()), ..Event::clone(&event("{}")) });
     let body = mapping(Body::Cloudevents).message(&event).unwrap().body;
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
     assert_eq!(body["source"], "billing%20job%20100%25");
@@ -164,7 +166,7 @@ fn compression_is_told_and_what_is_encoded_already_stays_as_it_is() {
     let event = |headers: &str| Event { headers: Some(headers.into()), ..Event::new(Seq(1), "i", "t", large.as_str()) };
     let compression = Some(serde_json::from_str(r#"{"algorithm":"gzip"}"#).unwrap());
     let message = |body, headers: &str| {
-        let event = event(headers);
+        let event = event(headers).into();
         let message = Mapping { compression, ..mapping(body) }.message(&event).unwrap();
         let named = message.headers.iter().any(|(name, _)| name == CONTENT_ENCODING);
         (message.body.len(), message.content_encoding, named)

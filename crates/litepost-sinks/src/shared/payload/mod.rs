@@ -7,19 +7,18 @@ mod claim;
 mod encrypt;
 mod header;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
-use litepost_core::{Chunk, Event, EventRef, Outcome, Unavailable};
+use litepost_core::{EventRef, Outcome, Rejection, Unavailable};
 use serde::Deserialize;
 
-use self::claim::{ClaimCheck, Store};
+use self::claim::{ClaimCheck, Store, Upload};
 use self::encrypt::{Encryption, Sealer};
 use crate::clock;
 use crate::inspect::Finding;
-use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 /// Connection keys shared by all event destinations.
 #[derive(Default, Deserialize, schemars::JsonSchema)]
@@ -86,6 +85,12 @@ struct Factory {
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        let (event, _) =
+            self.stages.prepare(event, origin).map_err(|why| Rejection::hold("encryption", why.message))?;
+        self.inner.preview(&event, origin)
+    }
+
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(Arc::clone(&self.inner))
     }
@@ -140,30 +145,27 @@ impl Stages {
         let began = clock::instant();
         let mut events = Vec::with_capacity(batch.events.len());
         for event in &batch.events {
-            events.push(self.one(event, origin).await?);
+            let (event, upload) = self.prepare(event, origin)?;
+            if let Some((store, upload)) = self.store.as_ref().zip(upload) {
+                store.put(origin, upload).await?;
+            }
+            events.push(event);
         }
-        if events.iter().all(|event| matches!(event, Cow::Borrowed(_))) {
+        if events.iter().zip(&batch.events).all(|(event, given)| event.is(given)) {
             return Ok(None);
         }
         // Half of the time that is left.
         let begin_until = batch.begin_until.map(|until| until + began.elapsed() / 2);
-        let chunk = Chunk::new(events.into_iter().map(Cow::into_owned).collect());
-        let events = (0..batch.events.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
         Ok(Some(Batch { order: batch.order, events, upcoming: Arc::default(), begin_until }))
     }
 
-    async fn one<'a>(&self, event: &'a Event, origin: &str) -> Result<Cow<'a, Event>, Unavailable> {
-        let mut event = Cow::Borrowed(event);
-        if let Some(sealer) = &self.sealer
-            && let Some(sealed) = sealer.sealed(&event)?
-        {
-            event = Cow::Owned(sealed);
-        }
-        if let Some(store) = &self.store
-            && let Some(reference) = store.checked(&event, origin).await?
-        {
-            event = Cow::Owned(reference);
-        }
-        Ok(event)
+    /// The event to send, and the payload that must be stored first.
+    fn prepare(&self, event: &EventRef, origin: &str) -> Result<(EventRef, Option<Upload>), Unavailable> {
+        let sealed = self.sealer.as_ref().map(|sealer| sealer.sealed(event)).transpose()?.flatten();
+        let event = sealed.map_or_else(|| event.clone(), |sealed| event.replaced_by(sealed));
+        Ok(match self.store.as_ref().and_then(|store| store.reference(&event, origin)) {
+            Some((reference, upload)) => (event.replaced_by(reference), Some(upload)),
+            None => (event, None),
+        })
     }
 }

@@ -60,6 +60,14 @@ enum Place {
     S3(s3::Bucket),
 }
 
+/// A payload for the store.
+pub(super) struct Upload {
+    name: String,
+    payload: bytes::Bytes,
+    #[cfg_attr(not(feature = "s3"), allow(dead_code, reason = "a file has none"))]
+    content_type: &'static str,
+}
+
 /// What stands in the event instead of its payload.
 #[derive(serde::Serialize)]
 struct Reference<'a> {
@@ -97,27 +105,31 @@ impl Store {
         }
     }
 
-    /// The event with a reference in place of its payload, which is in the store by then; `None` when it is small.
-    pub(super) async fn checked(&self, event: &Event, origin: &str) -> Result<Option<Event>, Unavailable> {
+    /// The event with a reference in place of its payload, and what it refers to; `None` when it is small.
+    pub(super) fn reference(&self, event: &Event, origin: &str) -> Option<(Event, Upload)> {
         let payload = event.payload.bytes();
         if payload.len() <= self.above_bytes {
-            return Ok(None);
+            return None;
         }
         let digest = hex::encode(Sha256::digest(payload));
         let content_type = media_type(event);
         // An encrypted payload differs with every attempt; each attempt refers to its own.
         let name = format!("{}-{}", event.seq, &digest[..32]);
-        match &self.place {
-            Place::Folder(folder) => folder.put(origin, &name, payload.clone()).await?,
-            #[cfg(feature = "s3")]
-            Place::S3(bucket) => bucket.put(origin, &name, payload.clone(), content_type).await?,
-        }
         let location = format!("{}/{origin}/{name}", self.base_url);
         let reference = Reference { location: &location, bytes: payload.len(), sha256: &digest, content_type };
         // A struct of strings and a number always has a JSON form.
         let text = serde_json::json!({ "claim_check": reference }).to_string();
         let headers = with_header(event, CLAIM_HEADER, &location);
-        Ok(Some(Event { payload: Payload::Text(text.into()), headers, ..event.clone() }))
+        let upload = Upload { name, payload: payload.clone(), content_type };
+        Some((Event { payload: Payload::Text(text.into()), headers, ..event.clone() }, upload))
+    }
+
+    pub(super) async fn put(&self, origin: &str, upload: Upload) -> Result<(), Unavailable> {
+        match &self.place {
+            Place::Folder(folder) => folder.put(origin, &upload.name, upload.payload).await,
+            #[cfg(feature = "s3")]
+            Place::S3(bucket) => bucket.put(origin, &upload.name, upload.payload, upload.content_type).await,
+        }
     }
 }
 

@@ -1,0 +1,71 @@
+//! The method of a request: one for all events, or one for each event type.
+
+use std::collections::BTreeMap;
+
+use litepost_core::{Event, Rejection};
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+
+use super::error;
+use crate::sink::SinkConfigError;
+
+/// An HTTP method, or a table of methods by event type.
+#[derive(Deserialize, Serialize, schemars::JsonSchema)]
+#[serde(untagged, expecting = "expected a method such as \"PUT\", or a table of methods by event type")]
+pub(super) enum MethodSetting {
+    One(String),
+    ByType(BTreeMap<String, String>),
+}
+
+impl Default for MethodSetting {
+    fn default() -> Self {
+        Self::One(Method::POST.to_string())
+    }
+}
+
+/// A checked [`MethodSetting`].
+pub(super) enum Methods {
+    One(Method),
+    ByType(BTreeMap<String, Method>),
+}
+
+impl Methods {
+    pub(super) fn new(given: &MethodSetting) -> Result<Self, SinkConfigError> {
+        match given {
+            MethodSetting::One(name) => parse("method", name).map(Self::One),
+            MethodSetting::ByType(all) if all.is_empty() => Err(error("method", "must name at least one event type")),
+            MethodSetting::ByType(all) => {
+                let parsed = all.iter().map(|(kind, name)| Ok((kind.clone(), parse(&format!("method.{kind}"), name)?)));
+                parsed.collect::<Result<_, _>>().map(Self::ByType)
+            }
+        }
+    }
+
+    pub(super) fn of(&self, event: &Event) -> Result<&Method, Rejection> {
+        match self {
+            Self::One(method) => Ok(method),
+            Self::ByType(all) => all.get(&*event.kind).ok_or_else(|| {
+                let message = format!(
+                    "connection.method has no entry for the event type {:?}; add one, or leave the type out with `where`",
+                    event.kind
+                );
+                Rejection::never("method", message)
+            }),
+        }
+    }
+
+    /// Whether any events can share the body of one request.
+    pub(super) fn allows_batches(&self) -> bool {
+        matches!(self, Self::One(method) if has_body(method))
+    }
+}
+
+pub(super) fn has_body(method: &Method) -> bool {
+    !matches!(*method, Method::DELETE | Method::GET)
+}
+
+fn parse(key: &str, name: &str) -> Result<Method, SinkConfigError> {
+    let known = [Method::POST, Method::PUT, Method::PATCH, Method::DELETE, Method::GET];
+    let found = known.into_iter().find(|method| method.as_str().eq_ignore_ascii_case(name));
+    found.ok_or_else(|| error(key, format!("must be POST, PUT, PATCH, DELETE or GET, not {name:?}")))
+}
