@@ -1,6 +1,7 @@
 "use strict";
-// The program that the relay starts for a Node.js `handler`. It speaks the exec protocol, one event per batch.
+// The program that the relay starts for a Node.js `handler`. It speaks the exec protocol, one call per batch.
 // With a relay of revision 2, batches carry the attempt number, can be cancelled, and may be answered in any order.
+// For a batch with `attempts`, the function gets an array of events. Every call has a single outcome.
 
 const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
@@ -158,10 +159,11 @@ async function serve(outcomeOf) {
     console.error(describe(error));
     send({ error: `${name}: ${describe(error)}` });
   });
-  if (handler) send({ ready: { protocol: PROTOCOL, revision: REVISION, confirms_late_calls: true } });
+  if (handler)
+    send({ ready: { protocol: PROTOCOL, revision: REVISION, confirms_late_calls: true, takes_lists: true } });
   /** @type {Map<number, AbortController>} */
   const open = new Map();
-  for await (const { batch, attempt = 1, events, cancel } of incoming) {
+  for await (const { batch, attempt = 1, attempts, events, cancel } of incoming) {
     if (cancel) {
       open.get(cancel)?.abort(new DOMException("the call has exceeded its timeout", "TimeoutError"));
       continue;
@@ -174,7 +176,8 @@ async function serve(outcomeOf) {
     };
     const call = async () => {
       try {
-        await handler(toEvent(events[0], attempt, signal));
+        const list = Array.from(events, (sent, at) => toEvent(sent, attempts?.[at] ?? attempt, signal));
+        await handler(attempts ? list : list[0]);
         // A function that knows of the abort may have returned without finishing its work.
         if (hasReadSignal) abort.signal.throwIfAborted();
         return { ok: true };
@@ -183,7 +186,7 @@ async function serve(outcomeOf) {
       }
     };
     open.set(batch, abort);
-    currentEvent.run(events[0].id, call).then((outcome) => {
+    currentEvent.run(events.length === 1 ? events[0].id : undefined, call).then((outcome) => {
       open.delete(batch);
       send({ batch, outcomes: [outcome] });
     });

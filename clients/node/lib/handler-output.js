@@ -12,7 +12,7 @@ const LEVELS = [
   ["error", "error"],
 ];
 
-/** @type {AsyncLocalStorage<string>} the id of the event whose call is running */
+/** @type {AsyncLocalStorage<string | undefined>} the id of the event whose call is running, unless it has several */
 const currentEvent = new AsyncLocalStorage();
 
 /** Makes each write to `process.stdout` or `process.stderr` one record on stderr. */

@@ -51,6 +51,10 @@ async function late(event) {
   if (event.payload === "child") child.spawn("sh", ["-c", "sleep 5; touch survived"], { stdio: "ignore" });
   await new Promise((resolve) => setTimeout(resolve, 3500));
 }
+function handleBatch(events) {
+  events.forEach(handle);
+  fs.appendFileSync("batches", events.map((event) => event.payload + event.attempt) + " ");
+}
 const call = (event) => fetch(event.payload);
 const arrived = [];
 async function meet(event) {
@@ -66,7 +70,7 @@ async function meet(event) {
 `;
 const MODULES = {
   "work.mjs": `import fs from "node:fs"; import child from "node:child_process";
-    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, meet, late, call };`,
+    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, handleBatch, meet, late, call };`,
   "work.cjs": `const fs = require("node:fs"), child = require("node:child_process");
     const { Permanent, Retry, Unavailable } = require("litepost/handler"); ${BODY}
     module.exports = Object.freeze({ handle, handleAsync });`,
@@ -320,4 +324,12 @@ test("a TypeScript handler loads through Node's own type stripping", (t) => {
   assert.match(app.litepost("dead", "show", "1").stdout, /helloa.*mail\.mts:2:/s);
   fs.writeFileSync(app.file("words.mts"), 'export enum Word { Hello } export const hello = "hello";');
   assert.match(app.litepost("check", "--connect").output.replace(/\s+/g, " "), /npm install tsx/);
+});
+
+test("a batch is narrowed to its bad events, in order", (t) => {
+  const events = ["a", "b", "permanent", "retry"].map((payload) => ["k", payload]);
+  const app = site(t, "./work.mjs:handleBatch", events, "connection.batch = true");
+  app.drain();
+  assert.equal(fs.readFileSync(app.file("batches"), "utf8"), "a1,b1 retry2 ");
+  assert.deepEqual(app.dead(), ["Permanent|permanent|1"]);
 });

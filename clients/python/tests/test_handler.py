@@ -39,6 +39,15 @@ async def handle_async(event):
     await asyncio.sleep(0)
     handle(event)
 
+def handle_batch(events):
+    for event in events:
+        handle(event)
+    print(json.dumps([[event.payload, event.attempt] for event in events]), file=open("batches", "a"))
+
+def fail_once(events):
+    if any(event.payload == "b" and event.attempt == 1 for event in events): raise ValueError
+    handle_batch(events)
+
 def show(event):
     print(ascii((event.topic, event.key, event.payload, event.headers, os.environ["REGION"])), file=open("shown", "a"))
 
@@ -70,7 +79,7 @@ class Site:
         (self.folder / "litepost.toml").write_text(
             f"[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.work]\ntype = 'handler'\n{keys}\n"
             "retry = { first = '1ms', cap = '1ms', max_attempts = 2 }\n"
-            f"connection = {{ python = '{handler}', interpreter = ['{sys.executable}'] }}\n"
+            f"connection.python = '{handler}'\nconnection.interpreter = ['{sys.executable}']\n"
         )
 
     def sql(self, sql: str, *args: object) -> list[Any]:
@@ -95,6 +104,9 @@ class Site:
 
     def calls(self) -> list[Any]:
         return [json.loads(line) for line in (self.folder / "calls").read_text().splitlines()]
+
+    def batches(self) -> list[Any]:
+        return [json.loads(line) for line in (self.folder / "batches").read_text().splitlines()]
 
     def dead(self) -> list[Any]:
         return self.sql("SELECT error_code, reason, attempts FROM litepost_dead ORDER BY seq")
@@ -199,3 +211,38 @@ def test_django_is_set_up_and_its_connections_are_closed(site: Site, function: s
     output = site.drain()
     assert site.sql("SELECT total FROM orders") == [(1,), (2,)], output
     assert "Traceback" not in output
+
+
+def test_a_batch_has_up_to_batch_size_events_with_their_attempts(site: Site) -> None:
+    site.configure("handlers:fail_once", "connection.batch = true\nbatch_size = 3")
+    site.enqueue(*[("k", payload) for payload in "xyzab"])
+    site.drain()
+    assert site.batches() == [[["x", 1], ["y", 1], ["z", 1]], [["a", 1]], [["b", 2]]]
+
+
+@pytest.mark.parametrize("keys", ["", "concurrency = 2\nconnection.processes = 1"])
+def test_a_failing_batch_costs_only_its_bad_events_an_attempt(site: Site, keys: str) -> None:
+    site.configure("handlers:handle_batch", f"connection.batch = true\n{keys}")
+    bad = {3: "raise", 8: "permanent", 13: "exit"}
+    site.enqueue(*[(str(n % 3), bad.get(n, f"[{n}]")) for n in range(16)])
+    site.drain()
+    assert site.dead() == [
+        ("ValueError", "max_attempts", 2),
+        ("Permanent", "permanent", 1),
+        ("exited", "max_attempts", 2),
+    ]
+    # A process that ends can lose the answer to a call that ran beside the bad one.
+    handled = dict.fromkeys((n, attempt) for batch in site.batches() for [n], attempt in batch)
+    for key in range(3):
+        assert [event for event in handled if event[0] % 3 == key] == [
+            (n, 1) for n in range(key, 16, 3) if n not in bad
+        ]
+
+
+def test_a_host_that_knows_no_batches_gets_none(site: Site) -> None:
+    site.configure("handlers:handle_batch", "connection.batch = true")
+    (site.folder / "litepost").mkdir()
+    (site.folder / "litepost/__init__.py").touch()
+    ready = json.dumps({"ready": {"protocol": 1, "revision": 2}})
+    (site.folder / "litepost/_handler_host.py").write_text(f"input(); print('{ready}', flush=True); open(0).read()")
+    assert "connection.batch requires a newer litepost package" in site.litepost("check", "--connect").stdout

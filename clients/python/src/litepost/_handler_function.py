@@ -18,6 +18,8 @@ from typing import Any
 from ._handler_fork import exit_if_child, handle_sigterm
 from .handler import Event
 
+Argument = Event | list[Event]
+
 
 class Timeout(BaseException):
     """Raised in a synchronous call that is cancelled. Not an ``Exception``, so that it is not caught by mistake."""
@@ -76,10 +78,10 @@ class Function:
         inspect.signature(found, follow_wrapped=False).bind(Event())
         if inspect.isgeneratorfunction(found) or inspect.isasyncgenfunction(found):
             raise TypeError("a generator cannot be a handler")
-        self._function: Callable[[Event], object] = found
+        self._function: Callable[[Argument], object] = found
         self._is_async = inspect.iscoroutinefunction(found)
 
-    def call(self, event: Event, cancellation: Cancellation) -> None:
+    def call(self, event: Argument, cancellation: Cancellation) -> None:
         """Runs the only call of the process, in the main thread."""
         self._reset_django()
         try:
@@ -89,7 +91,7 @@ class Function:
         finally:
             self._reset_django()
 
-    async def call_concurrently(self, event: Event, cancellation: Cancellation) -> None:
+    async def call_concurrently(self, event: Argument, cancellation: Cancellation) -> None:
         """Runs a call beside others."""
         if self._is_async:
             result = self._function(event)
@@ -107,7 +109,7 @@ class Function:
         async with own_thread or contextlib.nullcontext():
             await self._await(result, cancellation)
 
-    def _invoke(self, event: Event) -> object:
+    def _invoke(self, event: Argument) -> object:
         try:
             result = self._function(event)
         except BaseException as error:
@@ -116,7 +118,7 @@ class Function:
         exit_if_child(None)
         return result
 
-    def _call_in_main_thread(self, event: Event, cancellation: Cancellation) -> object:
+    def _call_in_main_thread(self, event: Argument, cancellation: Cancellation) -> object:
         thread = threading.get_ident()
         self._in_main_thread = cancellation
         try:
@@ -136,7 +138,7 @@ class Function:
             self._in_main_thread = None
             raise Timeout
 
-    def _call_in_thread(self, event: Event, cancellation: Cancellation) -> tuple[object, BaseException | None]:
+    def _call_in_thread(self, event: Argument, cancellation: Cancellation) -> tuple[object, BaseException | None]:
         """Returns the exception, because a future cannot carry every kind."""
         thread = threading.get_ident()
         self._reset_django()

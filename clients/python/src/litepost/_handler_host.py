@@ -1,6 +1,7 @@
-"""The program that the relay starts for a Python ``handler``. It speaks the exec protocol, one event per batch.
+"""The program that the relay starts for a Python ``handler``. It speaks the exec protocol, one call per batch.
 
 With a relay of revision 2, batches carry the attempt number, can be cancelled, and may be answered in any order.
+For a batch with ``attempts``, the function gets a list of events. Every call has a single outcome.
 Invariant: the handler cannot reach the protocol through stdin or stdout; what it prints goes to the relay's log.
 """
 
@@ -25,7 +26,7 @@ from types import TracebackType
 from typing import IO, Any
 
 from . import _handler_fork, _handler_output
-from ._handler_function import Cancellation, Function
+from ._handler_function import Argument, Cancellation, Function
 from ._handler_outage import is_connect_failure
 from ._handler_output import current_event
 from .handler import Event, Permanent, Retry, Unavailable
@@ -89,14 +90,22 @@ def _log(error: BaseException, name: str) -> None:
         logger.log(level, "the handler %s failed", name, exc_info=details, extra={"event_id": current_event.get()})
 
 
-def _read_event(line: bytes) -> Event:
+def _read_argument(line: bytes) -> Argument:
     try:
         batch, _ = _DECODER.raw_decode(line.decode())
     except (ValueError, RecursionError) as error:
         raise Permanent(f"Python cannot parse the event: {error}") from None
-    [sent] = batch["events"]
-    current_event.set(sent.get("id"))
-    fields: dict[str, Any] = {**_DEFAULTS, "headers": {}, **sent, "attempt": batch.get("attempt", 1)}
+    sent = batch["events"]
+    if len(sent) == 1:
+        current_event.set(sent[0].get("id"))
+    if "attempts" in batch:
+        return list(map(_event, sent, batch["attempts"]))
+    [only] = sent
+    return _event(only, batch.get("attempt", 1))
+
+
+def _event(sent: dict[str, Any], attempt: int) -> Event:
+    fields: dict[str, Any] = {**_DEFAULTS, "headers": {}, **sent, "attempt": attempt}
     if "payload_base64" in sent:
         fields["payload"] = base64.b64decode(fields.pop("payload_base64"))
     # A newer relay may send more fields.
@@ -133,7 +142,7 @@ class _Host:
         self._send_ready()
         for call in iter(self._next_call, None):
             try:
-                function.call(_read_event(call.line), call.cancellation)
+                function.call(_read_argument(call.line), call.cancellation)
             except BaseException as error:  # Including SystemExit and CancelledError.
                 self._answer(call, error)
             else:
@@ -158,7 +167,7 @@ class _Host:
 
     async def _run(self, function: Function, call: _Call) -> None:
         try:
-            await function.call_concurrently(_read_event(call.line), call.cancellation)
+            await function.call_concurrently(_read_argument(call.line), call.cancellation)
         except BaseException as error:
             self._answer(call, error)
         else:
@@ -169,7 +178,7 @@ class _Host:
         self._out.flush()
 
     def _send_ready(self) -> None:
-        self.send({"ready": {"protocol": _PROTOCOL, "revision": _REVISION}})
+        self.send({"ready": {"protocol": _PROTOCOL, "revision": _REVISION, "takes_lists": True}})
 
     def _answer(self, call: _Call, error: BaseException | None) -> None:
         _handler_fork.exit_if_child(error)

@@ -1,4 +1,4 @@
-//! `handler`: calls a Python or Node.js function for each event.
+//! `handler`: calls a Python or Node.js function for each event, or for each batch.
 //!
 //! The client packages provide the programs, and `host.rs` runs them. Invariant: an exit or a timeout costs only the event
 //! that caused it an attempt.
@@ -11,15 +11,17 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
-use litepost_core::{EventRef, InlineStr, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, InlineStr, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_engine::extra::ExtraSettings;
 use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
 use serde::Deserialize;
 
 use super::host::{Host, Reply};
+use super::wire::Argument;
 use super::{Launch, wire, writer};
-use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::shared::encode::{self, Format};
+use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const HANDLER: SinkType = SinkType {
     name: "handler",
@@ -66,6 +68,9 @@ struct Connection {
     /// synchronous Python functions run in threads. If unset, each concurrent call has its own process.
     #[serde(default)]
     processes: Option<usize>,
+    /// Calls the function with a [list](how-to/handlers.md#take-a-batch) of up to `batch_size` events.
+    #[serde(default)]
+    batch: bool,
 }
 
 /// What the configuration adds to the connection.
@@ -82,7 +87,7 @@ struct Options {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let Connection { python, node, interpreter, env, cwd, processes } = settings::connection(settings)?;
+    let Connection { python, node, interpreter, env, cwd, processes, batch } = settings::connection(settings)?;
     let Options { mut environment, workers, detect_outages } = settings::options(settings)?;
     settings::within([("processes", processes.unwrap_or(1) as u64, None)])?;
     let shared = processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
@@ -127,13 +132,22 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     };
     let code = super::code::directories(&launch, key == "python", &name);
     let shared = (0..shared.unwrap_or(0)).map(|_| tokio::sync::Mutex::default()).collect();
-    let pool = Pool { launch, shared, interrupted: Mutex::default(), alone: tokio::sync::Mutex::default() };
-    Ok(ExtraSettings::attach(Arc::new(Factory(Arc::new(pool))), |extra| extra.code = code.into()))
+    let pool = Pool {
+        launch,
+        takes_batches: batch,
+        shared,
+        interrupted: Mutex::default(),
+        alone: tokio::sync::Mutex::default(),
+    };
+    Ok(ExtraSettings::attach(Arc::new(Factory(Arc::new(pool))), |extra| {
+        (extra.code, extra.calls_with_batches) = (code.into(), batch)
+    }))
 }
 
 /// The processes of a destination.
 struct Pool {
     launch: Launch,
+    takes_batches: bool,
     /// The places of the shared processes; empty if each connection has its own process.
     shared: Vec<tokio::sync::Mutex<Weak<Host>>>,
     /// The ids of events whose process has ended during several calls. Each runs alone next, to find the cause.
@@ -143,19 +157,28 @@ struct Pool {
 }
 
 impl Pool {
+    async fn start(&self, context: &SinkContext) -> Result<Host, Unavailable> {
+        let host = Host::start(&self.launch, context).await?;
+        let key = if self.takes_batches && !host.takes_lists {
+            "batch"
+        } else if !self.shared.is_empty() && !host.is_current {
+            "processes"
+        } else {
+            return Ok(host);
+        };
+        let message = format!("connection.{key} requires a newer litepost package in the application; upgrade it");
+        Err(Unavailable::new(UnavailableKind::Connect, message))
+    }
+
     async fn host_for(&self, context: &SinkContext) -> Result<Arc<Host>, Unavailable> {
         let Some(at) = (context.lane.index as usize + context.slot).checked_rem(self.shared.len()) else {
-            return Host::start(&self.launch, context).await.map(Arc::new);
+            return self.start(context).await.map(Arc::new);
         };
         let mut place = self.shared[at].lock().await;
         if let Some(host) = place.upgrade().filter(|host| host.is_usable()) {
             return Ok(host);
         }
-        let host = Arc::new(Host::start(&self.launch, context).await?);
-        if !host.is_current {
-            let message = "connection.processes requires a newer litepost package in the application; upgrade it";
-            return Err(Unavailable::new(UnavailableKind::Connect, message));
-        }
+        let host = Arc::new(self.start(context).await?);
         *place = Arc::downgrade(&host);
         Ok(host)
     }
@@ -168,16 +191,25 @@ impl Pool {
 struct Factory(Arc<Pool>);
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        Ok(encode::preview(event, Format::Json, origin))
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let host = Some(self.0.host_for(context).await?);
-            Ok(Box::new(Handler { pool: Arc::clone(&self.0), host, context: context.clone(), attempt: 1 })
-                as Box<dyn Sink>)
+            Ok(Box::new(Handler {
+                pool: Arc::clone(&self.0),
+                host,
+                context: context.clone(),
+                attempt: 1,
+                retries: Vec::new(),
+            }) as Box<dyn Sink>)
         })
     }
 
     fn per_event(&self) -> Option<PerEvent> {
-        Some(PerEvent { parallel: 1, limits_time: true })
+        (!self.0.takes_batches).then_some(PerEvent { parallel: 1, limits_time: true })
     }
 
     fn survives_outages(&self) -> bool {
@@ -191,20 +223,38 @@ struct Handler {
     host: Option<Arc<Host>>,
     context: SinkContext,
     attempt: u32,
+    retries: Vec<(Seq, u32)>,
 }
 
 impl Handler {
-    async fn call(&self, event: &EventRef) -> Outcome {
-        let was_interrupted = self.pool.interrupted().contains(&event.id);
-        match &self.host {
-            Some(_) if was_interrupted => self.call_alone(event).await,
-            Some(host) => self.call_in(host, event).await,
-            None => Outcome::Deferred,
+    /// A list of several events that fails is deferred, and the relay then sends parts of it.
+    async fn call_with_list(&self, events: &[EventRef]) -> Outcome {
+        match self.call(Argument::List(events, &self.retries)).await {
+            Outcome::Rejected(rejection) if events.len() > 1 => {
+                // The message may quote a payload.
+                let (destination, error_code) = (&self.context.destination, rejection.code);
+                tracing::warn!(%destination, events = events.len(), error_code, "a batch has failed; splitting it");
+                Outcome::Deferred
+            }
+            outcome => outcome,
         }
     }
 
-    async fn call_in(&self, host: &Host, event: &EventRef) -> Outcome {
-        match host.call(event, self.attempt, &self.context.origin, self.context.deadline).await {
+    async fn call(&self, argument: Argument<'_>) -> Outcome {
+        let was_interrupted = matches!(argument.events(), [event] if self.pool.interrupted().contains(&event.id));
+        let outcome = match &self.host {
+            Some(_) if was_interrupted => self.call_alone(argument).await,
+            Some(host) => self.call_in(host, argument).await,
+            None => Outcome::Deferred,
+        };
+        if matches!(outcome, Outcome::Delivered | Outcome::Unavailable(Unavailable { unsent: false, .. })) {
+            self.pool.interrupted().retain(|id| argument.events().iter().all(|event| event.id != *id));
+        }
+        outcome
+    }
+
+    async fn call_in(&self, host: &Host, argument: Argument<'_>) -> Outcome {
+        match host.call(argument, &self.context.origin, self.context.deadline).await {
             Reply::Outcome(Outcome::Rejected(rejection))
                 if rejection.code == Rejection::CONNECT_FAILED && rejection.retry == RetryHint::Policy =>
             {
@@ -223,6 +273,7 @@ impl Handler {
                 Outcome::Unavailable(Unavailable::new(UnavailableKind::Connect, message).unsent())
             }
             Reply::Interrupted => {
+                let [event] = argument.events() else { return Outcome::Deferred };
                 let (destination, event_id) = (&self.context.destination, &*event.id);
                 tracing::warn!(%destination, event_id, "the handler's process ended during several calls; repeating this one alone");
                 self.pool.interrupted().insert(event.id.clone());
@@ -232,31 +283,30 @@ impl Handler {
     }
 
     /// Uses a process of its own, for as long as the event is rejected.
-    async fn call_alone(&self, event: &EventRef) -> Outcome {
+    async fn call_alone(&self, argument: Argument<'_>) -> Outcome {
         let Ok(_turn) = tokio::time::timeout(TURN_WITHIN, self.pool.alone.lock()).await else {
             return Outcome::Deferred;
         };
-        let started = tokio::time::timeout(self.context.deadline, Host::start(&self.pool.launch, &self.context)).await;
+        let started = tokio::time::timeout(self.context.deadline, self.pool.start(&self.context)).await;
         let late = || Err(Unavailable::new(UnavailableKind::Timeout, "the handler's process did not start in time"));
-        let outcome = match started.unwrap_or_else(|_| late()) {
-            Ok(host) => self.call_in(&host, event).await,
-            Err(trouble) => return Outcome::Unavailable(trouble.unsent()),
-        };
-        if matches!(outcome, Outcome::Delivered | Outcome::Unavailable(_)) {
-            self.pool.interrupted().remove(&event.id);
+        match started.unwrap_or_else(|_| late()) {
+            Ok(host) => self.call_in(&host, argument).await,
+            Err(trouble) => Outcome::Unavailable(trouble.unsent()),
         }
-        outcome
     }
 }
 
 impl Sink for Handler {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
+            if self.pool.takes_batches {
+                return vec![self.call_with_list(&batch.events).await; batch.events.len()];
+            }
             let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
             // The relay sends one event, unless an embedding program has wrapped the factory.
             let until = crate::clock::instant() + TURN_WITHIN;
             for (event, outcome) in batch.events.iter().zip(&mut outcomes) {
-                *outcome = self.call(event).await;
+                *outcome = self.call(Argument::Event(event, self.attempt)).await;
                 if *outcome != Outcome::Delivered || crate::clock::instant() >= until {
                     break;
                 }
@@ -268,6 +318,10 @@ impl Sink for Handler {
     fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
         self.attempt = attempt;
         Box::pin(async {})
+    }
+
+    fn note_retries(&mut self, attempts: &[(Seq, u32)]) {
+        attempts.clone_into(&mut self.retries);
     }
 
     fn is_closed(&mut self) -> bool {

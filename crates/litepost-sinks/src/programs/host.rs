@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use litepost_core::{EventRef, Outcome, Rejection, TRACEBACK_MARK, Unavailable, split_traceback};
+use litepost_core::{Outcome, Rejection, TRACEBACK_MARK, Unavailable, split_traceback};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -40,9 +40,7 @@ pub(super) enum Reply {
 
 enum Request {
     Call {
-        event: EventRef,
-        attempt: u32,
-        origin: Arc<str>,
+        line: Vec<u8>,
         number: u64,
         reply: oneshot::Sender<Reply>,
     },
@@ -64,6 +62,8 @@ pub(super) struct Host {
     confirms_late_calls: bool,
     /// Whether the process knows [`wire::HANDLER_REVISION`].
     pub(super) is_current: bool,
+    /// See [`wire::Ready::takes_lists`].
+    pub(super) takes_lists: bool,
 }
 
 impl Host {
@@ -71,7 +71,8 @@ impl Host {
         let reloads = RELOADS.subscribe();
         let mut program = Program::start(launch, &context.destination)?;
         let group = program.id();
-        let wire::Ready { revision, confirms_late_calls, .. } = program.hello(&wire::hello(launch, context)).await?;
+        let wire::Ready { revision, confirms_late_calls, takes_lists, .. } =
+            program.hello(&wire::hello(launch, context)).await?;
         let (is_current, started) = (revision >= wire::HANDLER_REVISION, crate::clock::instant());
         let (requests, inbox) = mpsc::unbounded_channel();
         let is_retired = Arc::new(AtomicBool::new(false));
@@ -93,6 +94,7 @@ impl Host {
             started,
             confirms_late_calls,
             is_current,
+            takes_lists,
         })
     }
 
@@ -121,11 +123,11 @@ impl Host {
     }
 
     /// Calls the handler, and cancels the call after `timeout`. Dropping the future kills the process.
-    pub(super) async fn call(&self, event: &EventRef, attempt: u32, origin: &Arc<str>, timeout: Duration) -> Reply {
+    pub(super) async fn call(&self, argument: wire::Argument<'_>, origin: &str, timeout: Duration) -> Reply {
         let number = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, mut answer) = oneshot::channel();
         let kill = KillOnDrop(self);
-        self.send(Request::Call { event: event.clone(), attempt, origin: Arc::clone(origin), number, reply });
+        self.send(Request::Call { line: wire::call(number, argument, origin), number, reply });
         let reply = match tokio::time::timeout(timeout, &mut answer).await {
             Ok(reply) => reply.unwrap_or(Reply::Unsent),
             Err(_) => Reply::Outcome(self.cancel(number, answer, timeout).await),
@@ -254,8 +256,8 @@ impl Owner {
 
     fn take(&mut self, request: Request) {
         match request {
-            Request::Call { event, attempt, origin, number, reply } if !self.is_retired.load(Ordering::Relaxed) => {
-                self.outgoing.extend(wire::call(number, attempt, &event, &origin));
+            Request::Call { line, number, reply } if !self.is_retired.load(Ordering::Relaxed) => {
+                self.outgoing.extend(line);
                 self.calls.insert(number, Call { reply, is_given_up: false });
             }
             Request::Cancel(number) => {

@@ -20,11 +20,12 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
-use litepost_core::{Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::shared::encode::{self, Format};
+use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 pub(super) use handler::HANDLER;
 pub use host::reload_handlers;
 use process::Program;
@@ -96,6 +97,10 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
 }
 
 impl SinkFactory for Factory {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+        Ok(encode::preview(event, Format::Json, origin))
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let mut program = Program::start(&self.launch, &context.destination)?;

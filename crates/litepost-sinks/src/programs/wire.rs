@@ -3,9 +3,10 @@
 //! Used by the sink next door; docs/exec-protocol.md is its contract. Invariant: an answer is either exactly one outcome
 //! per event of that very batch, or an error that says what was wrong with it.
 
+use std::collections::HashMap;
 use std::io::Write as _;
 
-use litepost_core::{EventRef, Outcome, Rejection, RetryHint, TRACEBACK_MARK, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, TRACEBACK_MARK, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
 use super::Launch;
@@ -43,25 +44,54 @@ pub(super) fn hello(launch: &Launch, context: &SinkContext) -> Vec<u8> {
 pub(super) fn batch(number: u64, events: &[EventRef], origin: &str) -> Vec<u8> {
     let mut line = Vec::with_capacity(64 + events.len() * 256);
     // Writing to a Vec cannot fail.
-    let _ = write!(line, "{{\"batch\":{number},\"events\":[");
+    let _ = write!(line, "{{\"batch\":{number},");
+    push_events(&mut line, events, origin);
+    line
+}
+
+/// The events of a handler's call, with the numbers of their attempts.
+#[derive(Clone, Copy)]
+pub(super) enum Argument<'a> {
+    Event(&'a EventRef, u32),
+    /// Only events that have failed before have a number.
+    List(&'a [EventRef], &'a [(Seq, u32)]),
+}
+
+impl<'a> Argument<'a> {
+    pub(super) fn events(self) -> &'a [EventRef] {
+        match self {
+            Self::Event(event, _) => std::slice::from_ref(event),
+            Self::List(events, _) => events,
+        }
+    }
+}
+
+/// A batch for a handler host, which answers with a single outcome. With `attempts`, the function gets a list.
+pub(super) fn call(number: u64, argument: Argument<'_>, origin: &str) -> Vec<u8> {
+    let mut line = Vec::with_capacity(argument.events().iter().map(|event| event.weight()).sum::<usize>() + 128);
+    // Writing to a Vec cannot fail.
+    let _ = match argument {
+        Argument::Event(_, attempt) => write!(line, "{{\"batch\":{number},\"attempt\":{attempt},"),
+        Argument::List(events, retries) => {
+            let retries: HashMap<Seq, u32> = retries.iter().copied().collect();
+            let attempts: Vec<_> = events.iter().map(|event| retries.get(&event.seq).unwrap_or(&1)).collect();
+            write!(line, "{{\"batch\":{number},\"attempts\":{},", serde_json::json!(attempts))
+        }
+    };
+    push_events(&mut line, argument.events(), origin);
+    line
+}
+
+/// Adds the last field of a batch, and ends its line.
+fn push_events(line: &mut Vec<u8>, events: &[EventRef], origin: &str) {
+    line.extend_from_slice(b"\"events\":[");
     for (at, event) in events.iter().enumerate() {
         if at > 0 {
             line.push(b',');
         }
-        encode::push_event(&mut line, event, Format::Json, origin);
+        encode::push_event(line, event, Format::Json, origin);
     }
     line.extend_from_slice(b"]}\n");
-    line
-}
-
-/// A batch of one event for a handler host.
-pub(super) fn call(number: u64, attempt: u32, event: &EventRef, origin: &str) -> Vec<u8> {
-    let mut line = Vec::with_capacity(event.weight() + 128);
-    // Writing to a Vec cannot fail.
-    let _ = write!(line, "{{\"batch\":{number},\"attempt\":{attempt},\"events\":[");
-    encode::push_event(&mut line, event, Format::Json, origin);
-    line.extend_from_slice(b"]}\n");
-    line
 }
 
 /// Asks a handler host to cancel a call.
@@ -101,6 +131,9 @@ pub(super) struct Ready {
     /// Whether it answers `ok` to a cancelled call only if the cancellation cannot have cut the call short.
     #[serde(default)]
     pub(super) confirms_late_calls: bool,
+    /// Whether it knows [`Argument::List`]. An older Node.js host would confirm a list after calling the function with its first event.
+    #[serde(default)]
+    pub(super) takes_lists: bool,
 }
 
 /// Reads the answer to the first line. The error is the program's own, or what is wrong with its line.
