@@ -8,8 +8,8 @@ use std::path::Path;
 
 use super::keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
-    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
-    ServerOptions, SetKey, SinkOptions, UnroutedOptions,
+    DeliveryOptions, EventsTableOptions, ExpressionOptions, HeartbeatOptions, LedgerOptions, LimitOptions,
+    ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -277,7 +277,7 @@ masked! {
 options! {
     AdminBuilder: AdminOptions, AdminLimitOptions, HeartbeatOptions;
     AppBuilder: AppOptions, CopyOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
-    TargetBuilder: SinkOptions, EventsTableOptions, LedgerOptions, DeliveryOptions;
+    TargetBuilder: SinkOptions, ExpressionOptions, EventsTableOptions, LedgerOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     ReplicaBuilder: ReplicaOptions, ConversionOptions;
     RetryBuilder: RetryOptions;

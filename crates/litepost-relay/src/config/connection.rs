@@ -105,6 +105,9 @@ pub(crate) fn build(
         let has_default_retry = [&target.level, &app.level].iter().all(|level| level.retry == RetryKeys::default());
         settings.options.insert("detect_outages".into(), has_default_retry.into());
     }
+    if target.expressions.body.is_some() && super::webhook::is_webhook(target) {
+        settings.options.insert("body".into(), true.into());
+    }
     if target.writer_class.is_some() {
         writer::complete(&mut settings, app, target, context, problems)?;
     } else {
@@ -115,7 +118,8 @@ pub(crate) fn build(
             problems.extend(unknown_message_limit(kind, &settings, target));
             let fingerprint = fingerprint(kind, &settings);
             let factory = rotation::follow(kind, settings, &target.connection, factory);
-            Some((super::conceal::wrap(name, &target.connection, factory), fingerprint))
+            let factory = super::conceal::wrap(name, &target.connection, factory);
+            Some(super::expressions::apply((factory, fingerprint), name, &target.expressions, problems))
         }
         Err(error) => {
             problems.push(refused(&error, target, context.masks));

@@ -86,6 +86,11 @@ macro_rules! scope {
     };
 }
 
+/// The name of a key. One that is a Rust keyword is declared as a raw identifier.
+const fn key_name(identifier: &'static str) -> &'static str {
+    if let [b'r', b'#', ..] = identifier.as_bytes() { identifier.split_at(2).1 } else { identifier }
+}
+
 macro_rules! keys {
     (
         $(#[doc = $about:literal])+
@@ -111,7 +116,7 @@ macro_rules! keys {
         impl $name {
             /// What the keys mean.
             pub const KEYS: &[KeySpec] = &[$(KeySpec {
-                name: stringify!($key),
+                name: key_name(stringify!($key)),
                 doc: concat!($($doc, "\n"),+),
                 default: $default,
                 scope: scope!($($scope)?),
@@ -122,7 +127,7 @@ macro_rules! keys {
             /// Takes `entry` when its key is one of these.
             pub(crate) fn take(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> bool {
                 match entry.key.as_str() {
-                    $(stringify!($key) => {
+                    $(name if name == key_name(stringify!($key)) => {
                         if let Some(value) = read_key::<$kind>(entry, path, problems) {
                             self.$key = Some(value);
                         }
@@ -146,7 +151,7 @@ macro_rules! keys {
             pub(crate) fn given(&self) -> Vec<(&'static str, Scope, &str, Option<Span>)> {
                 let mut list = Vec::new();
                 $(if let Some(given) = &self.$key {
-                    list.push((stringify!($key), scope!($($scope)?), given.key.as_str(), given.span.clone()));
+                    list.push((key_name(stringify!($key)), scope!($($scope)?), given.key.as_str(), given.span.clone()));
                 })+
                 list
             }
@@ -158,7 +163,7 @@ macro_rules! keys {
                 $(#[doc = $doc])+
                 #[must_use]
                 fn $key(self, value: impl Into<toml::Value>) -> Self {
-                    self.set_key(stringify!($key), value)
+                    self.set_key(key_name(stringify!($key)), value)
                 }
             )+
         }

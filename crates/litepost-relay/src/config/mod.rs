@@ -17,6 +17,7 @@ mod copies;
 mod doppler;
 mod dotenv;
 mod events_table;
+mod expressions;
 mod interpolate;
 mod keyed;
 pub mod keys;
@@ -24,6 +25,7 @@ mod load;
 mod masked;
 mod policy;
 mod postgres;
+mod preview;
 mod problem;
 mod reader;
 mod receiver;
@@ -48,12 +50,14 @@ pub use admin_values::{Address, HeartbeatUrl, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
-    DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
-    ServerOptions, SetKey, SinkOptions, UnroutedOptions,
+    DeliveryOptions, EventsTableOptions, ExpressionOptions, HeartbeatOptions, LedgerOptions, LimitOptions,
+    ReplicaOptions, RetryOptions, ServerOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};
 pub use policy::{FilePolicy, Pace, Policy};
+#[doc(hidden)]
+pub use preview::preview;
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};
 pub use reference::reference;
 pub use replica::{Replica, replica_types};

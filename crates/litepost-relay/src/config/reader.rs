@@ -237,9 +237,10 @@ pub(crate) fn join(path: &str, key: &str) -> String {
     if path.is_empty() { key } else { format!("{path}.{key}") }
 }
 
-/// Whether secrets live there: `app.N.sink.S.connection` and `admin`, and below.
+/// Whether secrets live there: `app.N.sink.S.connection` and `admin`, and below, and a sink's expressions.
 fn keeps_secrets(path: &str) -> bool {
-    path.ends_with(".connection") || path == "admin"
+    let is_expression = matches!(path.splitn(6, '.').collect::<Vec<_>>()[..], ["app", _, "sink", _, "where" | "body"]);
+    path.ends_with(".connection") || path == "admin" || is_expression
 }
 
 /// The nearest of `known` to `word`, when it is near enough to be a slip.

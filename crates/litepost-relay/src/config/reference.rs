@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 
 use super::keys::{
     AdminKeys, AdminLimitKeys, AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery,
-    EventsTableKeys, HeartbeatKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, Scope, ServerKeys,
-    SinkKeys, UnroutedKeys,
+    EventsTableKeys, ExpressionKeys, HeartbeatKeys, KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, Scope,
+    ServerKeys, SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -35,7 +35,12 @@ pub fn reference() -> String {
     );
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
     table(&mut page, "Size limits", "In `[app.NAME]`. See [Limits](limits.md).", LimitKeys::KEYS);
-    table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
+    table(
+        &mut page,
+        "Keys of `[app.NAME.sink.S]`",
+        "In addition to `type` and `connection`.",
+        &[SinkKeys::KEYS, ExpressionKeys::KEYS].concat(),
+    );
     table(&mut page, "Keys of `[app.NAME.db.D]`", "In addition to `type` and `connection`.", &[]);
     page.push_str(STATEMENT_ROWS);
     table(&mut page, "The ledger", "In `[app.NAME.db.D]`.", LedgerKeys::KEYS);

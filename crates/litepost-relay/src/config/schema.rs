@@ -146,7 +146,7 @@ fn family(statements: bool) -> Value {
         );
         &[EventsTableKeys::KEYS, super::keys::LedgerKeys::KEYS, SinkKeys::KEYS, Delivery::KEYS]
     } else {
-        &[SinkKeys::KEYS, Delivery::KEYS]
+        &[SinkKeys::KEYS, super::keys::ExpressionKeys::KEYS, Delivery::KEYS]
     };
     let mut target = object(groups, own);
     if statements {

@@ -5,8 +5,8 @@
 use std::collections::HashMap;
 
 use super::keys::{
-    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery, EventsTableKeys, Given, KeySpec,
-    LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
+    AppKeys, ChangeFormatKeys, ChangeKeys, ConversionKeys, CopyKeys, Delivery, EventsTableKeys, ExpressionKeys, Given,
+    KeySpec, LedgerKeys, LimitKeys, ReplicaKeys, RetryKeys, ServerKeys, SinkKeys, UnroutedKeys, read_key,
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
@@ -67,6 +67,7 @@ pub(crate) struct TargetSpec {
     /// `writer_class`, of sqloutbox.
     pub(crate) writer_class: Option<Given<String>>,
     pub(crate) keys: SinkKeys,
+    pub(crate) expressions: ExpressionKeys,
     pub(crate) events: EventsTableKeys,
     pub(crate) ledger: LedgerKeys,
     /// Set for a replica.
@@ -247,16 +248,20 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
                 let taken = (has_topics && spec.keys.take(entry, &path, problems))
                     || (statements
                         && (spec.events.take(entry, &path, problems) || spec.ledger.take(entry, &path, problems)))
+                    || (!statements && spec.expressions.take(entry, &path, problems))
                     || spec.level.take(entry, &path, problems);
                 if !taken {
-                    let [events, ledger]: [&[KeySpec]; 2] =
-                        if statements { [EventsTableKeys::KEYS, LedgerKeys::KEYS] } else { [&[]; 2] };
+                    let [own, ledger]: [&[KeySpec]; 2] = if statements {
+                        [EventsTableKeys::KEYS, LedgerKeys::KEYS]
+                    } else {
+                        [ExpressionKeys::KEYS, &[]]
+                    };
                     let routing = if has_topics { SinkKeys::KEYS } else { &[] };
                     let list = if statements { "tables" } else { "topics" };
                     unknown(
                         entry,
                         &path,
-                        &[events, ledger, routing, Delivery::KEYS],
+                        &[own, ledger, routing, Delivery::KEYS],
                         &["type", "connection", "retry", list, "writer_class"][..if statements { 5 } else { 4 }],
                         problems,
                     );

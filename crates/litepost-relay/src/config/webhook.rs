@@ -14,7 +14,13 @@ const REQUEST_HEADERS: [&str; 4] = ["accept", "useragent", "contenttype", "idemp
 /// The longest `timeout` that `timeout_ms` implies: a day.
 const TIMEOUT_MS_MAX: i64 = 86_400_000;
 
-fn is_webhook(target: &TargetSpec) -> bool {
+/// Whether a header of this name usually carries a credential.
+pub(super) fn names_credential(header: &str) -> bool {
+    let plain = header.to_ascii_lowercase().replace(['-', '_'], "");
+    CREDENTIALS.iter().any(|part| plain.contains(part)) || plain.ends_with("token")
+}
+
+pub(super) fn is_webhook(target: &TargetSpec) -> bool {
     target.kind.as_ref().is_some_and(|kind| matches!(&*kind.value, "webhook" | "http"))
 }
 

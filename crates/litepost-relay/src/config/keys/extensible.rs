@@ -75,3 +75,16 @@ keys! {
         on_copy: litepost_engine::extra::OnCopy,
     }
 }
+
+keys! {
+    /// The keys of `[app.NAME.sink.S]` that are SQLite expressions.
+    pub #[non_exhaustive] struct ExpressionKeys / ExpressionOptions {
+        /// Delivers only the events for which this [expression](expressions.md) is true. An event for which it fails or is NULL
+        /// becomes a dead letter.
+        #[default = "none (every event of `topics`)"]
+        r#where: crate::config::expressions::Expression,
+        /// Replaces the payload with the result of this [expression](expressions.md).
+        #[default = "none (the payload is unchanged)"]
+        body: crate::config::expressions::Expression,
+    }
+}

@@ -1,0 +1,76 @@
+//! A sink's `where` and `body`.
+//!
+//! Some APIs take their token in the body, so the variables in an expression are secrets, like those of `connection`.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+
+use litepost_connect::mask::{self, Secrets};
+use litepost_sinks::expression::{self, Query};
+
+use super::keys::{ExpressionKeys, Given};
+use super::problem::Problem;
+use super::reader::Node;
+use super::values::Kind;
+use crate::sink::SinkFactory;
+
+/// The text of a SQLite expression. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Expression {
+    text: String,
+    /// See [`Node::inserted`].
+    inserted: Vec<(String, String)>,
+}
+
+impl fmt::Debug for Expression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Expression").finish_non_exhaustive()
+    }
+}
+
+impl Kind for Expression {
+    fn read(node: &Node) -> Result<Self, String> {
+        Ok(Self { text: String::read(node)?, inserted: node.inserted.clone() })
+    }
+
+    fn describe() -> String {
+        "a SQLite expression".into()
+    }
+}
+
+/// Adds the expressions, if there are any, to a factory and its fingerprint.
+pub(super) fn apply(
+    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
+    destination: &Arc<str>,
+    keys: &ExpressionKeys,
+    problems: &mut Vec<Problem>,
+) -> (Arc<dyn SinkFactory>, u64) {
+    let given = [&keys.r#where, &keys.body].map(Option::as_ref);
+    if given == [None, None] {
+        return (factory, fingerprint);
+    }
+    let mut hasher = DefaultHasher::new();
+    (fingerprint, given.map(|given| given.map(|given| &given.value))).hash(&mut hasher);
+    let [condition, body] = given.map(|given| compile(destination, given?, problems));
+    (expression::attach(factory, Arc::clone(destination), condition, body), hasher.finish())
+}
+
+fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Problem>) -> Option<Query> {
+    let (Expression { text, inserted }, mut secrets) = (&given.value, Secrets::default());
+    super::conceal::add_text(&given.key, text, inserted, &mut secrets);
+    mask::register(destination, secrets.clone());
+    let report = |why: String| {
+        // SQLite quotes a single token, which may be any word of a value.
+        let words = inserted.iter().filter(|(value, _)| value != text).flat_map(|(value, _)| value.split(is_separator));
+        words.for_each(|word| secrets.add(word, mask::HIDDEN));
+        let hint = format!("write one SQLite expression over the columns {}", Query::column_names().join(", "));
+        problems
+            .push(given.error(format!("{}: {}", given.key, secrets.mask(&why))).label("this expression").hint(hint));
+    };
+    Query::new(text).map_err(report).ok()
+}
+
+fn is_separator(c: char) -> bool {
+    !c.is_alphanumeric() && c != '_'
+}
