@@ -3,6 +3,7 @@
 //! Invariant: changes no event and no delivery state, and keeps no snapshot open between two looks.
 
 mod log;
+mod preview;
 
 use clap::Args;
 use litepost_core::{Event, Seq, TopicFilter};
@@ -11,6 +12,7 @@ use litepost_relay::relay::Commits;
 use litepost_relay::stores::Location;
 
 use self::log::Log;
+use self::preview::{Previewer, Route};
 use crate::args::Where;
 use crate::events::{Shown, preview};
 use crate::failure::Failure;
@@ -22,6 +24,7 @@ Examples:
   litepost tail --database shop.db -n all --json      everything, one JSON object a line
   litepost tail --database shop.db --follow --topic 'orders*'
   litepost tail --database shop.db --from 1200 -n 5
+  litepost tail --preview shop.slack                  what this sink would get
   litepost tail --database shop.db --topic '$litepost.*'   the internal events of replicas";
 
 /// Show the events in the log.
@@ -45,6 +48,9 @@ pub(crate) struct Tail {
     /// Only events of this key
     #[arg(long, allow_hyphen_values = true)]
     key: Option<String>,
+    /// Show what this sink would get for its events, with secrets masked; sends nothing
+    #[arg(long, value_name = "APP.NAME")]
+    preview: Option<String>,
     /// Print JSON, one event a line
     #[arg(long)]
     json: bool,
@@ -67,8 +73,11 @@ const CHUNK_BYTES: usize = 4 << 20;
 
 /// Shows them.
 pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
-    let place = command.place.load_usable(Purpose::Look)?;
+    let place = command.place.load_usable(if command.preview.is_some() { Purpose::Deliver } else { Purpose::Look })?;
+    let routes = command.preview.as_deref().map(|name| Route::all(&place, name)).transpose()?;
+    let route_in = |location: &Location| routes.iter().flatten().find(|route| route.location == *location);
     let mut files = place.files();
+    files.retain(|location| routes.is_none() || route_in(location).is_some());
     let from = command.from.as_deref().map(|name| start(name, &mut files)).transpose()?;
     crate::platform::raise_descriptor_limit();
     let filter = Filter::new(command)?;
@@ -84,7 +93,8 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
         if files.len() > 1 && !location.exists() {
             continue;
         }
-        logs.push(log::open(location)?);
+        let (log, previewer) = (log::open(location)?, route_in(location).map(Previewer::open).transpose()?);
+        logs.push(View { log, previewer, filter: &filter, json: command.json });
     }
     if logs.is_empty() {
         return Err(Failure::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
@@ -92,15 +102,16 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let mut out = Out::new();
     let mut after = Vec::new();
     for reader in &mut logs {
-        after.push(first_look(&mut **reader, command, from, &filter, &mut out)?);
+        after.push(reader.first_look(command.lines.0, from, &mut out)?);
     }
     out.flush()?;
-    if !out.has_lines() && !command.follow && !command.json && (command.key.is_some() || !command.topic.is_empty()) {
+    let is_filtered = command.key.is_some() || !command.topic.is_empty() || command.preview.is_some();
+    if !out.has_lines() && !command.follow && !command.json && is_filtered {
         crate::report::say(&format!("no event matches\n  hint: {}", super::locate::KEEP_HISTORY));
     }
     match commits {
         Some(mut commits) => loop {
-            commits.wait(|| news(&mut logs, &mut after, &filter, command.json, &mut out))?;
+            commits.wait(|| news(&mut logs, &mut after, &mut out))?;
         },
         None => Ok(()),
     }
@@ -121,97 +132,93 @@ fn start(name: &str, files: &mut Vec<Location>) -> Result<Seq, Failure> {
     Ok(seq)
 }
 
-/// Shows what is there; returns the last position seen.
-fn first_look(
-    reader: &mut dyn Log,
-    command: &Tail,
-    from: Option<Seq>,
-    filter: &Filter,
-    out: &mut Out,
-) -> Result<Seq, Failure> {
-    let head = reader.head()?;
-    let most = command.lines.0;
-    if let Some(Seq(from)) = from {
-        return show(reader, Seq(from.saturating_sub(1).max(0)), head, most, filter, command.json, out);
-    }
-    if most == usize::MAX {
-        return show(reader, Seq::ZERO, head, most, filter, command.json, out);
-    }
-    let begin = begin_of_last(reader, head, most, filter)?;
-    show(reader, begin, head, most, filter, command.json, out)?;
-    Ok(head)
-}
-
-/// The position before the last `most` events that pass the filter.
-fn begin_of_last(reader: &mut dyn Log, head: Seq, most: usize, filter: &Filter) -> Result<Seq, Failure> {
-    let tail = reader.oldest()?.unwrap_or(Seq(1));
-    let mut end = head;
-    let mut found = 0;
-    while found < most && end >= tail {
-        let step = i64::try_from(CHUNK_EVENTS).unwrap_or(i64::MAX);
-        let begin = Seq((end.0 - step).max(tail.0 - 1));
-        let mut seqs = Vec::new();
-        let mut after = begin;
-        while after < end {
-            let chunk = reader.read_after(after, CHUNK_EVENTS, CHUNK_BYTES)?;
-            let Some(last) = chunk.events().last() else { break };
-            after = last.seq;
-            seqs.extend(chunk.events().iter().filter(|e| e.seq <= end && filter.passes(e)).map(|e| e.seq));
-        }
-        if found + seqs.len() >= most {
-            let wanted = seqs.len() - (most - found);
-            return Ok(seqs.get(wanted).map_or(end, |seq| seq.prev()));
-        }
-        found += seqs.len();
-        end = begin;
-    }
-    Ok(end)
-}
-
-/// Shows the events behind `after` up to `until`, at most `most` of them; returns the last position seen.
-fn show(
-    reader: &mut dyn Log,
-    mut after: Seq,
-    until: Seq,
-    most: usize,
-    filter: &Filter,
+/// One log, and how it is shown.
+struct View<'a> {
+    log: Box<dyn Log>,
+    previewer: Option<Previewer<'a>>,
+    filter: &'a Filter,
     json: bool,
-    out: &mut Out,
-) -> Result<Seq, Failure> {
-    let mut left = most;
-    while left > 0 && after < until {
-        let chunk = reader.read_after(after, CHUNK_EVENTS, CHUNK_BYTES)?;
-        if chunk.events().is_empty() {
-            break;
+}
+
+impl View<'_> {
+    fn passes(&self, event: &Event) -> bool {
+        self.filter.passes(event) && self.previewer.as_ref().is_none_or(|previewer| previewer.takes(event))
+    }
+
+    /// Shows what is there; returns the last position seen.
+    fn first_look(&mut self, most: usize, from: Option<Seq>, out: &mut Out) -> Result<Seq, Failure> {
+        let head = self.log.head()?;
+        if let Some(Seq(from)) = from {
+            return self.show(Seq(from.saturating_sub(1).max(0)), head, most, out);
         }
-        for event in chunk.events() {
-            after = event.seq;
-            if filter.passes(event) {
-                line(reader, event, json, out)?;
-                left -= 1;
+        if most == usize::MAX {
+            return self.show(Seq::ZERO, head, most, out);
+        }
+        let begin = self.begin_of_last(head, most)?;
+        self.show(begin, head, most, out)?;
+        Ok(head)
+    }
+
+    /// The position before the last `most` events that pass the filter.
+    fn begin_of_last(&mut self, head: Seq, most: usize) -> Result<Seq, Failure> {
+        let tail = self.log.oldest()?.unwrap_or(Seq(1));
+        let mut end = head;
+        let mut found = 0;
+        while found < most && end >= tail {
+            let step = i64::try_from(CHUNK_EVENTS).unwrap_or(i64::MAX);
+            let begin = Seq((end.0 - step).max(tail.0 - 1));
+            let mut seqs = Vec::new();
+            let mut after = begin;
+            while after < end {
+                let chunk = self.log.read_after(after, CHUNK_EVENTS, CHUNK_BYTES)?;
+                let Some(last) = chunk.events().last() else { break };
+                after = last.seq;
+                seqs.extend(chunk.events().iter().filter(|e| e.seq <= end && self.passes(e)).map(|e| e.seq));
             }
-            // What stands behind it has not been shown.
-            if left == 0 {
+            if found + seqs.len() >= most {
+                let wanted = seqs.len() - (most - found);
+                return Ok(seqs.get(wanted).map_or(end, |seq| seq.prev()));
+            }
+            found += seqs.len();
+            end = begin;
+        }
+        Ok(end)
+    }
+
+    /// Shows the events behind `after` up to `until`, at most `most` of them; returns the last position seen.
+    fn show(&mut self, mut after: Seq, until: Seq, most: usize, out: &mut Out) -> Result<Seq, Failure> {
+        let mut left = most;
+        while left > 0 && after < until {
+            let chunk = self.log.read_after(after, CHUNK_EVENTS, CHUNK_BYTES)?;
+            if chunk.events().is_empty() {
                 break;
             }
+            for event in chunk.events() {
+                after = event.seq;
+                if self.passes(event) {
+                    match &self.previewer {
+                        Some(previewer) => previewer.print(event, self.json, out)?,
+                        None => line(&*self.log, event, self.json, out)?,
+                    }
+                    left -= 1;
+                }
+                // What stands behind it has not been shown.
+                if left == 0 {
+                    break;
+                }
+            }
         }
+        Ok(after)
     }
-    Ok(after)
 }
 
 /// Shows what is new; whether there was anything.
-fn news(
-    logs: &mut [Box<dyn Log>],
-    after: &mut [Seq],
-    filter: &Filter,
-    json: bool,
-    out: &mut Out,
-) -> Result<bool, Failure> {
+fn news(views: &mut [View<'_>], after: &mut [Seq], out: &mut Out) -> Result<bool, Failure> {
     let mut any = false;
-    for (reader, after) in logs.iter_mut().zip(after.iter_mut()) {
-        let head = reader.head()?;
+    for (view, after) in views.iter_mut().zip(after.iter_mut()) {
+        let head = view.log.head()?;
         if head > *after {
-            *after = show(&mut **reader, *after, head, usize::MAX, filter, json, out)?;
+            *after = view.show(*after, head, usize::MAX, out)?;
             any = true;
         }
     }

@@ -1,0 +1,106 @@
+//! `litepost tail --preview`: what a sink would get for the stored events.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use litepost_core::{Event, Rejection};
+use litepost_relay::config::{self, Destination, OutboxFile};
+use litepost_relay::sink::Preview;
+use litepost_relay::stores::Location;
+use litepost_store::lanes::Routing;
+use serde_json::{Value, json};
+
+use crate::commands::locate::routing;
+use crate::failure::Failure;
+use crate::output::{self, Out, harmless};
+use crate::places::Place;
+
+/// A sink, and its filter in one outbox.
+pub(super) struct Route {
+    pub(super) location: Location,
+    destination: Destination,
+    routing: Routing,
+}
+
+impl Route {
+    /// The routes of the sink `name`, one for each of its outboxes.
+    pub(super) fn all(place: &Place, name: &str) -> Result<Vec<Self>, Failure> {
+        let Place::Config(config) = place else {
+            return Err(Failure::user(
+                "--preview needs a configuration",
+                "give --config instead of --database or --db-dir",
+            ));
+        };
+        let sinks = config
+            .apps
+            .iter()
+            .flat_map(|app| &app.destinations)
+            .filter(|one| !one.kind.statements && !one.is_replica());
+        let Some(destination) = sinks.clone().find(|sink| *sink.name == *name) else {
+            let names: Vec<_> = sinks.map(|sink| &*sink.name).collect();
+            let hint = format!("name an [app.NAME.sink.S] section as NAME.S; it has: [{}]", names.join(", "));
+            return Err(Failure::user(format!("the configuration has no sink {}", harmless(name)), hint));
+        };
+        let of_file = |file: &OutboxFile| {
+            let routing = routing(file).into_iter().find(|routing| routing.destination == name)?;
+            Some(Self { location: file.location(), destination: destination.clone(), routing })
+        };
+        Ok(config.files().iter().filter_map(of_file).collect())
+    }
+}
+
+/// Prints the previews of one outbox.
+pub(super) struct Previewer<'a> {
+    route: &'a Route,
+    origin: Arc<str>,
+}
+
+impl<'a> Previewer<'a> {
+    pub(super) fn open(route: &'a Route) -> Result<Self, Failure> {
+        Ok(Self { route, origin: route.location.store().read(|state| state.identity())?.origin.into() })
+    }
+
+    /// Whether the event passes the sink's `topics` and `headers`.
+    pub(super) fn takes(&self, event: &Event) -> bool {
+        self.route.routing.takes(event)
+    }
+
+    pub(super) fn print(&self, event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
+        let result = config::preview(&self.route.destination, event.clone().into(), &self.origin);
+        if json {
+            return out.exact_line(&to_json(event, result).to_string());
+        }
+        let Preview { target, headers, body } = match result {
+            Ok(Some(preview)) => preview,
+            Ok(None) => return out.line(format_args!("event {}: left out by `where`", event.seq)),
+            Err(why) => return out.line(format_args!("event {}: rejected: {}", event.seq, harmless(&why.message))),
+        };
+        out.line(format!("event {}: {}", event.seq, harmless(&target.unwrap_or_default())).trim_end())?;
+        for (name, value) in headers {
+            out.line(format_args!("  {}: {}", harmless(&name), harmless(&value)))?;
+        }
+        match std::str::from_utf8(&body) {
+            Ok(text) => text.lines().try_for_each(|line| out.line(format_args!("  {}", harmless(line)))),
+            Err(_) => out.line(format_args!("  ({} of binary data)", output::count(body.len(), "byte"))),
+        }
+    }
+}
+
+fn to_json(event: &Event, result: Result<Option<Preview>, Rejection>) -> Value {
+    let mut object = match result {
+        Ok(None) => json!({"action": "leave_out"}),
+        Err(why) => json!({"action": "reject", "error_code": why.code, "error": why.message}),
+        Ok(Some(Preview { target, headers, body })) => {
+            let (name, body) = match String::from_utf8(body) {
+                Ok(text) => ("body", text),
+                Err(binary) => ("body_base64", BASE64.encode(binary.as_bytes())),
+            };
+            json!({"action": "send", "target": target, "headers": BTreeMap::from_iter(headers), name: body})
+        }
+    };
+    object["id"] = json!(&*event.id);
+    object["seq"] = json!(event.seq.0);
+    object
+}
