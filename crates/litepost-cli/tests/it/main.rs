@@ -18,6 +18,7 @@ mod edits;
 mod enqueue;
 mod events_table;
 mod exec;
+mod expressions;
 mod folder;
 mod generated;
 mod handover;

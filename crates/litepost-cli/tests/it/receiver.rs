@@ -7,23 +7,26 @@ use std::sync::{Arc, Mutex};
 pub(crate) struct Receiver {
     /// Host and port.
     pub(crate) address: String,
-    heads: Arc<Mutex<Vec<String>>>,
+    /// The head and the body of each request.
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Receiver {
-    /// `answer` gets the request line with the headers, and returns a status and a body.
+    /// `answer` gets the request line with the headers and the body, and returns a status and a body.
     pub(crate) fn start(answer: impl Fn(&str) -> (u16, String) + Send + 'static) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let receiver = Self { address: listener.local_addr().unwrap().to_string(), heads: Arc::default() };
-        let heads = Arc::clone(&receiver.heads);
+        let receiver = Self { address: listener.local_addr().unwrap().to_string(), requests: Arc::default() };
+        let requests = Arc::clone(&receiver.requests);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (mut reader, mut head) = (BufReader::new(&client), String::new());
                 while reader.read_line(&mut head).is_ok_and(|bytes| bytes > 2) {}
                 let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-                let _ = reader.read_exact(&mut vec![0; length.unwrap_or(0)]);
+                let mut sent = vec![0; length.unwrap_or(0)];
+                let _ = reader.read_exact(&mut sent);
+                head.push_str(&String::from_utf8_lossy(&sent));
                 let (status, body) = answer(&head);
-                heads.lock().unwrap().push(head);
+                requests.lock().unwrap().push(head);
                 let length = body.len();
                 let _ = write!(
                     &client,
@@ -34,8 +37,12 @@ impl Receiver {
         receiver
     }
 
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
+    }
+
     /// The number of requests that began with `start`, such as `GET /a`.
     pub(crate) fn count(&self, start: &str) -> usize {
-        self.heads.lock().unwrap().iter().filter(|head| head.starts_with(start)).count()
+        self.requests.lock().unwrap().iter().filter(|head| head.starts_with(start)).count()
     }
 }

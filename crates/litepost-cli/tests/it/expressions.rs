@@ -1,0 +1,244 @@
+//! `where`, `body`, requests that depend on the event, and their preview.
+
+use litepost_testkit::until;
+use serde_json::{Value, json};
+
+use crate::daemon::Daemon;
+use crate::receiver::Receiver;
+use crate::support::{Place, column};
+
+const FILE: &str = "type = 'file'\nconnection.path = 'out.jsonl'";
+const LARGE: &str = "where = \"payload ->> 'total' > 100\"";
+const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+
+fn configure(place: &Place, keys: &[&str]) {
+    let app = "[app.shop]\ndatabase = 'shop.db'\nretain = '1d'";
+    place.write("litepost.toml", format!("{app}\n[app.shop.sink.out]\n{}\n", keys.join("\n")));
+}
+
+fn shop(keys: &[&str]) -> Place {
+    let place = Place::new();
+    configure(&place, keys);
+    place.good(&["migrate", "--database", "shop.db"]);
+    place
+}
+
+fn hook(receiver: &Receiver, path: &str) -> String {
+    let url = format!("connection.url = 'http://{}{path}'", receiver.address);
+    format!("type = 'webhook'\n{url}\nconnection.allow_private_addresses = true")
+}
+
+/// `rows` is a query or a VALUES clause for key, type and payload.
+fn insert(place: &Place, rows: &str) {
+    let sql = format!(
+        "INSERT INTO litepost_outbox (topic, headers, key, type, payload) \
+         SELECT 'orders', json_object('Content-Type', 'text/x-order'), * FROM ({rows})"
+    );
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute(&sql, []).unwrap();
+}
+
+/// Event `n` has the key `n % 7`, and the total that `total` computes from `n`.
+fn insert_series(place: &Place, last: i64, total: &str) {
+    let series = format!("WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {last})");
+    insert(place, &format!("{series} SELECT n % 7, '', json_object('total', {total}) FROM s"));
+}
+
+fn numbers(place: &Place, sql: &str) -> Vec<i64> {
+    column(&place.path("shop.db"), sql)
+}
+
+fn lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+fn written(place: &Place) -> Value {
+    let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
+    lines(&text).iter().map(|line| line["payload"].clone()).collect()
+}
+
+fn body(request: &str) -> &str {
+    request.split_once("\r\n\r\n").unwrap().1
+}
+
+/// The method, path and body of each request.
+fn summary(receiver: &Receiver) -> Vec<String> {
+    let of = |request: &String| format!("{} {}", request.split(" HTTP/").next().unwrap(), body(request));
+    receiver.requests().iter().map(of).collect()
+}
+
+fn accepting() -> Receiver {
+    Receiver::start(|_| (204, String::new()))
+}
+
+#[test]
+fn a_sink_gets_what_the_same_query_selects_in_each_keys_order() {
+    for batch in [None, Some(""), Some("connection.batch = 'array'"), Some("connection.batch = 'ndjson'")] {
+        let receiver = accepting();
+        let sink = batch.map_or(FILE.to_owned(), |batch| format!("{}\n{batch}", hook(&receiver, "/")));
+        let place = shop(&[&sink, LARGE, "body = 'iif(seq % 41, seq, json(topic))'", "lanes = 2", "batch_size = 30"]);
+        insert_series(&place, 200, "iif(n % 37, n * n % 211, NULL)");
+        place.litepost(&["run", "--until-idle"]);
+
+        let bodies = receiver.requests().iter().map(|request| body(request)).collect::<Vec<_>>().join(" ");
+        let text = if batch.is_some() { bodies } else { written(&place).to_string() };
+        let mut got: Vec<i64> =
+            text.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse().ok()).collect();
+        got.sort_by_key(|seq| seq % 7);
+        let select = |rest: &str| numbers(&place, &format!("SELECT seq FROM litepost_outbox WHERE {rest}"));
+        assert_eq!(got, select("payload ->> 'total' > 100 AND seq % 41 ORDER BY key, seq"), "{sink}");
+        let dead = numbers(&place, "SELECT seq FROM litepost_dead WHERE error_code = 'expression' ORDER BY seq");
+        assert_eq!(dead, select("seq % 37 = 0 OR (payload ->> 'total' > 100 AND seq % 41 = 0)"));
+        assert_eq!(numbers(&place, "SELECT sum(delivered) FROM litepost_cursor"), [i64::try_from(got.len()).unwrap()]);
+        place.good(&["verify"]);
+    }
+}
+
+#[test]
+fn a_changed_where_applies_from_then_on_and_the_history_stays_true() {
+    let place = shop(&[FILE, LARGE, "body = 'seq'"]);
+    insert_series(&place, 3, "n * 50");
+    assert!(place.litepost(&["run", "--until-idle"]).says("1 delivered, 0 dead"));
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    configure(&place, &[FILE, "body = 'seq'"]);
+    place.good(&["reload"]);
+    insert_series(&place, 1, "0");
+    place.good(&["drain", "shop.out"]);
+    assert_eq!(written(&place), json!([3, 4]));
+    let left_out = || ["1", "2", "3", "4"].map(|seq| place.good(&["where", seq]).contains("left out"));
+    assert_eq!(left_out(), [true, true, false, false]);
+    assert!(!place.good(&["where", "1", "--json"]).contains("delivered"));
+    assert!(!place.good(&["status"]).contains("no destination takes"));
+
+    place.good(&["rewind", "shop.out", "--to", "2"]);
+    place.good(&["drain", "shop.out"]);
+    assert_eq!((left_out(), &written(&place)[2]), ([true, false, false, false], &json!(2)));
+}
+
+#[test]
+fn left_out_events_need_no_connection_and_are_pruned_with_their_record() {
+    let receiver = Receiver::start(|_| (503, String::new()));
+    let place = shop(&[&hook(&receiver, "/"), LARGE, "rate_limit = 1"]);
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("retain = '1d'", ""));
+    for events in [5_000, 1] {
+        insert_series(&place, events, "0");
+        assert!(place.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead"));
+        place.good(&["prune"]);
+    }
+    assert_eq!(receiver.count(""), 0);
+    assert_eq!(numbers(&place, "SELECT seq FROM litepost_outbox UNION ALL SELECT seq FROM litepost_aside"), [5_001]);
+    assert_eq!(numbers(&place, "SELECT count(*) FROM litepost_meta WHERE name GLOB 'left_out:*'"), [1]);
+}
+
+#[test]
+fn a_replay_uses_the_corrected_expression() {
+    let place = shop(&[FILE, "body = \"payload ->> 'totl'\""]);
+    insert_series(&place, 1, "500");
+    assert!(place.litepost(&["run", "--until-idle"]).says("0 delivered, 1 dead"));
+    configure(&place, &[FILE, "body = \"payload ->> 'total'\""]);
+    place.good(&["dead", "replay", "--all"]);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(written(&place), json!([500]));
+}
+
+#[test]
+fn check_names_the_line_of_a_mistake() {
+    let receiver = accepting();
+    let (constant, templated) = (hook(&receiver, "/"), hook(&receiver, "/{key}"));
+    let place = shop(&[FILE]);
+    place.write(".env", "TOKEN=\"it's3cret'\"\n");
+    for (mistake, others, message) in [
+        ("where = 'total > 1'", FILE, "no such column: total"),
+        ("body = 'json_object(\"id\", id)'", FILE, "double quotes"),
+        ("body = \"'${TOKEN}'\"", FILE, "syntax error"),
+        ("connection.method = 'SEND'", &constant, "must be POST"),
+        ("connection.batch = 'array'", &templated, "without placeholders"),
+        ("connection.batch = 'array'\nconnection.method = { a = 'PUT' }", &constant, "one method"),
+    ] {
+        configure(&place, &[mistake, others]);
+        let answer = place.litepost(&["check"]);
+        assert!(answer.code == 1 && answer.says("litepost.toml:5:") && answer.says(message), "{answer:?}");
+        assert!(!answer.says("s3cret"), "{answer:?}");
+    }
+}
+
+#[test]
+fn the_url_and_the_method_follow_the_event() {
+    let status = |request: &str| [404, 410].into_iter().find(|code| request.contains(&format!(" /c/{code}?")));
+    let receiver = Receiver::start(move |request| (status(request).unwrap_or(200), String::new()));
+    let methods = "connection.method = { saved = 'put', deleted = 'DELETE' }\nconnection.parallel = 1";
+    let retry = "retry = { first = '1000h', cap = '1000h' }";
+    let place = shop(&[&hook(&receiver, "/c/{key}?v={payload.v.n|0}"), methods, retry, "body = \"payload -> 'row'\""]);
+    insert(
+        &place,
+        r#"VALUES ('404', 'deleted', '{}'), ('410', 'deleted', '{}'), ('410', 'saved', '{"row":1}'),
+            ('410', 'saved', '{"row":2}'), ('..', 'deleted', '{}'), ('b', 'other', '{}'),
+            ('a/b? ', 'saved', '{"row":{},"v":{"n":"1&x"}}')"#,
+    );
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("the last event is settled", || numbers(&place, "SELECT delivered FROM litepost_cursor") == [3]);
+    let expected = ["DELETE /c/404?v=0 ", "DELETE /c/410?v=0 ", "PUT /c/410?v=0 1", "PUT /c/a%2Fb%3F%20?v=1%26x {}"];
+    assert_eq!(summary(&receiver), expected);
+    let requests = receiver.requests();
+    assert!(
+        !requests[0].contains("content-") && requests[3].contains("content-type: application/json\r"),
+        "{requests:?}"
+    );
+    assert_eq!(numbers(&place, "SELECT waiting FROM litepost_blocked WHERE error_code = '410' AND attempts = 0"), [2]);
+    assert_eq!(numbers(&place, "SELECT seq FROM litepost_dead ORDER BY error_code"), [6, 5]);
+}
+
+#[test]
+fn a_body_that_is_not_json_cannot_corrupt_a_batch() {
+    let receiver = accepting();
+    let place = shop(&[&hook(&receiver, "/"), "connection.batch = 'ndjson'", "body = 'payload'"]);
+    insert(&place, "VALUES ('a', '', '[\n1]'), ('a', '', '2\n3'), ('a', '', '4')");
+    assert!(place.litepost(&["run", "--until-idle"]).says("2 delivered, 1 dead"));
+    assert_eq!(summary(&receiver), ["POST / [ 1]\n", "POST / 4\n"]);
+}
+
+#[test]
+fn the_body_is_encrypted_and_claimed_and_the_url_sees_the_original() {
+    let receiver = accepting();
+    let encryption = format!("connection.encryption = {{ key = 'a', keys.a = '{KEY}' }}");
+    let claim = "connection.claim_check = { folder = 'claims', above_bytes = 1000 }";
+    let place = shop(&[&hook(&receiver, "/{payload.total}"), &encryption, claim, "body = 'hex(zeroblob(1000))'"]);
+    insert_series(&place, 1, "500");
+    std::fs::create_dir(place.path("claims")).unwrap();
+    assert!(place.good(&["tail", "--preview", "shop.out"]).contains("claim_check"));
+    assert_eq!(place.path("claims").read_dir().unwrap().count(), 0);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(receiver.count("POST /500 "), 1);
+    let reference = &lines(body(&receiver.requests()[0]))[0]["claim_check"];
+    assert!(
+        reference["content_type"] == "application/jose" && reference["bytes"].as_i64() > Some(2_000),
+        "{reference}"
+    );
+}
+
+#[test]
+fn the_preview_is_the_request_without_its_secrets() {
+    let receiver = accepting();
+    let sink = hook(&receiver, "/${HOOK}/{key}?token=s3cret-query").replace("//", "//me:s3cret-login@");
+    let headers = "connection.headers = { X-Account = 's3cret-header', X-Api-Key = 's3cret-{key}' }";
+    let signing = format!("connection.signing_secrets = ['whsec_{KEY}']");
+    let place = shop(&[&sink, headers, &signing, LARGE, "topics = ['orders']", "body = \"json_array(key, '${PIN}')\""]);
+    insert_series(&place, 3, "nullif(n, 1) * 50");
+    place.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
+    place.write(".env", "HOOK=s3cret-path\nPIN=s3cret-pin\n");
+
+    let text = place.good(&["tail", "--preview", "shop.out"]);
+    assert!(text.contains("event 2: left out") && !text.contains("s3cret") && !text.contains("v1,"), "{text}");
+    let all = lines(&place.good(&["tail", "--preview", "shop.out", "--json"]));
+    assert_eq!(all.iter().map(|one| &one["action"]).collect::<Vec<_>>(), ["reject", "leave_out", "send"]);
+    assert_eq!(all[2]["target"], format!("POST http://{}/${{HOOK}}/3?***", receiver.address));
+    assert_eq!(all[2]["body"], r#"["3","${PIN}"]"#);
+    assert!(place.bad(1, &["tail", "--preview", "shop.typo"]).contains("shop.out"));
+
+    place.litepost(&["run", "--until-idle"]);
+    assert_eq!(summary(&receiver), [r#"POST /s3cret-path/3?token=s3cret-query ["3","s3cret-pin"]"#]);
+    for (name, value) in all[2]["headers"].as_object().unwrap() {
+        let value = value.as_str().filter(|value| *value != "***" && name != "webhook-timestamp").unwrap_or_default();
+        assert!(receiver.requests()[0].contains(&format!("{name}: {value}")), "{name}");
+    }
+}
