@@ -107,7 +107,7 @@ fn all(wanted: &[String], update: bool) -> Result<Report> {
     // Found once, and not by every page: Litestream may have to be installed first. It may lie beside a Python that has nothing else,
     // so it comes last.
     let bin = litepost.parent().context("a program in no folder")?.to_owned();
-    let programs = [bin, target().join("venv-consumers/bin"), setup::litestream()?];
+    let programs = [bin, target().join("venv-consumers/bin"), setup::meilisearch()?, setup::litestream()?];
     let mut report = Report::default();
     let mut pages = Vec::new();
     for source in crate::tidy::sources()?.into_iter().filter(|source| source.is("md")) {
