@@ -16,9 +16,9 @@ const PAGE: &str = include_str!("../../../../../docs/webhooks.md");
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 const EVENTS: usize = 20;
 
-/// The one block of this language on the page.
-fn block(language: &str) -> &'static str {
-    let (_, rest) = PAGE.split_once(&format!("```{language}\n")).unwrap();
+/// The one block on the page whose fence has this info string.
+fn block(info: &str) -> &'static str {
+    let (_, rest) = PAGE.split_once(&format!("```{info}\n")).unwrap();
     rest.split_once("```").unwrap().0
 }
 
@@ -103,7 +103,7 @@ fn expected() -> Vec<String> {
 fn the_receiver_in_python() {
     let mut desk = Desk::new("blackhole", "", "{}");
     let result = desk.path("orders.db");
-    let receiver = Receiver::start(&python(), "-c", block("python"), &result);
+    let receiver = Receiver::start(&python(), "-c", block("python receiver.py"), &result);
     exchange(&receiver, &mut desk);
     let database = Connection::open(result).unwrap();
     let mut statement = database.prepare("SELECT id || ' ' || total FROM orders").unwrap();
