@@ -9,7 +9,7 @@ use super::rust::File;
 use super::{Problem, Source};
 
 /// The page on which every promise stands with its tests.
-const GUARANTEES: &str = "docs/guarantees.md";
+const GUARANTEES: &str = "docs/guarantee-exceptions.md";
 /// The table of contents of the book.
 const SUMMARY: &str = "docs/SUMMARY.md";
 
@@ -179,7 +179,7 @@ mod tests {
                 "//! Tests.\n#[test]\nfn kept() {}\nproptest! { #[test] fn inside(x in 0..1) {} }\n",
             ),
             source("docs/words.md", "# W\n## A: `b_c` of d-e\n"),
-            source(SUMMARY, "[g](guarantees.md)\n- [w](words.md)\n"),
+            source(SUMMARY, "[g](guarantee-exceptions.md)\n- [w](words.md)\n"),
         ];
         let mut problems = Vec::new();
         check(&sources[0], &sources, &mut problems);
@@ -194,7 +194,7 @@ mod tests {
         assert!(problems(&format!("### P\n`crates/x/tests/it/a.rs::kept`\n{fine}")).is_empty());
         assert_eq!(
             problems("### P\n`crates/x/tests/it/a.rs::gone`")[0],
-            "docs/guarantees.md:2: crates/x/tests/it/a.rs has no test named gone"
+            "docs/guarantee-exceptions.md:2: crates/x/tests/it/a.rs has no test named gone"
         );
         assert!(problems("### P\n`crates/y/a.rs::x`")[0].contains("crates/y/a.rs does not exist"));
         assert!(problems("### P\n`crates/x/tests/it/a.rs::kept` [w](word.md)")[0].contains("leads nowhere"));
