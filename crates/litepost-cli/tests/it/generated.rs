@@ -57,12 +57,55 @@ fn listed(paragraph: &str) -> impl Iterator<Item = (&str, &str)> {
     rows.filter(|(name, _)| !["", "help"].contains(name)).map(|(name, summary)| (name, summary.trim()))
 }
 
+/// The lines of a help text. An option's wrapped description stays with its first line.
+fn entries(text: &str) -> Vec<String> {
+    let mut found: Vec<String> = Vec::new();
+    for line in text.lines() {
+        match found.last_mut() {
+            Some(last) if line.starts_with("        ") => write!(last, "\n{line}").unwrap(),
+            _ => found.push(line.to_owned()),
+        }
+    }
+    found
+}
+
+/// The long name of the option that an entry describes.
+fn flag(entry: &str) -> Option<&str> {
+    entry.split_whitespace().take(2).find(|word| word.starts_with("--"))
+}
+
+/// The options that many commands have. `pause` has all of them, and two of its own.
+fn shared_options(place: &Place) -> Vec<String> {
+    let mut options = entries(&help(place, &["pause"]));
+    options.retain(|entry| flag(entry).is_some_and(|name| !["--topic", "--key"].contains(&name)));
+    options
+}
+
+/// Replaces the options that are worded as in `shared` with a list of their names, in the place of `--help`.
+fn abridge(text: &str, shared: &[String]) -> String {
+    let mut kept: Vec<String> = Vec::new();
+    let mut names: Vec<&str> = Vec::new();
+    for entry in entries(text) {
+        let same = shared.iter().find(|option| option.split_whitespace().eq(entry.split_whitespace()));
+        match same.and_then(|option| flag(option)) {
+            Some("--help") if !names.is_empty() => {
+                kept.push(format!("  Shared: {}", names.join(", ")));
+                names.clear();
+            }
+            Some("--help") | None => kept.push(entry),
+            Some(name) => names.push(name),
+        }
+    }
+    // The long form of help words `--help` differently, and stays whole.
+    if names.is_empty() { kept.join("\n") } else { text.to_owned() }
+}
+
 /// Appends the help of a command, and of its subcommands.
-fn describe(place: &Place, words: &[&str], page: &mut String) {
-    let text = help(place, words);
+fn describe(place: &Place, words: &[&str], shared: &[String], page: &mut String) {
+    let text = abridge(&help(place, words), shared);
     writeln!(page, "\n##{} {}\n\n```text\n{text}\n```", "#".repeat(words.len()), words.join(" ")).unwrap();
     for (name, _) in text.split("\n\n").filter(|paragraph| paragraph.starts_with("Commands:")).flat_map(listed) {
-        describe(place, &[words, &[name][..]].concat(), page);
+        describe(place, &[words, &[name][..]].concat(), shared, page);
     }
 }
 
@@ -73,11 +116,14 @@ fn the_command_reference_is_current() {
     let (groups, options) = overview.split_once("\n\nOptions:").unwrap();
     let mut index = format!("{COMMANDS_HEAD}\n| Command | Purpose |\n|---|---|\n");
     let mut sections = format!("\n## Options and exit codes\n\n```text\nOptions:{options}\n```\n");
+    let shared = shared_options(&place);
+    sections.push_str("\n## Shared options\n\nEach command names those that it takes after `Shared:`.\n");
+    writeln!(sections, "\n```text\n{}\n```", shared.join("\n")).unwrap();
     for group in groups.split("\n\n").filter(|paragraph| listed(paragraph).next().is_some()) {
         writeln!(sections, "\n## {}", group.split_once(':').unwrap().0).unwrap();
         for (name, summary) in listed(group) {
             writeln!(index, "| [`{name}`](#{name}) | {summary} |").unwrap();
-            describe(&place, &[name], &mut sections);
+            describe(&place, &[name], &shared, &mut sections);
         }
     }
     assert!(sections.contains("\n#### dead replay\n") && sections.contains("--until-idle"), "{sections}");
