@@ -30,7 +30,7 @@ pub fn reference() -> String {
     table(
         &mut page,
         "Change events",
-        "In `[app.NAME]`. See [Replication](replication.md).",
+        "In `[app.NAME]`. See [Change events](change-events.md).",
         &[ChangeKeys::KEYS, ChangeFormatKeys::KEYS].concat(),
     );
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
