@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::breaker::BreakerState;
 use crate::dead::DeadFilter;
 use crate::health::{self, Evidence, Problem};
-use crate::operations::Pause;
+use crate::operations::{Pause, Recopy};
 use crate::snapshot::{BlockedTotals, Cursor, Identity, TopicCount, event_from};
 use crate::{Snapshot, StoreError};
 
@@ -283,7 +283,10 @@ fn destination(
     let pending = unread(snapshot, lanes, head)? + intake + blocked.events;
     let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
     let written = match [blocked.first, first_unread].into_iter().flatten().min() {
-        Some(oldest) if pending > blocked.scheduled => due_since(snapshot, oldest, now)?,
+        Some(oldest) if pending > blocked.scheduled => match Recopy::pending(snapshot, &lanes[0])? {
+            Some(recopy) => Some(recopy.since),
+            None => due_since(snapshot, oldest, now)?,
+        },
         _ => None,
     };
     let age = |since: Option<Millis>| since.map(|at| now.since(at).max(0));

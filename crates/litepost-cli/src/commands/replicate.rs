@@ -83,6 +83,9 @@ pub(crate) struct Replicate {
     /// Allow a network file system, where SQLite's locks are unreliable; safe only if no other machine opens the file
     #[arg(long)]
     any_file_system: bool,
+    /// During an outage, keep at most this much log, or all with `never`; beyond it the tables are copied again [default: three times their size, at least 8MiB]
+    #[arg(long, value_name = "SIZE", requires = "database", conflicts_with = "config")]
+    max_backlog: Option<String>,
     #[command(flatten)]
     admin: Admin,
     /// Replicate only these tables [default: all, including those created later]
@@ -100,7 +103,7 @@ pub(crate) struct Replicate {
     /// Read times without an offset in this zone, in all columns or in one; repeatable [default: UTC]
     #[arg(long, value_name = "[TABLE.COLUMN=]ZONE", value_parser = time_zone, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     time_zone: Vec<(Option<String>, String)>,
-    /// Discard the --tables, --exclude, --type, --round and --time-zone of earlier runs, and use only those given now
+    /// Discard the --tables, --exclude, --type, --round, --time-zone and --max-backlog of earlier runs, and use only those given now
     #[arg(long, requires = "database", conflicts_with_all = ["action", "repair", "config"], help_heading = SELECTION)]
     new_selection: bool,
     /// Replace the rows of target tables that litepost did not create; after a cutover, let --type and --repair do so

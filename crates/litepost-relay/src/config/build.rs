@@ -9,7 +9,7 @@ use std::path::Path;
 use super::keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
-    ServerOptions, SetKey, SinkOptions, UnroutedOptions,
+    ServerOptions, SetKey, SinkOptions, SourceOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -279,6 +279,6 @@ options! {
     AppBuilder: AppOptions, CopyOptions, ServerOptions, ChangeOptions, ChangeFormatOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, LedgerOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
-    ReplicaBuilder: ReplicaOptions, ConversionOptions;
+    ReplicaBuilder: ReplicaOptions, ConversionOptions, SourceOptions;
     RetryBuilder: RetryOptions;
 }

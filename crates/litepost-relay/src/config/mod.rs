@@ -49,7 +49,7 @@ pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBu
 pub use keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, HeartbeatOptions, LedgerOptions, LimitOptions, ReplicaOptions, RetryOptions,
-    ServerOptions, SetKey, SinkOptions, UnroutedOptions,
+    ServerOptions, SetKey, SinkOptions, SourceOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};

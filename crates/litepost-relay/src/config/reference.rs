@@ -46,7 +46,7 @@ pub fn reference() -> String {
         "A [replica](replication.md) has a `type` (`postgres`, `mysql`, `sqlite`, `libsql` or `turso`) and the `connection` of \
          that [destination](sinks.md), without `combine_statements`, `create` and `foreign_keys`. Of the keys of every level, only `lease`, \
          `timeout` and `freshness` apply.",
-        &[ReplicaKeys::KEYS, ConversionKeys::KEYS].concat(),
+        &[ReplicaKeys::KEYS, ConversionKeys::KEYS, super::keys::SourceKeys::KEYS].concat(),
     );
     let groups = [
         (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),

@@ -13,7 +13,7 @@ pub(super) use self::kinds::{KINDS, is_kind};
 pub(super) use self::values::{ColumnTypes, ColumnZones, Columns, TableNames, ZoneName};
 use super::build_context::BuildContext;
 use super::connection;
-use super::keys::{ConversionKeys, Delivery, Given, ReplicaKeys, RetryKeys, read_key};
+use super::keys::{ConversionKeys, Delivery, Given, ReplicaKeys, RetryKeys, SourceKeys, read_key};
 use super::policy::Policy;
 use super::problem::{Problem, quoted};
 use super::reader::{Entry, join, table_of};
@@ -64,9 +64,18 @@ pub(super) fn read(name: String, entry: &Entry, path: String, problems: &mut Vec
             let key = join(&path, key);
             let problem = Problem::error(&key, format!("{key}: {} does not apply to a replica", entry.key));
             problems.push(problem.at(entry.key_span.clone()).label("not allowed here").hint(hint));
-        } else if !keys.take(entry, &path, problems) && !spec.conversion.take(entry, &path, problems) {
+        } else if !keys.take(entry, &path, problems)
+            && !spec.conversion.take(entry, &path, problems)
+            && !spec.sources.take(entry, &path, problems)
+        {
             let others = [&["type", "connection"][..], &DELIVERY_KEYS].concat();
-            spec::unknown(entry, &path, &[ReplicaKeys::KEYS, ConversionKeys::KEYS], &others, problems);
+            spec::unknown(
+                entry,
+                &path,
+                &[ReplicaKeys::KEYS, ConversionKeys::KEYS, SourceKeys::KEYS],
+                &others,
+                problems,
+            );
         }
     }
     spec.broken = problems.len() > found_before || entry.node.is_none();
@@ -109,7 +118,7 @@ pub(super) fn resolve(
             destination: Arc::clone(&name),
             base_dir: context.folder.to_path_buf(),
             connection: table_of(&target.connection),
-            options: kinds::pack(database, &options, &target.conversion),
+            options: kinds::pack(database, &options, target),
             tables: std::collections::BTreeMap::new(),
         };
         let refused = |error| problems.push(connection::refused(&error, target, context.masks));

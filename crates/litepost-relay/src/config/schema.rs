@@ -165,7 +165,7 @@ fn replicas() -> Value {
     let names: Vec<&str> = replica::replica_types().collect();
     own.insert("type".into(), json!({ "enum": names, "description": "The type of the target database." }));
     own.insert("connection".into(), json!({ "type": "object" }));
-    let mut target = object(&[ReplicaKeys::KEYS, ConversionKeys::KEYS], own);
+    let mut target = object(&[ReplicaKeys::KEYS, ConversionKeys::KEYS, super::keys::SourceKeys::KEYS], own);
     target["required"] = json!(["type", "connection"]);
     by_name(target, replica::KINDS)
 }

@@ -72,6 +72,7 @@ pub(crate) struct TargetSpec {
     /// Set for a replica.
     pub(crate) replica: Option<ReplicaKeys>,
     pub(crate) conversion: ConversionKeys,
+    pub(crate) sources: super::keys::SourceKeys,
     pub(crate) tables: Vec<TableSpec>,
     pub(crate) connection: Vec<Entry>,
     pub(crate) connection_span: Option<Span>,

@@ -1,5 +1,6 @@
 //! One outbox file: opens it, delivers from it, and closes it when it is idle or replaced. One tokio task per file.
 
+mod backlogs;
 mod closed;
 mod replicas;
 #[cfg(feature = "postgres")]

@@ -1,7 +1,6 @@
 //! Whether the source's values fit the target: the scan of `--dry-run`, and the choice to round those that do not.
 
 use litepost::connection::{self, Access};
-use rusqlite::Connection;
 
 use super::rows::Budget;
 use super::{Replication, settings};
@@ -17,11 +16,8 @@ pub(super) fn setting(destination: &str) -> String {
 
 /// Whether a replica was last started with [`Replication::rounding`].
 pub fn stored_rounding(database: &std::path::Path, destination: &str) -> Result<bool, Error> {
-    is_stored(&connection::open(database, Access::ReadOnly)?, destination)
-}
-
-fn is_stored(source: &Connection, destination: &str) -> Result<bool, Error> {
-    Ok(settings::has_table(source, "litepost_meta")? && settings::text(source, &setting(destination))?.is_some())
+    Ok(settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &setting(destination))?
+        .unwrap_or(false))
 }
 
 impl Replication {
@@ -42,18 +38,5 @@ impl Replication {
             let Some(at) = shape.find(table) else { return Ok(Vec::new()) };
             shape.tables[at].reader.range(&source, after.map(Vec::as_slice), &mut Budget::new(PAGE_ROWS))
         })
-    }
-
-    pub(super) fn store_rounding(&self, source: &Connection) -> Result<(), Error> {
-        if is_stored(source, &self.destination)? == self.rounds {
-            return Ok(());
-        }
-        let tx = litepost::write_lock::begin(source)?;
-        if self.rounds {
-            settings::set(&tx, &setting(&self.destination), &true)?;
-        } else {
-            settings::delete(&tx, &setting(&self.destination))?;
-        }
-        Ok(tx.commit()?)
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn arrives(replication: &Replication, source: &Connection, target: &m
 }
 
 /// Whether a relay holds the lease, renews it, is not paused and has not just failed. `heartbeat` is the last one seen, and when.
-fn has_working_relay(
+pub(super) fn has_working_relay(
     source: &Connection,
     destination: &str,
     heartbeat: &mut Option<(i64, Millis)>,

@@ -2,6 +2,7 @@
 //!
 //! Every call blocks, so none may be made on a thread that runs asynchronous tasks.
 
+mod backlog;
 mod capture;
 mod cutover;
 mod fence;
@@ -39,10 +40,12 @@ use litepost_core::{HeaderFilter, Ordering, TopicFilter};
 use litepost_engine::DestinationConfig;
 use litepost_engine::sink::SinkFactory;
 use litepost_store::lanes::Start;
+use litepost_store::operations::Recopy;
 use rusqlite::Connection;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+pub use self::backlog::{Backlogs, MaxBacklog, stored_max_backlog};
 pub use self::capture::Capture;
 pub use self::fit::stored_rounding;
 use self::key::Encoding;
@@ -75,6 +78,7 @@ pub struct Replication {
     options: Options,
     rounds: bool,
     time_zones: TimeZones,
+    max_backlog: Option<MaxBacklog>,
     is_repairing: bool,
     sequences: Vec<(String, String)>,
     shared: Arc<Shared>,
@@ -140,6 +144,7 @@ impl Replication {
             options,
             rounds: false,
             time_zones: TimeZones::default(),
+            max_backlog: None,
             is_repairing: false,
             sequences: Vec::new(),
             shared,
@@ -151,6 +156,12 @@ impl Replication {
     #[must_use]
     pub fn with_sequences(self, sequences: Vec<(String, String)>) -> Self {
         Self { sequences, ..self }
+    }
+
+    /// Sets how much log the source keeps while the replica does not follow it; `None` for the default.
+    #[must_use]
+    pub fn with_max_backlog(self, max_backlog: Option<MaxBacklog>) -> Self {
+        Self { max_backlog, ..self }
     }
 
     /// Sets [`Options::overwrite`].
@@ -206,7 +217,8 @@ impl Replication {
         if let Some(limit) = schema::max_pending(&source)? {
             schema::set_max_pending(&mut source, Some(limit))?;
         }
-        self.store_rounding(&source)?;
+        settings::update(&source, &fit::setting(&self.destination), self.rounds.then_some(&true))?;
+        settings::update(&source, &backlog::setting(&self.destination), self.max_backlog.as_ref())?;
         self.store_time_zones(&source)?;
         let stored = settings::options(&source, &self.destination)?;
         if stored.as_ref() == Some(&self.options) {
@@ -360,10 +372,11 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     let source = connection::open(database, Access::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
     let existed = settings::delete(&tx, &settings::replica(destination))?;
-    settings::delete(&tx, &settings::progress(destination))?;
-    settings::delete(&tx, &fit::setting(destination))?;
-    settings::delete(&tx, &local_times::setting(destination))?;
-    settings::delete(&tx, &settings::fence(destination))?;
+    for setting in
+        [settings::progress, settings::fence, fit::setting, local_times::setting, backlog::setting, Recopy::setting]
+    {
+        settings::delete(&tx, &setting(destination))?;
+    }
     if existed || settings::replicas(&tx)?.is_empty() {
         capture::install(&tx, &BTreeSet::new())?;
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::log::{self, TOPIC};
 use super::shape::Shape;
 use super::state::{Copied, State};
-use super::{rows, settings};
+use super::{backlog, rows, settings};
 use crate::Error;
 use crate::catalog::Skipped;
 
@@ -54,7 +54,8 @@ pub fn progress(connection: &Connection) -> Result<Vec<Progress>, Error> {
     settings::replicas(connection)?.into_iter().map(|(destination, _)| of(destination)).collect()
 }
 
-fn lag(connection: &Connection, destination: &str) -> Result<(u64, i64), Error> {
+/// The number of pending changes, and the age of the oldest.
+pub(super) fn lag(connection: &Connection, destination: &str) -> Result<(u64, i64), Error> {
     let sql = "SELECT count(*) FILTER (WHERE is_change), min(created_at) FILTER (WHERE is_change), max(seq) FROM \
                (SELECT seq, topic = ?2 AND source IS NOT NULL AS is_change, iif(topic = ?2, created_at, NULL) AS created_at \
                 FROM main.litepost_outbox NOT INDEXED WHERE seq > \
@@ -63,7 +64,10 @@ fn lag(connection: &Connection, destination: &str) -> Result<(u64, i64), Error> 
         .prepare_cached(sql)?
         .query_row((destination, TOPIC, COUNT_MAX), |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
     let unread = last.map_or(Ok(0), |last| log::head(connection).map(|head| (head - last).max(0)))?;
-    Ok(((counted + unread).unsigned_abs(), oldest.map_or(0, |oldest| clock::wall().0.saturating_sub(oldest).max(0))))
+    // A dropped backlog counts as one change.
+    let dropped = backlog::pending_recopy(connection, destination)?.map(|recopy| recopy.since.0);
+    let (pending, oldest) = (counted + unread + i64::from(dropped.is_some()), dropped.or(oldest));
+    Ok((pending.unsigned_abs(), oldest.map_or(0, |oldest| clock::wall().0.saturating_sub(oldest).max(0))))
 }
 
 /// Stores the progress of one replicator.

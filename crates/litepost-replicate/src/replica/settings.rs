@@ -57,6 +57,28 @@ pub(super) fn get<T: DeserializeOwned>(connection: &Connection, name: &str) -> R
     text(connection, name)?.as_deref().map(parse).transpose()
 }
 
+/// As [`get`], in a database that may lack litepost's tables.
+pub(super) fn get_if_installed<T: DeserializeOwned>(connection: &Connection, name: &str) -> Result<Option<T>, Error> {
+    if has_table(connection, "litepost_meta")? { get(connection, name) } else { Ok(None) }
+}
+
+/// Stores or deletes a setting in a transaction of its own. Takes no lock if it has this value already.
+pub(super) fn update<T: Serialize + DeserializeOwned + PartialEq>(
+    connection: &Connection,
+    name: &str,
+    value: Option<&T>,
+) -> Result<(), Error> {
+    if get(connection, name)?.as_ref() == value {
+        return Ok(());
+    }
+    let tx = litepost::write_lock::begin(connection)?;
+    match value {
+        Some(value) => set(&tx, name, value)?,
+        None => _ = delete(&tx, name)?,
+    }
+    Ok(tx.commit()?)
+}
+
 pub(super) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
     serde_json::from_str(text).map_err(|_| damaged())
 }

@@ -100,9 +100,9 @@ impl Operator {
             let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
             let epoch = former.max(self.admin.disputed_epoch()?) + 1;
             tx.write(carry_over)?;
-            let lanes = targets(&*tx, cursors::readable(&*tx, None)?, head)?
-                .into_iter()
-                .map(|(lane, to)| move_to(tx, lane, to));
+            let lanes = targets(&*tx, cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| {
+                move_to(tx, Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane }, to)
+            });
             let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch };
             tx.write(|tx| {
                 // The epochs that a stopped destination has from another history are passed without delivering.
@@ -148,14 +148,13 @@ fn beyond(lanes: Vec<Cursor>, head: Seq) -> impl Iterator<Item = (Cursor, Seq)> 
 }
 
 /// Sets a lane's cursor to `to`, with nothing settled after it and nothing blocked. What this settles counts as delivered.
-fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, StoreError> {
+pub(super) fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, StoreError> {
     let (from, before) = (lane.acked, lane.counters.delivered);
     lane.start_after = lane.start_after.min(to);
     let remainder = to.0 - lane.start_after.0 + lane.adjusted - (lane.counters.total() - before);
     lane.counters.delivered = remainder.max(0);
     lane.counters.unrouted += remainder.min(0);
     (lane.acked, lane.acked_above, lane.updated_at) = (to, Some(SeqRanges::default()), clock::wall());
-    (lane.state, lane.state_error) = (BreakerState::Closed.name().into(), None);
     tx.write(|tx| {
         let keys = KeyFilter::of(&lane.destination).in_lane(lane.lane);
         let first = tx.key_totals(&keys)?.first.map_or(from.next(), |blocked| blocked.min(from.next()));

@@ -74,6 +74,17 @@ impl LaneStore {
         Ok(demand)
     }
 
+    /// The number of events in the log of a file that has a replica; 0 in any other file.
+    #[doc(hidden)]
+    pub fn replicated_log_rows(&self) -> Result<i64, StoreError> {
+        let doing = "measuring the log";
+        if !super::has_replica(&self.connection).doing(doing)? {
+            return Ok(0);
+        }
+        let sql = "SELECT coalesce(?1 - min(seq) + 1, 0) FROM main.litepost_outbox";
+        self.connection.one(doing, sql, [self.head()?.0], |row| row.get(0))
+    }
+
     /// Records which process watches the free lanes of `destinations` while it has the file closed, for `status` and `reload`.
     pub fn note_watcher(&mut self, destinations: &[String], holder_json: &str) -> Result<(), StoreError> {
         let doing = "recording the relay that watches the file";

@@ -5,10 +5,12 @@
 use std::path::Path;
 
 use litepost_relay::config::{App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose};
-use litepost_relay::config::{ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _};
+use litepost_relay::config::{
+    ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _, SourceOptions as _,
+};
 use litepost_relay::replica::{self, Options};
-use litepost_replicate::TimeZones;
 use litepost_replicate::destination::Address;
+use litepost_replicate::{MaxBacklog, TimeZones};
 
 use super::Replicate;
 use crate::failure::Failure;
@@ -152,6 +154,9 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
     if let Some(tables) = tables {
         replica = replica.tables(tables);
     }
+    if let Some(limit) = max_backlog(command, source, &name)? {
+        replica = replica.max_backlog(limit);
+    }
     ConfigBuilder::new().app(AppBuilder::new(app).database(path).replica(replica)).build("").map_err(as_flag)
 }
 
@@ -217,6 +222,17 @@ fn time_zones(command: &Replicate, source: &Path, name: &str) -> Result<TimeZone
     Ok(zones)
 }
 
+/// The flag's value, or else the stored one.
+fn max_backlog(command: &Replicate, source: &Path, name: &str) -> Result<Option<String>, Failure> {
+    if command.max_backlog.is_some() || command.new_selection {
+        return Ok(command.max_backlog.clone());
+    }
+    Ok(litepost_replicate::stored_max_backlog(source, name)?.map(|stored| match stored {
+        MaxBacklog::Bytes(bytes) => bytes.to_string(),
+        _ => "never".to_owned(),
+    }))
+}
+
 fn as_flags(options: &Options) -> String {
     let tables = options.tables.iter().map(|names| format!("--tables {}", names.join(",")));
     let exclude = options.exclude.iter().map(|path| format!("--exclude {path}"));
@@ -233,6 +249,7 @@ fn as_flag(error: ConfigError) -> Failure {
         Some("tables") => "--tables",
         Some("exclude") => "--exclude",
         Some("types") => "--type",
+        Some("max_backlog") => "--max-backlog",
         Some("path" | "url") if problem.message.contains("outbox file") => {
             return Failure::user("the target is the source", "give another database as the target");
         }

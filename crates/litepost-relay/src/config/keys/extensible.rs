@@ -56,6 +56,16 @@ keys! {
 }
 
 keys! {
+    /// The keys of `[app.NAME.replica.R]` about its sources.
+    pub #[non_exhaustive] struct SourceKeys / SourceOptions {
+        /// The most log that a source keeps during an [outage](replication.md#long-outages) of the replica. Beyond it, the log is
+        /// pruned and the tables are copied again.
+        #[default = "three times the size of the tables, and at least 8 MiB"]
+        max_backlog: BytesOrNever,
+    }
+}
+
+keys! {
     /// The keys of `[app.NAME.db.D]` for its ledger.
     pub #[non_exhaustive] struct LedgerKeys / LedgerOptions {
         /// How long the destination keeps the hashes of applied events. An outbox that is [restored](backup.md) from a younger

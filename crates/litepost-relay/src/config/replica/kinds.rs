@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost_replicate::destination::Address;
-use litepost_replicate::{Options, Replication, TimeZones};
+use litepost_replicate::{MaxBacklog, Options, Replication, TimeZones};
 
-use crate::config::keys::ConversionKeys;
+use crate::config::spec::TargetSpec;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
 
@@ -53,7 +53,8 @@ pub(in crate::config) fn is_kind(kind: &SinkType) -> bool {
 }
 
 /// The source and the options as [`SinkSettings::options`], from which a factory is built again when a secret changes.
-pub(super) fn pack(database: &str, options: &Options, conversion: &ConversionKeys) -> toml::Table {
+pub(super) fn pack(database: &str, options: &Options, target: &TargetSpec) -> toml::Table {
+    let TargetSpec { conversion, sources, .. } = target;
     let mut table = toml::Table::new();
     table.insert("database".into(), database.into());
     table.extend(options.tables.clone().map(|tables| ("tables".to_owned(), tables.into())));
@@ -65,6 +66,9 @@ pub(super) fn pack(database: &str, options: &Options, conversion: &ConversionKey
     table.extend(conversion.time_zone.as_ref().map(|given| ("time_zone".to_owned(), given.value.0.clone().into())));
     let zones = conversion.time_zones.iter().flat_map(|given| given.value.0.iter().cloned());
     table.insert("time_zones".into(), zones.collect::<BTreeMap<_, _>>().into());
+    let limit =
+        sources.max_backlog.as_ref().map(|given| given.value.0.map_or(MaxBacklog::Unlimited, MaxBacklog::Bytes));
+    table.extend(limit.and_then(|limit| Some(("max_backlog".to_owned(), toml::Value::try_from(limit).ok()?))));
     table
 }
 
@@ -95,5 +99,5 @@ pub(super) fn replication(kind: &str, settings: &SinkSettings) -> Result<Replica
     zones.default = read(&settings.options, "time_zone");
     zones.columns = read(&settings.options, "time_zones").unwrap_or_default();
     let replication = Replication::new(settings.base_dir.join(database), &settings.destination, target, options);
-    Ok(replication.rounding(rounds).with_time_zones(zones))
+    Ok(replication.rounding(rounds).with_time_zones(zones).with_max_backlog(read(&settings.options, "max_backlog")))
 }

@@ -11,7 +11,7 @@ use litepost::lanes::{Demand, LaneStore};
 use litepost::ownership::wal_files;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
-use litepost_replicate::Capture;
+use litepost_replicate::{Backlogs, Capture};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Source;
@@ -144,6 +144,10 @@ impl Source {
             demand.obstructed |= store.has_sqloutbox().ok()?;
             demand.ready |= changes::is_outdated(&path, &settings);
             demand.obstructed |= has_failed;
+            // The events of a paused replica do not open its file.
+            if !demand.ready && !demand.obstructed && store.replicated_log_rows().ok()? >= Backlogs::EVENTS_MIN {
+                demand.obstructed = Backlogs::open(&path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
+            }
             demand.ready = demand.ready || (has_replicas && !has_failed && Capture::is_outdated(&path).ok()?);
             Some(demand)
         };

@@ -14,6 +14,7 @@ use litepost_replicate::TOPIC;
 use tokio_util::sync::CancellationToken;
 
 use super::Source;
+use super::backlogs::BacklogLimiter;
 use super::closed::{Stamps, stamps};
 use super::turns::{Turn, Turns};
 use crate::clock;
@@ -113,6 +114,9 @@ impl Source {
     /// Delivers, then closes the file. True if it was replaced.
     async fn session(&mut self, opened: Opened, reports: &mut Vec<LaneReport>) -> bool {
         self.wake_replicas(true).await;
+        let mut limiter = BacklogLimiter::new(opened.outbox.writer.handle(), &self.config.path);
+        limiter.check().await;
+        let limiter = tokio::spawn(limiter.run());
         let monitor = Monitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
@@ -126,6 +130,9 @@ impl Source {
         };
         let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
         merge(reports, self.deliver(&opened.outbox).await);
+        limiter.abort();
+        // Its connection must be closed before the file is.
+        let _ = limiter.await;
         let mut replaced = false;
         if let Some(monitor) = monitor {
             monitor.abort();

@@ -1,0 +1,53 @@
+//! Moves a replica's cursor past its backlog, so that the log can be pruned. The replica notices the gap, and copies its tables again.
+//!
+//! Invariant: the replica stays as late as it was. It keeps a pending event, its error, and the time of its oldest change.
+
+use litepost_core::{Millis, Seq};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::epoch::move_to;
+use super::{Operator, cursors};
+use crate::StoreError;
+use crate::snapshot::{Cursor, Snapshot};
+
+/// The record of a backlog that was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Recopy {
+    /// The event that stays pending until the replica has caught up.
+    pub marker: Seq,
+    /// When the oldest dropped event was written.
+    pub since: Millis,
+}
+
+impl Recopy {
+    /// The name of the setting that holds it as JSON.
+    #[must_use]
+    pub fn setting(destination: &str) -> String {
+        format!("replica_recopy:{destination}")
+    }
+
+    /// The record of a lane that has not caught up since.
+    pub(crate) fn pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
+        let stored = snapshot.routes().setting(&Self::setting(&lane.destination))?;
+        Ok(stored.and_then(|text| serde_json::from_str::<Self>(&text).ok()).filter(|found| lane.acked < found.marker))
+    }
+}
+
+impl Operator {
+    /// Settles the events of the replica `destination` that precede `marker`. Its oldest change was written at `since`.
+    pub fn drop_backlog(&mut self, destination: &str, marker: Seq, since: Millis) -> Result<(), StoreError> {
+        self.with_lanes_of("drop-backlog", Some(destination), |tx| {
+            let (to, record) = (Seq(marker.0 - 1), json!(Recopy { marker, since }));
+            for lane in cursors::readable(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to) {
+                move_to(tx, lane, to)?;
+                tx.write(|tx| {
+                    tx.routes().save_setting(&Recopy::setting(destination), &record.to_string())?;
+                    tx.rebase_tallies(destination)
+                })?;
+            }
+            Ok(((), record))
+        })
+    }
+}
