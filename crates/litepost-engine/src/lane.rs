@@ -467,6 +467,7 @@ impl LaneTask {
                 let reader = reader.clone();
                 async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
             })
+            .with_tenant(self.factory.extra_settings().tenant)
             .with_restarts(standing.restarts)
             .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
             .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed), standing.unrecorded.clone())

@@ -339,6 +339,13 @@ impl SinkContext {
         self.log.state_name.as_ref().unwrap_or(&self.destination)
     }
 
+    /// The name of the outbox file, if a `database` pattern has matched it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tenant(&self) -> Option<&Arc<str>> {
+        self.log.tenant.as_ref()
+    }
+
     /// Changes when the destination is rewound or forgotten, and so is meant to get events again.
     #[doc(hidden)]
     #[must_use]

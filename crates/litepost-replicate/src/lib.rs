@@ -18,8 +18,8 @@ pub use destination as target;
 pub use error::Error;
 pub use options::Options;
 pub use replica::{
-    Backlogs, Capture, Comparison, MaxBacklog, OLD_SQLITE, Plan, PlannedTable, Progress, Replication, Replicator,
-    Selection, TOPIC, TableComparison, Uninstalled, is_fenced, progress, remove, stored_max_backlog, stored_options,
-    stored_rounding, stored_time_zones, uninstall,
+    Backlogs, Capture, Comparison, MaxBacklog, Member, OLD_SQLITE, Plan, PlannedTable, Progress, Replication,
+    Replicator, Selection, Summary, TOPIC, TableComparison, Uninstalled, claim_outbox, is_fenced, progress, remove,
+    stored_max_backlog, stored_options, stored_rounding, stored_time_zones, summaries, uninstall,
 };
 pub use time_zones::TimeZones;

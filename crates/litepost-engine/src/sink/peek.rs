@@ -24,6 +24,7 @@ pub struct LogPeek {
     pub(crate) lease: Option<Lease>,
     /// These belong to [`super::SinkContext`], which cannot get another field without breaking its literals.
     pub(super) state_name: Option<Arc<str>>,
+    pub(super) tenant: Option<Arc<str>>,
     pub(super) restarts: i64,
     pub(super) lineage: Arc<Lineage>,
     pub(super) passed: Passed,
@@ -46,6 +47,10 @@ impl LogPeek {
         read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
     ) -> Self {
         Self { read: Some(Arc::new(read)), ..Self::default() }
+    }
+
+    pub(crate) fn with_tenant(self, tenant: Option<Arc<str>>) -> Self {
+        Self { tenant, ..self }
     }
 
     /// Adds a way to read the newest position.

@@ -9,15 +9,22 @@ use litepost_connect::settings::{SinkConfigError, SinkSettings};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::replica::Replica;
-use super::session::{self, Session};
-use super::{Owner, Target, refused};
+use super::session::{self, Pool, Session};
+use super::shared::ddl::Gate;
+use super::shared::{Sharing, names};
+use super::{KnownSource, Owner, SourceTag, Target, refused};
 use crate::Error;
 
 const FORMS: &str = "use postgres://…, mysql://…, libsql://…, https://… or the path of a SQLite file";
 
 /// A target's server or file. Neither `Display` nor `Debug` shows a secret.
 #[derive(Clone)]
-pub struct Address(Arc<Place>);
+pub struct Address {
+    place: Arc<Place>,
+    /// These two serve only shared tables.
+    pool: Arc<Pool>,
+    ddl: Arc<Gate>,
+}
 
 #[allow(clippy::large_enum_variant, reason = "it is always behind a pointer")]
 enum Place {
@@ -81,12 +88,15 @@ impl Address {
             }
             _ => return Err(SinkConfigError::new("type", "must be postgres, mysql, sqlite or libsql")),
         };
-        Ok(Self(Arc::new(place)))
+        let place = Arc::new(place);
+        let server = Arc::clone(&place);
+        let pool = Pool::new(Box::new(move || server.connect(Path::new(""))));
+        Ok(Self { place, ddl: Arc::new(Gate::new(Arc::clone(&pool))), pool })
     }
 
     /// `postgres`, `mysql`, `libsql` or `sqlite`.
     pub fn kind(&self) -> &'static str {
-        match &*self.0 {
+        match &*self.place {
             #[cfg(feature = "postgres")]
             Place::Postgres(_) => "postgres",
             #[cfg(feature = "mysql")]
@@ -98,7 +108,7 @@ impl Address {
 
     /// The server, database and schema, or the absolute path. It does not depend on credentials or other options.
     pub fn identity(&self) -> String {
-        match &*self.0 {
+        match &*self.place {
             #[cfg(feature = "postgres")]
             Place::Postgres(server) => server.to_string(),
             #[cfg(feature = "mysql")]
@@ -111,20 +121,56 @@ impl Address {
     /// The server of a PostgreSQL target.
     #[cfg(feature = "postgres")]
     pub fn postgres(&self) -> Option<&litepost_sql::postgres::Database> {
-        if let Place::Postgres(server) = &*self.0 { Some(server) } else { None }
+        if let Place::Postgres(server) = &*self.place { Some(server) } else { None }
     }
 
     /// Connects, and changes nothing. `source` is the file that is replicated.
     pub fn connect(&self, source: &Path, owner: Owner) -> Result<Box<dyn Target>, Error> {
-        let session: Box<dyn Session> = match &*self.0 {
+        Ok(Box::new(Replica::new(self.place.connect(source)?, owner, None)))
+    }
+
+    /// As [`Address::connect`], for one of many sources. All clones of this address share a few connections.
+    pub(crate) fn connect_shared(&self, tag: &SourceTag, owner: Owner) -> Result<Box<dyn Target>, Error> {
+        let sharing = Sharing { tag: tag.clone(), ddl: Arc::clone(&self.ddl) };
+        Ok(Box::new(Replica::new(self.pooled()?, owner, Some(sharing))))
+    }
+
+    /// Gives a source's name to `owner`. Returns whether that needed a request.
+    pub(crate) fn take_over(&self, name: &str, owner: &Owner) -> Result<bool, Error> {
+        names::take_over(self.pooled()?.as_mut(), name, owner)
+    }
+
+    /// The sources of the target's shared tables.
+    pub fn sources(&self) -> Result<Vec<KnownSource>, Error> {
+        names::list(self.pooled()?.as_mut())
+    }
+
+    /// Deletes the rows of one of [`Address::sources`], and keeps its file from writing any more.
+    pub fn remove_source(&self, name: &str) -> Result<(), Error> {
+        names::remove(self.pooled()?.as_mut(), name)
+    }
+
+    fn pooled(&self) -> Result<Box<dyn Session>, Error> {
+        if self.kind() != "postgres" {
+            return Err(refused(
+                "only PostgreSQL can hold the rows of many sources",
+                "give a postgres:// URL as the target",
+            ));
+        }
+        self.pool.session()
+    }
+}
+
+impl Place {
+    fn connect(&self, source: &Path) -> Result<Box<dyn Session>, Error> {
+        Ok(match self {
             #[cfg(feature = "postgres")]
-            Place::Postgres(server) => Box::new(session::Postgres::connect(server)?),
+            Self::Postgres(server) => Box::new(session::Postgres::connect(server)?),
             #[cfg(feature = "mysql")]
-            Place::MySql(server) => Box::new(session::MySql::connect(server)?),
-            Place::Libsql(server) => Box::new(session::Libsql::connect(server)?),
-            Place::Sqlite(path) => Box::new(session::Sqlite::open(path, source)?),
-        };
-        Ok(Box::new(Replica::new(session, owner)))
+            Self::MySql(server) => Box::new(session::MySql::connect(server)?),
+            Self::Libsql(server) => Box::new(session::Libsql::connect(server)?),
+            Self::Sqlite(path) => Box::new(session::Sqlite::open(path, source)?),
+        })
     }
 }
 

@@ -37,13 +37,13 @@ impl Template {
     /// Inserts rows, and replaces existing ones if `replace` is set.
     pub(super) fn insert(engine: &Engine, layout: &Layout, replace: bool) -> Arc<Self> {
         let fields = || layout.fields.iter().filter(|field| !field.generated);
-        let columns = engine.list(fields().map(|field| &field.name));
+        let columns = engine.list(layout.tagged(fields().map(|field| field.name.as_str())));
         let identity = if engine.dialect == Dialect::Postgres { "OVERRIDING SYSTEM VALUE " } else { "" };
         let others: Vec<&str> = fields().filter(|field| !field.is_key).map(|field| field.name.as_str()).collect();
         Arc::new(Self {
             table: layout.source.name.clone(),
             head: format!("INSERT INTO {} ({columns}) {identity}", layout.written),
-            tail: if replace { engine.on_conflict(&layout.key_names(), &others) } else { String::new() },
+            tail: if replace { engine.on_conflict(&layout.primary_key(), &others) } else { String::new() },
             form: Form::Values,
             width: fields().count(),
         })
@@ -55,7 +55,11 @@ impl Template {
             return Self::insert(engine, layout, false);
         }
         let fields = || layout.fields.iter().filter(|field| !field.generated);
-        let head = format!("COPY {} ({}) FROM STDIN", layout.written, engine.list(fields().map(|field| &field.name)));
+        let head = format!(
+            "COPY {} ({}) FROM STDIN",
+            layout.written,
+            engine.list(layout.tagged(fields().map(|field| field.name.as_str())))
+        );
         Arc::new(Self {
             table: layout.source.name.clone(),
             head,
@@ -68,7 +72,8 @@ impl Template {
     /// `action`, such as `DELETE`, on the rows with the given keys.
     pub(super) fn by_key(engine: &Engine, layout: &Layout, action: &str) -> Arc<Self> {
         let (table, key) = (&layout.written, layout.key_names());
-        let mut head = format!("{action} FROM {table} WHERE ({}) IN (", engine.list(&key));
+        let mut head =
+            format!("{action} FROM {}", layout.own_rows(engine, Some(format!("({}) IN (", engine.list(&key)))));
         let mut tail = ")".to_owned();
         // For a list of row values SQLite searches by the first column only. A join searches by all of them.
         if engine.dialect == Dialect::Sqlite && key.len() > 1 {
@@ -190,15 +195,21 @@ pub(super) fn encode_row(
     let mut largest = (0, 0);
     out.clear();
     out.push_str(if is_copy { "" } else { "(" });
+    let write = |cell: &Cell<'_>, out: &mut String| {
+        if is_copy {
+            write_copy_field(cell, out);
+        } else {
+            engine.write_literal(cell, out);
+        }
+        out.push(if is_copy { '\t' } else { ',' });
+    };
+    if let Some(tag) = &layout.tag {
+        write(&Cell::Text(tag.name.as_str().into()), out);
+    }
     for (at, (field, value)) in layout.fields.iter().zip(row).enumerate().filter(|(_, (field, _))| !field.generated) {
         let (cell, start) = (field.codec.encode(value).map_err(|reason| unfit(at, reason))?, out.len());
-        if is_copy {
-            write_copy_field(&cell, out);
-        } else {
-            engine.write_literal(&cell, out);
-        }
+        write(&cell, out);
         largest = largest.max((out.len() - start, at));
-        out.push(if is_copy { '\t' } else { ',' });
     }
     out.pop();
     out.push(if is_copy { '\n' } else { ')' });

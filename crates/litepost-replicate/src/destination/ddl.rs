@@ -45,6 +45,10 @@ pub(super) fn keeps_values(layout: &Layout, engine: &Engine) -> bool {
 
 pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
     let mut reset = Reset::default();
+    if let Some(tag) = &layout.tag {
+        reset.setup.push(tag.clear(engine, &layout.name));
+        return reset;
+    }
     let Some(existing) = &layout.existing else {
         let statements = if engine.dialect == MYSQL { &mut reset.before } else { &mut reset.setup };
         statements.extend(create(engine, layout));
@@ -119,11 +123,12 @@ fn definition(engine: &Engine, name: &str, sql_type: &str) -> String {
     format!("{} {sql_type}", engine.quote(name)).trim_end().to_owned()
 }
 
-fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
+pub(super) fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
+    let tag = layout.tag.iter().map(|tag| definition(engine, &tag.column, "text"));
     let own = layout.fields.iter().map(|field| definition(engine, &field.name, &field.sql_type));
     let kept = layout.kept.iter().map(|column| definition(engine, &column.name, &column.sql_type));
-    let columns = own.chain(kept).collect::<Vec<_>>().join(", ");
-    let (table, key) = (engine.table(&layout.name), engine.list(layout.key_names()));
+    let columns = tag.chain(own).chain(kept).collect::<Vec<_>>().join(", ");
+    let (table, key) = (engine.table(&layout.name), engine.list(layout.primary_key()));
     let start = format!("CREATE TABLE {table} ({columns}, ");
     match engine.dialect {
         Dialect::Postgres => {

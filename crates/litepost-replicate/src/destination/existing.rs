@@ -81,8 +81,7 @@ const POSTGRES: [&str; 3] = [
            FROM pg_policy WHERE polrelid = c.oid AND EXISTS (SELECT FROM unnest(polroles) grantee
              WHERE CASE WHEN grantee = 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)) IS NOT TRUE
      FROM pg_class c WHERE {here}",
-    "SELECT c.relname, a.attname,
-       CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END,
+    "SELECT c.relname, a.attname, {type},
        a.attnotnull, a.attgenerated <> '',
        EXISTS (SELECT FROM pg_constraint WHERE contype = 'p' AND conrelid = c.oid AND a.attnum = ANY (conkey)),
        s.name IS NOT NULL,
@@ -103,6 +102,8 @@ const POSTGRES: [&str; 3] = [
      SELECT c.relname, x.relname FROM pg_class c JOIN pg_index i ON i.indrelid = c.oid JOIN pg_class x ON x.oid = i.indexrelid
      WHERE {here}",
 ];
+/// [`Present::sql_type`] of the attribute `a`, whose type is `t`.
+pub(super) const POSTGRES_TYPE: &str = "CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END";
 const POSTGRES_HERE: &str =
     "c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) AND c.relname IN ({names})";
 
@@ -121,7 +122,7 @@ fn ask(session: &mut dyn Session, query: &str, names: &[&str]) -> Result<Vec<Row
     let engine = session.engine();
     let here = if engine.dialect == Dialect::Postgres { POSTGRES_HERE } else { MYSQL_HERE };
     let names: Vec<String> = names.iter().map(|name| engine.text(&engine.fold_table(name))).collect();
-    session.query(&query.replace("{here}", here).replace("{names}", &names.join(", ")))
+    session.query(&query.replace("{type}", POSTGRES_TYPE).replace("{here}", here).replace("{names}", &names.join(", ")))
 }
 
 pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bool, Fault> {

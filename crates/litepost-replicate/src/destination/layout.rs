@@ -10,6 +10,7 @@ use super::existing::{self, Existing, Present};
 use super::ledger::Record;
 use super::ownership::{self, Holder, Refusal};
 use super::session::{Session, Step};
+use super::shared::{self, SourceTag};
 use super::type_map::TypeMap;
 use super::value::{Codec, Kind};
 use super::{Owner, Schema, refused};
@@ -55,6 +56,8 @@ pub(super) struct Layout {
     pub(super) name: String,
     /// The quoted name of the table that takes its rows now.
     pub(super) written: String,
+    /// Set if other sources share the table.
+    pub(super) tag: Option<SourceTag>,
     /// One for each of the source's columns.
     pub(super) fields: Vec<Field>,
     pub(super) existing: Option<Existing>,
@@ -80,6 +83,31 @@ pub(super) struct Layout {
 impl Layout {
     pub(super) fn key_names(&self) -> Vec<&str> {
         self.source.key.iter().map(|at| self.fields[*at].name.as_str()).collect()
+    }
+
+    /// `names`, after the source column of a shared table.
+    pub(super) fn tagged<'a>(&'a self, names: impl IntoIterator<Item = &'a str>) -> Vec<&'a str> {
+        self.tag.iter().map(|tag| tag.column.as_str()).chain(names).collect()
+    }
+
+    /// The columns of the primary key that litepost gives the table.
+    pub(super) fn primary_key(&self) -> Vec<&str> {
+        self.tagged(self.key_names())
+    }
+
+    /// What follows `FROM` in a statement about those of this source's rows that meet `condition`.
+    pub(super) fn own_rows(&self, engine: &Engine, condition: Option<String>) -> String {
+        let conditions: Vec<String> = self.tag.iter().map(|tag| tag.filter(engine)).chain(condition).collect();
+        if conditions.is_empty() {
+            self.written.clone()
+        } else {
+            format!("{} WHERE {}", self.written, conditions.join(" AND "))
+        }
+    }
+
+    /// Whether a column must be created or get another type.
+    pub(super) fn needs_columns(&self) -> bool {
+        self.fields.iter().any(|field| field.change != Change::None)
     }
 
     /// The column with this name in the source, and its field.
@@ -112,14 +140,32 @@ impl Layout {
 
     /// Takes the table for this source. Until [`Layout::record`] is saved, its record says that it must be copied.
     pub(super) fn claim(&self, engine: &Engine) -> [Step; 2] {
+        if self.tag.is_some() {
+            return shared::ddl::hold(engine, self);
+        }
         let known = self.recorded.as_ref().unwrap_or(&self.record);
         let unfinished = Record { shape: String::new(), epoch: self.record.epoch, ..known.clone() };
         unfinished.claim(engine, &self.name, self.stored.as_ref())
     }
 
     /// Keeps the table for this source until the transaction ends.
-    pub(super) fn hold(&self, engine: &Engine) -> Step {
-        self.stored.as_ref().filter(|_| !self.was_reset).unwrap_or(&self.record).hold(engine, &self.name)
+    pub(super) fn hold(&self, engine: &Engine) -> Vec<Step> {
+        match &self.tag {
+            Some(tag) => {
+                self.claim(engine).into_iter().chain([shared::copies::require_valid(engine, tag, self)]).collect()
+            }
+            None => {
+                vec![self.stored.as_ref().filter(|_| !self.was_reset).unwrap_or(&self.record).hold(engine, &self.name)]
+            }
+        }
+    }
+
+    /// Saves [`Layout::record`].
+    pub(super) fn save(&self, engine: &Engine) -> Step {
+        match &self.tag {
+            Some(tag) => shared::copies::save(engine, tag, self),
+            None => self.record.save(engine, &self.name),
+        }
     }
 
     /// Whether another copy of the source has filled the table.
@@ -130,8 +176,8 @@ impl Layout {
     fn lacks_source_key(&self, engine: &Engine) -> bool {
         self.existing.as_ref().is_some_and(|existing| {
             let is_key = |name: &&str| existing.column(engine, name).is_some_and(|column| column.is_key);
-            existing.columns.iter().filter(|column| column.is_key).count() != self.source.key.len()
-                || !self.key_names().iter().all(is_key)
+            existing.columns.iter().filter(|column| column.is_key).count() != self.primary_key().len()
+                || !self.primary_key().iter().all(is_key)
         })
     }
 }
@@ -143,6 +189,8 @@ pub(super) struct Layouts {
     pub(super) tables: BTreeMap<String, Layout>,
     /// The target's tables that are to be dropped.
     pub(super) removed: Vec<(String, Record)>,
+    /// The statements that delete this source's rows from the shared tables that it no longer has.
+    pub(super) cleanup: Vec<String>,
     /// The target's tables that are no longer in the source, and stay.
     pub(super) obsolete: Vec<String>,
     /// The source's tables that are not copied, because the target has its own migration history in them.
@@ -157,6 +205,14 @@ pub(super) struct Layouts {
 }
 
 impl Layouts {
+    /// Fails with the first refusal.
+    pub(super) fn accepted(self) -> Result<Self, Error> {
+        match self.refusals.first() {
+            Some(refusal) => Err(refused(&refusal.message, refusal.hint)),
+            None => Ok(self),
+        }
+    }
+
     /// The statements that drop the added keys that start or end at `table`. They count as dropped from now on.
     pub(super) fn take_added_keys(&mut self, table: &str) -> Vec<String> {
         let (taken, others): (Vec<_>, Vec<_>) =
@@ -186,6 +242,8 @@ pub(super) struct Allowed {
     pub(super) yields: bool,
     /// Whether this epoch of the source has committed a position in the target.
     pub(super) has_position: bool,
+    /// Set if the source is one of many.
+    pub(super) sharing: Option<shared::Sharing>,
 }
 
 pub(super) fn read(
@@ -194,6 +252,9 @@ pub(super) fn read(
     schema: &Schema,
     allowed: &Allowed,
 ) -> Result<Layouts, Error> {
+    if let Some(sharing) = &allowed.sharing {
+        return shared::layout::read(session, &sharing.tag, owner, schema, allowed);
+    }
     let (engine, origin) = (session.engine().clone(), owner.origin.as_str());
     let records = Record::read_all(session)?;
     let gone = records.iter().filter(|(name, record)| {
@@ -245,19 +306,18 @@ pub(super) fn read(
     layouts.refusals.splice(0..0, refusals);
     layouts.replaced = replaced;
     for (name, record) in gone {
-        match existing.get(name) {
-            Some(table) if schema.drop_removed && record.created && table.has_marker => {
-                layouts.removed.push((name.clone(), record.clone()));
-            }
-            Some(_) => layouts.obsolete.push(name.clone()),
-            None => {}
+        let Some(table) = existing.get(name) else { continue };
+        if schema.drop_removed && record.created && table.has_marker {
+            layouts.removed.push((name.clone(), record.clone()));
+        } else {
+            layouts.obsolete.push(name.clone());
         }
     }
     layouts.added_keys = cutover::added_keys(&engine, &layouts);
     Ok(layouts)
 }
 
-fn check_distinct(names: &[&str], same: impl Fn(&str, &str) -> bool, what: &str) -> Result<(), Error> {
+pub(super) fn check_distinct(names: &[&str], same: impl Fn(&str, &str) -> bool, what: &str) -> Result<(), Error> {
     match names.iter().enumerate().find(|(at, name)| names[..*at].iter().any(|earlier| same(earlier, name))) {
         Some((_, name)) => Err(refused(
             format!("two {what} would both be named {name} in the target"),
@@ -268,7 +328,7 @@ fn check_distinct(names: &[&str], same: impl Fn(&str, &str) -> bool, what: &str)
 }
 
 /// The layout without its fields.
-fn start(
+pub(super) fn start(
     map: &TypeMap<'_>,
     table: &Table,
     name: &str,
@@ -292,6 +352,7 @@ fn start(
         source: table.clone(),
         name: name.to_owned(),
         written: map.engine.table(name),
+        tag: None,
         fields: Vec::new(),
         existing,
         record,
@@ -330,7 +391,7 @@ fn complete(mut layout: Layout, map: &TypeMap<'_>, zones: &TimeZones) -> Result<
     layout.record.shape = digest(&serde_json::to_string(&(types, &layout.source.key)).unwrap_or_default());
     layout.is_stale = layout.key_differs(engine)
         || !layout.dropped.is_empty()
-        || layout.fields.iter().any(|field| field.change != Change::None)
+        || layout.needs_columns()
         || layout.recorded.as_ref().is_none_or(|recorded| !recorded.has_rows_of(&layout.record));
     Ok(layout)
 }
@@ -362,12 +423,27 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -
         Some(previous) => *previous != wanted,
         None => Kind::of(&present.sql_type, engine) != Kind::of(&wanted, engine),
     };
-    let (change, present) = match present {
-        None => (Change::Add, None),
-        Some(present) if layout.record.created && differs(present) => (Change::Retype, None),
-        Some(present) => (Change::None, Some(present)),
+    let change = match present {
+        None => Change::Add,
+        Some(present) if layout.record.created && differs(present) => Change::Retype,
+        Some(_) => Change::None,
     };
-    let sql_type = present.map_or(wanted, |present| present.sql_type.clone());
+    typed_field(layout, at, name, change, map, zones)
+}
+
+/// The field of the column `at`. With a `change`, it gets the type in [`Layout::record`].
+pub(super) fn typed_field(
+    layout: &mut Layout,
+    at: usize,
+    name: String,
+    change: Change,
+    map: &TypeMap<'_>,
+    zones: &TimeZones,
+) -> Result<Field, Error> {
+    let (engine, table) = (map.engine, &layout.source);
+    let present =
+        layout.existing.as_ref().and_then(|existing| existing.column(engine, &name)).filter(|_| change == Change::None);
+    let sql_type = present.map_or(&layout.record.types[&name], |present| &present.sql_type).clone();
     let (mut codec, is_key) = (map.codec(table, at, &sql_type), table.key.contains(&at));
     if codec.holds_instants()
         && let Some(zone) = zones.of(&table.name, &table.columns[at].name)?
@@ -395,7 +471,7 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -
     Ok(Field { name, sql_type, codec, is_key, generated: present.is_some_and(|present| present.generated), change })
 }
 
-fn unusable_type(engine: &Engine, layout: &Layout, at: usize) -> Option<Refusal> {
+pub(super) fn unusable_type(engine: &Engine, layout: &Layout, at: usize) -> Option<Refusal> {
     let (table, field) = (&layout.source, &layout.fields[at]);
     let present = layout.existing.as_ref().and_then(|existing| existing.column(engine, &field.name));
     let (column, kind) = (format!("{}.{}", table.name, table.columns[at].name), field.codec.kind);

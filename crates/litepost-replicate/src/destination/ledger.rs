@@ -52,6 +52,12 @@ pub(super) struct Record {
     /// triggers of such a table, and give its key a sequence at the cutover.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) adopted: Option<i64>,
+    /// Set for a table that many sources share. It has no owner, and each source has a record of its own for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) source_column: Option<String>,
+    /// In a source's record for a shared table, the replica that copied it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) replica: Option<String>,
 }
 
 impl Record {
@@ -171,7 +177,7 @@ impl Ledger {
     /// Creates the row if necessary. With a `token`, also records it and invalidates every other connection's mark.
     pub(super) fn claim(&mut self, session: &mut dyn Session, token: Option<i64>) -> Result<Mark, Error> {
         if !self.is_installed && !is_installed(session)? {
-            session.run(&self.definitions(), true)?;
+            session.run(&Self::definitions(&self.engine), true)?;
         }
         self.is_installed = true;
         if let Some(token) = token {
@@ -209,14 +215,19 @@ impl Ledger {
         Step::Sql(format!("INSERT INTO {STATE} ({}, state) VALUES ({}, {state}){replace}", KEY.join(", "), self.values))
     }
 
+    /// Deletes the positions and states of the origin that the SQL expression `origin` gives.
+    pub(super) fn forget(origin: &str) -> [Step; 2] {
+        ["litepost_ledger", STATE].map(|table| Step::Sql(format!("DELETE FROM {table} WHERE origin = {origin}")))
+    }
+
     /// The table of records comes last, so that its existence implies that of the others.
-    fn definitions(&self) -> Vec<Step> {
-        let (short, long, options) = match self.engine.dialect {
+    pub(super) fn definitions(engine: &Engine) -> Vec<Step> {
+        let (short, long, options) = match engine.dialect {
             Dialect::Postgres => ("text", "text", String::new()),
-            Dialect::MySql(_) => ("varchar(255)", "longtext", super::ddl::mysql_options(&self.engine)),
+            Dialect::MySql(_) => ("varchar(255)", "longtext", super::ddl::mysql_options(engine)),
             Dialect::Sqlite => ("TEXT", "TEXT", String::new()),
         };
-        let ledger = litepost_sql::ledger::schema(self.engine.dialect);
+        let ledger = litepost_sql::ledger::schema(engine.dialect);
         let state = format!(
             "CREATE TABLE IF NOT EXISTS {STATE} (origin {short} NOT NULL, epoch bigint NOT NULL, destination {short} NOT NULL, \
              generation bigint NOT NULL, lane bigint NOT NULL, state {long} NOT NULL, PRIMARY KEY ({})){options}",

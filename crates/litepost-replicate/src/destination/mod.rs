@@ -25,6 +25,7 @@ mod round_trip;
 mod scan;
 mod schema;
 mod session;
+mod shared;
 mod tokens;
 mod type_map;
 mod value;
@@ -36,6 +37,8 @@ use std::collections::BTreeMap;
 pub use self::address::Address;
 pub use self::history::History;
 pub use self::schema::Schema;
+pub use self::shared::SourceTag;
+pub use self::shared::names::KnownSource;
 use crate::table::{Key, Row};
 use crate::{Error, TimeZones};
 

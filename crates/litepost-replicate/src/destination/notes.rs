@@ -40,7 +40,7 @@ pub(super) fn lasting(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Ve
         notes.extend(
             obsolete.map(|column| format!("column {table}.{} is no longer replicated, but {STALE}", column.name)),
         );
-        if schema.is_django() && layout.record.created {
+        if schema.is_django() && layout.record.created && layout.tag.is_none() {
             about_django(layout, engine, &mut notes);
         }
     }

@@ -25,6 +25,8 @@ pub(super) enum Holder {
     /// See [`Existing::diverts_writes`].
     Diverted,
     OtherSource,
+    /// It has a source column.
+    ManySources,
     /// It has rows that litepost did not write.
     Application,
     /// It lists the migrations that built the target's schema, and is left alone.
@@ -37,7 +39,7 @@ pub(super) fn current<'a>(record: Option<&'a Record>, existing: Option<&Existing
     let (record, existing) = record.zip(existing)?;
     let is_same = match record.adopted {
         Some(id) => id == existing.id || (record.cut_over && record.origin == origin),
-        None => existing.has_marker || !record.created || record.cut_over,
+        None => existing.has_marker || !record.created || record.cut_over || record.source_column.is_some(),
     };
     is_same.then_some(record)
 }
@@ -57,6 +59,7 @@ pub(super) fn holder(
     Ok(match record {
         _ if !existing.is_table => Holder::NotATable,
         _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => Holder::Diverted,
+        Some(record) if record.source_column.is_some() => Holder::ManySources,
         // A copy of this source was adopted, and has filled the table since.
         Some(record) if has_position && record.epoch > Some(owner.epoch) && !record.cut_over => Holder::OtherSource,
         Some(record) if record.origin == owner.origin => Holder::Free,
@@ -110,6 +113,9 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) 
     );
     let hint = "until the cutover, use NO INHERIT, DISABLE RULE, or a role that the policies do not restrict; or leave the table out";
     refusals.extend(diverted.map(|message| Refusal { message, hint }));
+    let shared = named(Holder::ManySources, "holds the rows of many sources", "hold the rows of many sources");
+    let hint = "add this file as one of them with --source-column and --source, or use another database or schema";
+    refusals.extend(shared.map(|message| Refusal { message, hint }));
     if schema.overwrite && !(yields && others.is_some()) {
         return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
     }

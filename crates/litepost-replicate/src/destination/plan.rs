@@ -2,7 +2,7 @@
 
 use super::dialect::Engine;
 use super::layout::Layouts;
-use super::{Plan, Schema, ddl, notes};
+use super::{Plan, Schema, ddl, notes, shared};
 
 pub(super) fn of(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Plan {
     let notes = notes::at_start(layouts, engine, schema);
@@ -18,8 +18,12 @@ pub(super) fn of(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Plan {
     plan.statements.extend(in_the_way.map(|key| key.drop.clone()));
     for layout in layouts.tables.values().filter(|layout| layout.is_stale) {
         plan.copy.push(layout.source.name.clone());
+        if layout.tag.is_some() {
+            plan.statements.extend(shared::ddl::statements(engine, layout));
+        }
         plan.statements.extend(ddl::reset(engine, layout).statements());
     }
+    plan.statements.extend_from_slice(&layouts.cleanup);
     plan.statements.extend(layouts.removed.iter().map(|(name, _)| ddl::drop_table(engine, name)));
     for layout in layouts.tables.values() {
         let instants =

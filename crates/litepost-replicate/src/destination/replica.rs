@@ -12,6 +12,7 @@ use super::held::Held;
 use super::layout::{self, Allowed, Change, Layout, Layouts};
 use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
+use super::shared::{self, Sharing};
 use super::writer::{Failed, Writer};
 use super::{Cutover, Difference, History, NextRows, Owner, Plan, Position, Problem, Schema, Target};
 use super::{constraints, cutover, ddl, leftovers, notes, ownership, plan, refused, round_trip, scan, verify};
@@ -50,7 +51,7 @@ struct Transaction {
 }
 
 impl Replica {
-    pub(super) fn new(session: Box<dyn Session>, owner: Owner) -> Self {
+    pub(super) fn new(session: Box<dyn Session>, owner: Owner, sharing: Option<Sharing>) -> Self {
         let engine = session.engine().clone();
         Self {
             ledger: Ledger::new(&engine, &owner),
@@ -59,24 +60,23 @@ impl Replica {
             writer: Writer::new(session),
             mark: None,
             schema: Schema::default(),
-            allowed: Allowed::default(),
+            allowed: Allowed { sharing, ..Allowed::default() },
             layouts: Layouts::default(),
             transaction: None,
         }
     }
 
     fn take_mark(&mut self, token: Option<i64>) -> Result<Option<Position>, Error> {
+        if let Some(sharing) = &self.allowed.sharing {
+            shared::names::bind(self.writer.session()?, &sharing.tag.name, &self.owner)?;
+        }
         let mark = self.ledger.claim(self.writer.session()?, token)?;
         self.allowed.has_position = mark.position.is_some();
         Ok(self.mark.insert(mark).position.clone())
     }
 
     fn read_layouts(&mut self) -> Result<(), Error> {
-        let layouts = layout::read(self.writer.session()?, &self.owner, &self.schema, &self.allowed)?;
-        if let Some(refusal) = layouts.refusals.first() {
-            return Err(refused(&refusal.message, refusal.hint));
-        }
-        self.layouts = layouts;
+        self.layouts = layout::read(self.writer.session()?, &self.owner, &self.schema, &self.allowed)?.accepted()?;
         Ok(())
     }
 
@@ -89,7 +89,7 @@ impl Replica {
             };
             self.transaction = None;
             self.writer.close();
-            error
+            shared::layout::with_remedy(error, &self.engine, &self.layouts)
         })
     }
 
@@ -151,6 +151,13 @@ impl Replica {
         if reset.iter().any(|name| self.layouts.tables.get(name).is_some_and(|layout| layout.was_reset)) {
             self.read_layouts()?;
         }
+        if let Some(Sharing { tag, ddl }) = &self.allowed.sharing
+            && self.layouts.tables.values().any(Layout::needs_columns)
+        {
+            let read =
+                |session: &mut dyn Session| layout::read(session, &self.owner, &self.schema, &self.allowed)?.accepted();
+            self.layouts = ddl.apply(self.writer.session()?, tag, read)?;
+        }
         let mut resets = BTreeMap::new();
         for name in reset.iter().filter(|name| !self.layouts.histories.contains_key(*name)).collect::<BTreeSet<_>>() {
             let layout = usable(&self.layouts, name)?;
@@ -166,6 +173,9 @@ impl Replica {
         let from = self.current_mark()?;
         let locked = from.next(None);
         self.writer.push(self.ledger.advance(&from, &locked));
+        if let Some(sharing) = &self.allowed.sharing {
+            self.writer.push(shared::names::hold(&self.engine, &sharing.tag.name, &self.owner));
+        }
         self.transaction = Some(Transaction {
             from,
             locked,
@@ -194,7 +204,7 @@ impl Replica {
             return Err(misuse(&format!("the target's table {table} has to be copied again")));
         }
         if open(&mut self.transaction)?.owned.insert(table.to_owned()) {
-            self.writer.push(planned(&self.layouts, table)?.hold(&self.engine));
+            planned(&self.layouts, table)?.hold(&self.engine).into_iter().for_each(|step| self.writer.push(step));
         }
         for drop in self.layouts.take_added_keys(table) {
             self.writer.push_setup(drop);
@@ -281,7 +291,7 @@ impl Replica {
             let Some(layout) = self.layouts.tables.get_mut(&name) else { continue };
             layout.written = self.engine.table(&layout.name);
             reset.finish.into_iter().for_each(|sql| self.writer.push(Step::Slow(sql)));
-            let record = layout.record.save(&self.engine, &layout.name);
+            let record = layout.save(&self.engine);
             if reset.after.is_empty() {
                 self.writer.push(record);
             } else {
@@ -291,6 +301,7 @@ impl Replica {
         if !suspended.is_empty() {
             self.writer.push(Step::Sql(constraints::RESTORE.into()));
         }
+        self.layouts.cleanup.drain(..).for_each(|sql| self.writer.push(Step::Slow(sql)));
         for (name, record) in std::mem::take(&mut self.layouts.removed) {
             self.writer.push(record.hold(&self.engine, &name));
             let steps = [Step::Slow(ddl::drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
@@ -334,6 +345,9 @@ impl Target for Replica {
     }
 
     fn leftovers(&mut self) -> Result<Vec<String>, Error> {
+        if self.allowed.sharing.is_some() {
+            return Ok(shared::layout::unapplied_types(&self.engine, &self.layouts));
+        }
         leftovers::find(self.writer.session()?, &self.owner, &self.schema, &self.layouts)
     }
 
@@ -401,7 +415,7 @@ impl Target for Replica {
     }
 
     fn count(&mut self, table: &str) -> Result<i64, Error> {
-        let sql = format!("SELECT count(*) FROM {}", planned(&self.layouts, table)?.written);
+        let sql = format!("SELECT count(*) FROM {}", planned(&self.layouts, table)?.own_rows(&self.engine, None));
         Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer(row, 0)))
     }
 

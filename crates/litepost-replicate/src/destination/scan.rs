@@ -105,7 +105,7 @@ fn groups<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Result<Vec<Gro
         constraints::foreign_keys(session)?.iter().filter_map(|key| find(&key.child).zip(find(&key.parent))).collect();
     links.retain(|((child, _), _)| !child.record.created);
     for layout in layouts.tables.values().filter(|_| session.engine().dialect != Dialect::Sqlite) {
-        for key in layout.source.foreign_keys.iter().filter(|_| layout.record.created) {
+        for key in layout.source.foreign_keys.iter().filter(|_| layout.record.created && layout.tag.is_none()) {
             let parent = layouts.tables.get(&key.parent).and_then(|parent| in_source(parent, &key.parent_columns));
             links.extend(in_source(layout, &key.columns).zip(parent));
         }

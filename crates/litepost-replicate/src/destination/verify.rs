@@ -129,24 +129,24 @@ pub(super) fn keys(
     let fields: Vec<&Field> = layout.source.key.iter().map(|at| &layout.fields[*at]).collect();
     let names = engine.list(layout.key_names());
     let filter = match after.map(|key| key_literals(&engine, layout, key.iter())) {
-        None => String::new(),
+        None => None,
         // MySQL uses no index for comparing rows.
         Some(Some(literals)) if engine.dialect == MYSQL => {
             let parts = fields.iter().zip(&literals).rev();
             let nested = parts.fold("FALSE".to_owned(), |rest, (field, literal)| {
                 format!("({0} > {literal} OR {0} = {literal} AND {rest})", engine.quote(&field.name))
             });
-            format!("WHERE {nested}")
+            Some(nested)
         }
-        Some(Some(literals)) => format!("WHERE ({names}) > ({})", literals.join(", ")),
+        Some(Some(literals)) => Some(format!("({names}) > ({})", literals.join(", "))),
         Some(None) => return Err(foreign_key(layout, after.map_or(&[], Vec::as_slice))),
     };
     let columns: Vec<String> = fields.iter().map(|field| selected(&engine, field)).collect();
     let limit = limit.min(100_000_000);
     let rows = session.query(&format!(
-        "SELECT {} FROM {} {filter} ORDER BY {names} LIMIT {limit}",
+        "SELECT {} FROM {} ORDER BY {names} LIMIT {limit}",
         columns.join(", "),
-        layout.written
+        layout.own_rows(&engine, filter)
     ))?;
     let decode = |row: Row| -> Key { fields.iter().zip(row).map(|(field, value)| field.codec.decode(value)).collect() };
     let keys: Vec<Key> = rows.into_iter().map(decode).collect();

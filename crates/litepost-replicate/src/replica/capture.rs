@@ -49,6 +49,13 @@ impl Capture {
         Ok(!is_current(&*connection::open(database, Access::ReadOnly)?.unchecked_transaction()?)?)
     }
 
+    /// Whether the database has a replica, and triggers that were checked against its schema. Only reads.
+    pub fn is_installed(database: &Path) -> Result<bool, Error> {
+        let connection = connection::open(database, Access::ReadOnly)?;
+        let snapshot = connection.unchecked_transaction()?;
+        Ok(is_wanted(&snapshot)? && is_current(&snapshot)?)
+    }
+
     /// Appends an event that stays pending for each replica until it has connected and caught up.
     pub fn wake_replicas(&self) -> Result<(), Error> {
         log::commit_marker(&self.connection).map(drop)
@@ -186,7 +193,7 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
 fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicions: i64) -> Result<(), Error> {
     let before: Captured = settings::get(tx, settings::CAPTURE)?.unwrap_or_default();
     let (replicas, fenced) = replicas(tx)?;
-    let mut tables = identity::catalog(tx, &before, &replicas)?.tables;
+    let mut tables = identity::catalog(tx, &before, &replicas, false)?.tables;
     tables.retain(|table| replicas.iter().any(|options| options.takes(&table.name)));
     let (encoding, mut triggers) = (Encoding::of(tx)?, Replacement::new(found));
     let has_funnel = triggers.want(FUNNEL, &triggers::of_funnel(), true) || before.format == 0;
@@ -339,6 +346,6 @@ fn drop_trigger(tx: &Connection, name: &str) -> Result<(), Error> {
 }
 
 /// Random, because a counter would repeat its values in a restored database.
-fn random(connection: &Connection) -> Result<i64, Error> {
+pub(super) fn random(connection: &Connection) -> Result<i64, Error> {
     Ok(connection.query_row("SELECT random()", [], |row| row.get(0))?)
 }

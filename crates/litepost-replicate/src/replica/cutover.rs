@@ -18,6 +18,12 @@ impl Replication {
     ///
     /// From then on, the source refuses writes to the replica's tables, until the replica is removed.
     pub fn cutover(&self, dry_run: bool) -> Result<Cutover, Error> {
+        if self.member.is_some() {
+            return Err(Error::Refused {
+                message: "tables that many sources share cannot be cut over".to_owned(),
+                hint: "to move one file, replicate it to a database of its own, without a source column".to_owned(),
+            });
+        }
         let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
         fence::require_followed(&self.stored_shape(&source)?.skipped)?;
         changes::require_finished(&source)?;

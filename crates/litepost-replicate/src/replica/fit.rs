@@ -32,7 +32,7 @@ impl Replication {
         let source = connection::open(&self.database, Access::ReadOnly)?;
         self.select(&source)?;
         let snapshot = source.unchecked_transaction()?;
-        let shape = super::Shape::read(&snapshot, &super::capture::Captured::default(), &self.options)?;
+        let shape = super::Shape::read(&snapshot, &super::capture::Captured::default(), self)?;
         drop(snapshot);
         self.connect(&source)?.scan(&shape.schema, &mut |table, after| {
             let Some(at) = shape.find(table) else { return Ok(Vec::new()) };

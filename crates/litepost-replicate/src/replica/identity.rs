@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::capture::Captured;
-use super::settings;
+use super::{member, settings};
 use crate::catalog::{self, Catalog, Skipped, quote};
 use crate::table::{Identity, Table};
 use crate::{Error, Options};
@@ -39,22 +39,31 @@ impl Choice {
 }
 
 /// The source's catalog as a replica with `options` sees it, whether or not that replica has been started.
-pub(super) fn catalog_for(snapshot: &Connection, options: &Options) -> Result<Catalog, Error> {
+pub(super) fn catalog_for(snapshot: &Connection, options: &Options, is_shared: bool) -> Result<Catalog, Error> {
     let mut replicas: Vec<Options> = settings::replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
     let captured = if replicas.is_empty() { None } else { settings::get(snapshot, settings::CAPTURE)? };
     replicas.push(options.clone());
-    catalog(snapshot, &captured.unwrap_or_default(), &replicas)
+    catalog(snapshot, &captured.unwrap_or_default(), &replicas, is_shared)
 }
 
 /// The source's catalog, in which the tables without a primary key have another key.
-pub(super) fn catalog(snapshot: &Connection, captured: &Captured, replicas: &[Options]) -> Result<Catalog, Error> {
+///
+/// In shared tables that is always the rowid, because the choice of an index depends on each source's rows and migrations.
+/// `is_shared` stands for such a replica that is not stored yet.
+pub(super) fn catalog(
+    snapshot: &Connection,
+    captured: &Captured,
+    replicas: &[Options],
+    is_shared: bool,
+) -> Result<Catalog, Error> {
+    let is_shared = is_shared || member::is_any(snapshot)?;
     let mut whole = catalog::read(snapshot)?;
     for table in std::mem::take(&mut whole.keyless) {
         let name = table.name.clone();
         whole.skipped.retain(|skipped| skipped.name != name);
         let known = captured.tables.get(&name).and_then(|known| known.choice.as_ref());
         let is_taken = replicas.iter().any(|options| options.takes(&name));
-        let keyed = match catalog::best_index(&table, replicas).filter(|_| is_taken) {
+        let keyed = match catalog::best_index(&table, replicas).filter(|_| is_taken && !is_shared) {
             Some((index, key)) if !may_have_null(snapshot, &table, &key, known)? => {
                 Some(catalog::by_index(&table, index, key))
             }

@@ -13,8 +13,10 @@ mod key;
 mod lease;
 mod local_times;
 mod log;
+mod member;
 mod notices;
 mod omissions;
+mod pattern;
 mod progress;
 mod quiet;
 mod replicator;
@@ -51,7 +53,8 @@ pub use self::fit::stored_rounding;
 use self::key::Encoding;
 pub use self::local_times::stored_time_zones;
 pub use self::log::TOPIC;
-pub use self::progress::{Progress, progress};
+pub use self::member::Member;
+pub use self::progress::{Progress, Summary, progress, summaries};
 pub use self::replicator::Replicator;
 use self::shape::Shape;
 use self::state::State;
@@ -76,6 +79,8 @@ pub struct Replication {
     destination: String,
     target: Address,
     options: Options,
+    /// Set if other sources share the target's tables.
+    member: Option<Member>,
     rounds: bool,
     time_zones: TimeZones,
     max_backlog: Option<MaxBacklog>,
@@ -89,11 +94,17 @@ pub struct Replication {
 struct Shared {
     /// How far the target's timeout is extended for the current transaction.
     timeout_factor: AtomicU32,
-    notices: notices::Notices,
+    notices: Arc<notices::Notices>,
     /// Whether the target has been searched for values that are no longer replicated.
     has_sought_leftovers: AtomicBool,
     /// Whether the target's tables have been this source's. Two running replicas must not keep taking them from each other.
     has_owned_tables: AtomicBool,
+}
+
+impl Shared {
+    fn new(notices: Arc<notices::Notices>) -> Arc<Self> {
+        Arc::new(Self { timeout_factor: AtomicU32::new(1), notices, ..Self::default() })
+    }
 }
 
 /// The tables of a replica.
@@ -136,18 +147,18 @@ pub struct PlannedTable {
 impl Replication {
     /// Describes the replica that the relay knows as `destination`. Opens nothing.
     pub fn new(database: impl Into<PathBuf>, destination: &str, target: Address, options: Options) -> Self {
-        let shared = Arc::new(Shared { timeout_factor: AtomicU32::new(1), ..Shared::default() });
         Self {
             database: database.into(),
             destination: destination.to_owned(),
             target,
             options,
+            member: None,
             rounds: false,
             time_zones: TimeZones::default(),
             max_backlog: None,
             is_repairing: false,
             sequences: Vec::new(),
-            shared,
+            shared: Shared::new(Arc::default()),
         }
     }
 
@@ -181,10 +192,10 @@ impl Replication {
     pub fn plan(&self) -> Result<Plan, Error> {
         let source = connection::open(&self.database, Access::ReadOnly)?;
         let snapshot = source.unchecked_transaction()?;
-        let (whole, outbox) = (identity::catalog_for(&snapshot, &self.options)?, schema::version(&snapshot)?);
+        let (whole, outbox) = (self.catalog(&snapshot)?, schema::version(&snapshot)?);
         self.select(&snapshot)?;
         let captured = if outbox == SchemaState::Absent { None } else { settings::get(&snapshot, settings::CAPTURE)? };
-        let shape = Shape::read(&snapshot, &captured.unwrap_or_default(), &self.options)?;
+        let shape = Shape::read(&snapshot, &captured.unwrap_or_default(), self)?;
         drop(snapshot);
         let mut target = self.connect(&source)?;
         let (plan, mut state) = (target.plan(&shape.schema)?, State::from_ledger(target.position()?.as_ref()));
@@ -221,12 +232,13 @@ impl Replication {
         settings::update(&source, &backlog::setting(&self.destination), self.max_backlog.as_ref())?;
         self.store_time_zones(&source)?;
         let stored = settings::options(&source, &self.destination)?;
-        if stored.as_ref() == Some(&self.options) {
+        if stored.as_ref() == Some(&self.options) && member::stored(&source, &self.destination)? == self.member {
             capture::refresh(&source)?;
             return Ok(selection);
         }
         let tx = litepost::write_lock::begin(&source)?;
         settings::set(&tx, &settings::replica(&self.destination), &self.options)?;
+        member::store(&tx, &self.destination, self.member.as_ref())?;
         if is_created {
             settings::set(&tx, settings::CREATED, &true)?;
         }
@@ -290,7 +302,29 @@ impl Replication {
     /// The tables as they are now, without checking their triggers.
     fn stored_shape(&self, source: &Connection) -> Result<Shape, Error> {
         let snapshot = source.unchecked_transaction()?;
-        Shape::read(&snapshot, &settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default(), &self.options)
+        Shape::read(&snapshot, &settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default(), self)
+    }
+
+    fn catalog(&self, source: &Connection) -> Result<catalog::Catalog, Error> {
+        identity::catalog_for(source, &self.options, self.member.is_some())
+    }
+
+    /// Whether the source has this replica, with the same tables and under the same name.
+    fn is_stored(&self, source: &Connection) -> Result<bool, Error> {
+        let tag = member::stored(source, &self.destination)?.map(|stored| stored.tag);
+        Ok(tag.as_ref() == self.member.as_ref().map(|member| &member.tag)
+            && settings::options(source, &self.destination)?.is_some_and(|stored| stored.selects_like(&self.options)))
+    }
+
+    /// Whether a pattern has found the source.
+    fn is_matched(&self) -> bool {
+        self.member.as_ref().is_some_and(|member| member.matched.is_some())
+    }
+
+    /// Fails if the options newly name a table or column that the source lacks.
+    #[doc(hidden)]
+    pub fn check_names(&self) -> Result<(), Error> {
+        Self { member: None, ..self.clone() }.select(&connection::open(&self.database, Access::ReadOnly)?).map(drop)
     }
 
     /// Opens the source of a replica that was started with these options.
@@ -304,6 +338,8 @@ impl Replication {
         };
         let other = if !stored.selects_like(&self.options) {
             "tables, exclusions or types"
+        } else if !self.is_stored(&source)? {
+            "names for the source or its column"
         } else if local_times::stored(&source, &self.destination)? != self.time_zones {
             "time zones"
         } else {
@@ -317,11 +353,18 @@ impl Replication {
 
     /// New options must name only what exists. Stored ones may name what a migration has dropped since.
     fn select(&self, source: &Connection) -> Result<Selection, Error> {
-        let (whole, stored) =
-            (identity::catalog_for(source, &self.options)?, settings::options(source, &self.destination)?);
+        let (whole, stored) = (self.catalog(source)?, settings::options(source, &self.destination)?);
         let is_new = stored.is_none();
-        catalog::select(&whole, &self.options.without(&stored.unwrap_or_default()))?;
-        self.time_zones.require_columns(&whole, &local_times::stored(source, &self.destination)?)?;
+        let (new, zones) =
+            (self.options.without(&stored.unwrap_or_default()), local_times::stored(source, &self.destination)?);
+        match catalog::select(&whole, &new).and_then(|_| self.time_zones.require_columns(&whole, &zones)) {
+            // One of many sources may not be migrated yet. An exclusion must still match, or it could miss a renamed column.
+            Err(error) if self.is_matched() => {
+                catalog::select(&whole, &Options { exclude: new.exclude, ..Options::default() })?;
+                self.note(&format!("in at least one file, {error}"));
+            }
+            checked => checked?,
+        }
         let selected = catalog::select_existing(&whole, &self.options)?;
         // A replica that runs already keeps following its other tables.
         if let Some(table) = selected.skipped.iter().find(|table| is_new && table.reason == identity::UNREADABLE_KEY) {
@@ -333,13 +376,23 @@ impl Replication {
         Ok(Selection { tables: selected.tables, skipped: selected.skipped })
     }
 
-    fn connect(&self, source: &Connection) -> Result<Box<dyn Target>, Error> {
+    fn owner(&self, source: &Connection) -> Result<Owner, Error> {
         let mut owner = Owner { destination: self.destination.clone(), ..Owner::default() };
         if settings::has_table(source, "litepost_meta")? {
             owner.origin = settings::text(source, "origin")?.ok_or_else(|| settings::missing("origin"))?;
             owner.epoch = settings::get(source, "epoch")?.ok_or_else(|| settings::missing("epoch"))?;
+            if let Some(member) = &self.member {
+                owner.origin = member.origin(source, &owner.origin)?;
+            }
         }
-        let mut target = self.target.connect(&self.database, owner)?;
+        Ok(owner)
+    }
+
+    fn connect(&self, source: &Connection) -> Result<Box<dyn Target>, Error> {
+        let mut target = match &self.member {
+            Some(member) => self.target.connect_shared(&member.tag, self.owner(source)?)?,
+            None => self.target.connect(&self.database, self.owner(source)?)?,
+        };
         target.set_time_zones(self.time_zones.clone());
         if self.shared.has_owned_tables.load(atomic::Ordering::Relaxed) {
             target.yield_tables();
@@ -360,6 +413,11 @@ pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Optio
     settings::options(&connection::open(database, Access::ReadOnly)?, destination)
 }
 
+/// Records that litepost's tables were created for a replica, so that [`uninstall`] may drop them.
+pub fn claim_outbox(source: &Connection) -> Result<(), Error> {
+    settings::update(source, settings::CREATED, Some(&true))
+}
+
 /// Whether a cutover has made a replica's tables read-only in the source.
 pub fn is_fenced(database: &Path, destination: &str) -> Result<bool, Error> {
     fence::is_raised(&connection::open(database, Access::ReadOnly)?, destination)
@@ -372,9 +430,15 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     let source = connection::open(database, Access::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
     let existed = settings::delete(&tx, &settings::replica(destination))?;
-    for setting in
-        [settings::progress, settings::fence, fit::setting, local_times::setting, backlog::setting, Recopy::setting]
-    {
+    for setting in [
+        settings::progress,
+        settings::fence,
+        fit::setting,
+        local_times::setting,
+        backlog::setting,
+        member::setting,
+        Recopy::setting,
+    ] {
         settings::delete(&tx, &setting(destination))?;
     }
     if existed || settings::replicas(&tx)?.is_empty() {

@@ -12,7 +12,7 @@ const INBOXES: &str = "SELECT t.name FROM main.sqlite_master AS t WHERE t.type =
 
 /// Everything that is not part of `replicated`, as "what: why".
 pub(super) fn list(source: &Connection, options: &Options, replicated: &[Table]) -> Result<Vec<String>, Error> {
-    let whole = identity::catalog_for(source, options)?;
+    let whole = identity::catalog_for(source, options, false)?;
     let mut omitted: Vec<String> =
         whole.skipped.iter().map(|skipped| format!("table {}: {}", skipped.name, skipped.reason)).collect();
     for table in &whole.tables {

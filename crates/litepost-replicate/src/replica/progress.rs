@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::log::{self, TOPIC};
 use super::shape::Shape;
 use super::state::{Copied, State};
-use super::{backlog, rows, settings};
+use super::{Member, backlog, fence, member, rows, settings};
 use crate::Error;
 use crate::catalog::Skipped;
 
@@ -42,6 +42,66 @@ pub struct Progress {
     pub lag_ms: i64,
     /// The tables that cannot be replicated.
     pub skipped: Vec<Skipped>,
+}
+
+impl Progress {
+    /// Adds the progress of another source of the same replica.
+    #[doc(hidden)]
+    pub fn add(&mut self, other: &Self) {
+        self.destination.clone_from(&other.destination);
+        self.copying |= other.copying;
+        self.tables += other.tables;
+        self.tables_copied += other.tables_copied;
+        self.rows_copied += other.rows_copied;
+        self.rows_total += other.rows_total;
+        self.pending_changes += other.pending_changes;
+        self.lag_ms = self.lag_ms.max(other.lag_ms);
+        for table in &other.skipped {
+            if !self.skipped.contains(table) {
+                self.skipped.push(table.clone());
+            }
+        }
+    }
+}
+
+/// What a source records about one of its replicas.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Summary {
+    /// How far it is.
+    pub progress: Progress,
+    /// Set if the source is one of many.
+    pub member: Option<Member>,
+    /// Whether a cutover has made the source's tables read-only.
+    pub is_cut_over: bool,
+    /// Whether its backlog was dropped, and it has not caught up since.
+    pub needs_recopy: bool,
+}
+
+impl Summary {
+    /// What it is doing, for people.
+    #[must_use]
+    pub fn phase(&self) -> &'static str {
+        match self {
+            Self { is_cut_over: true, .. } => "cut over",
+            Self { progress: Progress { copying: true, .. }, .. } => "copying",
+            Self { needs_recopy: true, .. } => "needs a new copy",
+            _ => "following",
+        }
+    }
+}
+
+/// As [`progress`], with the rest of each replica's state.
+pub fn summaries(connection: &Connection) -> Result<Vec<Summary>, Error> {
+    let summary = |progress: Progress| {
+        Ok(Summary {
+            member: member::stored(connection, &progress.destination)?,
+            is_cut_over: fence::is_raised(connection, &progress.destination)?,
+            needs_recopy: backlog::pending_recopy(connection, &progress.destination)?.is_some(),
+            progress,
+        })
+    };
+    progress(connection)?.into_iter().map(summary).collect()
 }
 
 /// The progress of every replica of a database. It only reads, and a bounded amount.

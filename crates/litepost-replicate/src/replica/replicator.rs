@@ -24,6 +24,8 @@ use crate::catalog::Skipped;
 use crate::destination::{Plan, Target};
 
 const ROWS_PER_READ: usize = 20_000;
+/// Many sources are read at once, so each gets less memory.
+const SHARED_ROWS_PER_READ: usize = 5_000;
 const READS_PER_COMMIT: usize = 12;
 /// How far the target's timeout is extended: from 30 s to about two hours.
 const TIMEOUT_FACTOR_MAX: u32 = 256;
@@ -84,7 +86,7 @@ impl Replicator {
             after_gap: None,
             untraceable: BTreeSet::new(),
             skipped: Vec::new(),
-            rows_per_read: ROWS_PER_READ,
+            rows_per_read: if replication.member.is_some() { SHARED_ROWS_PER_READ } else { ROWS_PER_READ },
             reads_per_commit: READS_PER_COMMIT,
         })
     }
@@ -234,8 +236,10 @@ impl Replicator {
             Some(token) => target.claim(token)?,
             None => target.join()?,
         };
-        let state = State::from_ledger(position.as_ref());
-        Ok(Session { target, state, planned: None, reset: BTreeSet::new(), has_work: false })
+        let mut state = State::from_ledger(position.as_ref());
+        // Shared tables have readers already, so even the first copy is one transaction.
+        let has_work = self.replication.member.is_some() && !std::mem::replace(&mut state.is_live, true);
+        Ok(Session { target, state, planned: None, reset: BTreeSet::new(), has_work })
     }
 
     /// Applies `batch` and further ones in one transaction. Returns the last of them, or `None` if the transaction must

@@ -6,11 +6,11 @@ use rusqlite::Connection;
 
 use super::capture::Captured;
 use super::rows::TableReader;
-use super::{identity, log};
+use super::{Replication, log};
+use crate::Error;
 use crate::catalog::{self, Skipped};
 use crate::destination::Schema;
 use crate::table::Table;
-use crate::{Error, Options};
 
 pub(super) struct Shape {
     /// The source's `schema_version`.
@@ -38,8 +38,8 @@ impl ShapedTable {
 }
 
 impl Shape {
-    pub(super) fn read(snapshot: &Connection, captured: &Captured, options: &Options) -> Result<Self, Error> {
-        let whole = identity::catalog_for(snapshot, options)?;
+    pub(super) fn read(snapshot: &Connection, captured: &Captured, replication: &Replication) -> Result<Self, Error> {
+        let (whole, options) = (replication.catalog(snapshot)?, &replication.options);
         let selected = catalog::select_existing(&whole, options)?;
         let is_unmatched = |path: &&String| {
             let names = |table: &Table| {

@@ -3,14 +3,14 @@
 //! Invariants: an event is delivered once the target has a complete state that includes it. No event is ever rejected, so
 //! none becomes a dead letter; any failure makes the destination unavailable until it succeeds.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Outcome, StopReason, Unavailable, UnavailableKind};
+use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind};
 use litepost_engine::inspect::Finding;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
+use litepost_store::clock;
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -21,18 +21,31 @@ use crate::Error;
 /// How often the thread looks at the source without an event. A rebuilt table has no triggers to cause one.
 const POLL: Duration = Duration::from_millis(100);
 
+/// One of many sources pauses for this many times as long as its failed attempt took, so that a copy which always fails near its
+/// end does not occupy the others' connections.
+const PAUSE_FACTOR: i64 = 4;
+const PAUSE_MS_MAX: i64 = 300_000;
+
 /// Receives the position up to which the log has been applied.
 type Reply = oneshot::Sender<Result<i64, Unavailable>>;
 
 pub(super) struct Factory {
     replication: Replication,
+    memory: Arc<Mutex<Memory>>,
+}
+
+/// What one worker leaves for the next.
+#[derive(Default)]
+struct Memory {
     /// The source is prepared once, so that a reconnection does not undo a removal.
-    is_prepared: Arc<AtomicBool>,
+    is_prepared: bool,
+    /// A failure that is reported until this time, without another attempt.
+    held: Option<(Millis, Unavailable)>,
 }
 
 impl Factory {
     pub(super) fn new(replication: Replication) -> Self {
-        Self { replication, is_prepared: Arc::default() }
+        Self { replication, memory: Arc::default() }
     }
 }
 
@@ -44,7 +57,7 @@ impl SinkFactory for Factory {
             let (ready, started) = oneshot::channel();
             let worker = Worker {
                 replication: self.replication.clone(),
-                is_prepared: Arc::clone(&self.is_prepared),
+                memory: Arc::clone(&self.memory),
                 token: lease::token(context.generation, context.token),
                 stop: stop.clone(),
             };
@@ -117,7 +130,7 @@ impl Sink for ReplicaSink {
 
 struct Worker {
     replication: Replication,
-    is_prepared: Arc<AtomicBool>,
+    memory: Arc<Mutex<Memory>>,
     token: i64,
     stop: CancellationToken,
 }
@@ -125,9 +138,12 @@ struct Worker {
 impl Worker {
     fn run(self, ready: oneshot::Sender<Result<(), Unavailable>>, inbox: &mpsc::Receiver<Reply>) {
         let _closed = self.stop.clone().drop_guard();
+        if let Some((_, trouble)) = self.memory().held.clone().filter(|(until, _)| clock::mono() < *until) {
+            return drop(ready.send(Err(trouble)));
+        }
         let mut replicator = match self.start() {
             Ok(replicator) => replicator,
-            Err(error) => return drop(ready.send(Err(unavailable(error)))),
+            Err(error) => return drop(ready.send(Err(self.failure(error, 0)))),
         };
         let _ = ready.send(Ok(()));
         let mut idle_at = None;
@@ -144,28 +160,57 @@ impl Worker {
             if std::mem::replace(&mut idle_at, version) == version && version.is_some() && request.is_none() {
                 continue;
             }
+            let began = clock::mono();
             match (replicator.catch_up(), request) {
                 (Ok(()), Some(reply)) => drop(reply.send(Ok(replicator.position()))),
                 (Ok(()), None) => {}
-                (Err(error), request) => return self.fail(&replicator, error, request, inbox),
+                (Err(error), request) => {
+                    return self.fail(&replicator, self.failure(error, clock::mono().since(began)), request, inbox);
+                }
             }
         }
     }
 
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Converts the error of an attempt that took `took_ms`. A fault of one of many sources gets its name, and a pause.
+    fn failure(&self, error: Error, took_ms: i64) -> Unavailable {
+        let is_own = !matches!(error, Error::Target(_) | Error::Restored);
+        let mut trouble = unavailable(error);
+        if let Some(member) = self.replication.member.as_ref().filter(|_| is_own) {
+            trouble.message = format!("{}: {}", member.tag.name, trouble.message);
+            self.memory().held =
+                Some((clock::mono().plus((took_ms * PAUSE_FACTOR).min(PAUSE_MS_MAX)), trouble.clone()));
+        }
+        trouble
+    }
+
     fn start(&self) -> Result<Replicator, Error> {
-        if !self.is_prepared.load(Ordering::Acquire) {
+        if !self.memory().is_prepared {
             self.replication.prepare()?;
-            self.is_prepared.store(true, Ordering::Release);
+            self.memory().is_prepared = true;
         }
         let mut replicator = Replicator::open(&self.replication, Some(self.token), self.stop.clone())?;
+        // Another file has taken the place of the prepared one.
+        if self.replication.is_matched() && !self.replication.is_stored(replicator.connection())? {
+            self.replication.prepare()?;
+        }
         if !replicator.is_current()? {
             self.keep_pending(&replicator)?;
         }
         Ok(replicator)
     }
 
-    /// Reports `error` through the next delivery, which is the only way to the relay.
-    fn fail(&self, replicator: &Replicator, error: Error, request: Option<Reply>, inbox: &mpsc::Receiver<Reply>) {
+    /// Reports `trouble` through the next delivery, which is the only way to the relay.
+    fn fail(
+        &self,
+        replicator: &Replicator,
+        trouble: Unavailable,
+        request: Option<Reply>,
+        inbox: &mpsc::Receiver<Reply>,
+    ) {
         if request.is_none()
             && !self.stop.is_cancelled()
             && let Err(error) = self.keep_pending(replicator)
@@ -173,7 +218,7 @@ impl Worker {
             tracing::warn!(destination = %self.replication.destination, %error, "cannot wake the replica");
         }
         if let Some(reply) = request.or_else(|| inbox.recv().ok()) {
-            let _ = reply.send(Err(unavailable(error)));
+            let _ = reply.send(Err(trouble));
         }
     }
 

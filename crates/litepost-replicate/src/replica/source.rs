@@ -19,10 +19,10 @@ use super::shape::Shape;
 use super::spool::Spool;
 use super::state::{Copied, State};
 use super::{Replication, key, log, quiet, settings};
+use crate::Error;
 use crate::catalog::quote;
 use crate::destination::Target;
 use crate::table::{Identity, Key, Row, Value};
-use crate::{Error, Options};
 
 /// The spooled rows that are passed to the target at once.
 const SPOOLED_ROWS: usize = 20_000;
@@ -33,8 +33,7 @@ const SETBACKS_MAX: u32 = 3;
 /// The source database of one replica.
 pub(super) struct Source {
     pub(super) connection: Connection,
-    destination: String,
-    options: Options,
+    replication: Replication,
     known: Option<Known>,
     /// Present in a relay, which lets a migration finish before it writes. Cancelling it ends that wait.
     patience: Option<CancellationToken>,
@@ -206,8 +205,7 @@ impl Source {
     pub(super) fn open(replication: &Replication, patience: Option<CancellationToken>) -> Result<Self, Error> {
         let connection = connection::open(&replication.database, Access::ReadWrite)?;
         connection.set_prepared_statement_cache_capacity(128);
-        let (destination, options) = (replication.destination.clone(), replication.options.clone());
-        Ok(Self { connection, destination, options, known: None, patience })
+        Ok(Self { connection, replication: replication.clone(), known: None, patience })
     }
 
     /// The replica's tables now. The same `Arc` is returned as long as the schema stays the same.
@@ -310,13 +308,12 @@ impl Source {
     fn load(&self) -> Result<Option<Known>, Error> {
         let snapshot = self.connection.unchecked_transaction()?;
         litepost::schema::require_known(&snapshot)?;
-        let is_stored =
-            settings::options(&snapshot, &self.destination)?.is_some_and(|stored| stored.selects_like(&self.options));
+        let is_stored = self.replication.is_stored(&snapshot)?;
         let Some(text) = settings::text(&snapshot, settings::CAPTURE)?.filter(|_| is_stored) else {
             return Err(Error::Refused {
                 message: format!(
                     "the replica {} was removed, or started elsewhere with other options",
-                    self.destination
+                    self.replication.destination
                 ),
                 hint: "stop this process, or start it again".to_owned(),
             });
@@ -325,7 +322,7 @@ impl Source {
         if captured.version != capture::schema_version(&snapshot)? {
             return Ok(None);
         }
-        let shape = Arc::new(Shape::read(&snapshot, &captured, &self.options)?);
+        let shape = Arc::new(Shape::read(&snapshot, &captured, &self.replication)?);
         Ok(Some(Known { text, version: captured.version, shape }))
     }
 }

@@ -180,8 +180,7 @@ impl<'a> Verifier<'a> {
     fn run(replication: &Replication, source: &'a Connection, scope: Scope) -> Result<(Comparison, Self), Error> {
         let snapshot = source.unchecked_transaction()?;
         let captured: Captured = settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default();
-        let (shape, version) =
-            (Shape::read(&snapshot, &captured, &replication.options)?, capture::schema_version(&snapshot)?);
+        let (shape, version) = (Shape::read(&snapshot, &captured, replication)?, capture::schema_version(&snapshot)?);
         let is_renumbered = captured.may_be_vacuumed(&snapshot)?;
         drop(snapshot);
         let mut target = replication.connect(source)?;

@@ -70,6 +70,11 @@ impl Pattern {
         parts.collect::<Vec<_>>().join("/")
     }
 
+    /// The match that [`Pattern::name_of`] gives this name.
+    pub fn file_of(&self, name: &str) -> PathBuf {
+        self.base.join(name)
+    }
+
     /// Whether a file at `path` would match.
     pub fn covers(&self, path: &Path) -> bool {
         real(path).strip_prefix(real(&self.base)).is_ok_and(|rest| {

@@ -5,6 +5,7 @@
 mod libsql;
 #[cfg(feature = "mysql")]
 mod mysql;
+mod pool;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod sqlite;
@@ -16,6 +17,7 @@ use litepost_core::{Rejection, Unavailable, UnavailableKind};
 pub(super) use self::libsql::Libsql;
 #[cfg(feature = "mysql")]
 pub(super) use self::mysql::MySql;
+pub(super) use self::pool::Pool;
 #[cfg(feature = "postgres")]
 pub(super) use self::postgres::Postgres;
 pub(super) use self::sqlite::{Sqlite, stored};
@@ -24,6 +26,9 @@ use super::batch::Batch;
 use super::dialect::Engine;
 use crate::Error;
 use crate::table::{Row, Value};
+
+/// The text in the error that a failed guard causes in PostgreSQL.
+const MOVED: &str = "litepost: the ledger has moved";
 
 /// The time allowed for a statement that works on a whole table.
 const WHOLE_TABLE: Duration = Duration::from_secs(6 * 3600);
@@ -50,6 +55,11 @@ pub(super) enum Step {
 }
 
 impl Step {
+    /// Fails with [`Fault::Moved`] unless `condition` holds. Only for PostgreSQL.
+    pub(super) fn require(condition: &str) -> Self {
+        Self::Sql(format!("SELECT (CASE WHEN {condition} THEN '1' ELSE '{MOVED}' END)::integer"))
+    }
+
     fn sql(&self) -> String {
         match self {
             Self::Guard { table, set, filter } => format!("UPDATE {table} SET {set} WHERE {filter}"),

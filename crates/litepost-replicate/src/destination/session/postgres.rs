@@ -11,15 +11,12 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::postgres::{Connected, Database, errors, vanished};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, silence_limit, text, time_limit};
+use super::{Fault, MOVED, Runtime, Session, Step, WHOLE_TABLE, silence_limit, text, time_limit};
 use crate::Error;
 use crate::destination::batch::{Batch, Form};
 use crate::destination::dialect::Engine;
 use crate::destination::{Owner, refused, round_trip};
 use crate::table::{Row, Value};
-
-/// The text in the error that a failed guard causes.
-const MOVED: &str = "litepost: the ledger has moved";
 
 /// The number of rows after which an answer is awaited.
 const PART_ROWS: usize = 1_000;

@@ -1,0 +1,64 @@
+//! Tables in PostgreSQL that hold the rows of many sources, each row with its source's name.
+//!
+//! Invariants: every statement about rows is restricted to one name; every transaction checks that the name is still its
+//! file's, and that its columns still have the planned types; no source drops anything or retypes a column that has values.
+
+pub(super) mod copies;
+pub(super) mod ddl;
+pub(super) mod layout;
+pub(super) mod names;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::dialect::Engine;
+
+/// Serialises the creation of tables, which fails in odd ways if two sessions try it at once.
+const CREATION_LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('litepost'), hashtext(current_schema()))";
+
+/// What marks the rows of one source in shared tables.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceTag {
+    /// The column that litepost adds to each table.
+    pub column: String,
+    /// The source's name, which is the value of that column.
+    pub name: String,
+}
+
+impl SourceTag {
+    /// Says what is wrong with a name for the column.
+    pub fn check_column(column: &str) -> Result<(), &'static str> {
+        if column.trim().is_empty() || column.len() > 63 || column.contains(char::is_control) {
+            return Err("expected a column name of 1 to 63 bytes, such as \"tenant\"");
+        }
+        let is_renamed = Engine::new(litepost_sql::dialect::Dialect::Postgres).column_name(column) != column;
+        if is_renamed || column == crate::table::ROWID_COLUMN { Err("this column name is reserved") } else { Ok(()) }
+    }
+
+    /// Says what is wrong with a name for a source.
+    pub fn check_name(name: &str) -> Result<(), &'static str> {
+        if name.trim().is_empty() || name.len() > 255 || name.contains(char::is_control) || name == "*" {
+            return Err("expected a name of 1 to 255 bytes without control characters, such as \"pump-17\"");
+        }
+        Ok(())
+    }
+
+    /// The condition that selects the source's rows.
+    pub(super) fn filter(&self, engine: &Engine) -> String {
+        format!("{} = {}", engine.quote(&self.column), engine.text(&self.name))
+    }
+
+    /// The statement that deletes the source's rows from a table.
+    pub(super) fn clear(&self, engine: &Engine, table: &str) -> String {
+        format!("DELETE FROM {} WHERE {}", engine.table(table), self.filter(engine))
+    }
+}
+
+/// What a replica needs in order to write shared tables.
+#[derive(Clone)]
+pub(super) struct Sharing {
+    pub(super) tag: SourceTag,
+    pub(super) ddl: Arc<ddl::Gate>,
+}

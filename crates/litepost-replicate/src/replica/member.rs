@@ -1,0 +1,90 @@
+//! A source that shares the target's tables with others: what it stores about that, and how the target recognises its file.
+
+use std::path::{Path, PathBuf};
+
+use litepost::connection::{self, Access};
+use litepost::lanes::LaneStore;
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+
+use super::{Replication, log, settings};
+use crate::Error;
+use crate::destination::SourceTag;
+
+/// A random number from the file's first start as a source. The clones of a template can have the same origin.
+const FILE_ID: &str = "replica_file_id";
+
+/// One of many sources.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Member {
+    /// What marks its rows.
+    #[serde(flatten)]
+    pub tag: SourceTag,
+    /// The real path at which a pattern found it; `None` if the user has named it.
+    pub matched: Option<PathBuf>,
+}
+
+pub(super) fn setting(destination: &str) -> String {
+    format!("replica_member:{destination}")
+}
+
+pub(super) fn stored(source: &Connection, destination: &str) -> Result<Option<Member>, Error> {
+    settings::get_if_installed(source, &setting(destination))
+}
+
+/// Needs a write transaction.
+pub(super) fn store(tx: &Connection, destination: &str, member: Option<&Member>) -> Result<(), Error> {
+    let Some(member) = member else { return settings::delete(tx, &setting(destination)).map(drop) };
+    if settings::text(tx, FILE_ID)?.is_none() {
+        settings::set(tx, FILE_ID, &super::capture::random(tx)?)?;
+    }
+    settings::set(tx, &setting(destination), member)
+}
+
+/// Whether any replica of the file writes shared tables.
+pub(super) fn is_any(source: &Connection) -> Result<bool, Error> {
+    let mut replicas = settings::replicas(source)?.into_iter();
+    replicas.try_fold(false, |found, (destination, _)| Ok(found || stored(source, &destination)?.is_some()))
+}
+
+impl Member {
+    pub(super) fn new(column: &str, name: &str, matched: Option<&Path>) -> Self {
+        // JSON holds only UTF-8.
+        let matched = matched.map(|path| litepost::location::real(path).display().to_string().into());
+        Self { tag: SourceTag { column: column.to_owned(), name: name.to_owned() }, matched }
+    }
+
+    /// What the target knows the file by. It includes the name, so that copies of one file have separate positions.
+    pub(super) fn origin(&self, source: &Connection, outbox_origin: &str) -> Result<String, Error> {
+        let id = settings::text(source, FILE_ID)?.unwrap_or_default();
+        Ok(log::digest([outbox_origin, &id, &self.tag.name].map(str::as_bytes)))
+    }
+}
+
+impl Replication {
+    /// Makes the database one of many sources, whose rows have `name` in `column`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_source(self, column: &str, name: &str) -> Self {
+        Self { member: Some(Member::new(column, name, None)), ..self }
+    }
+
+    /// Gives the source's name to this file, whose next transaction then replaces the name's rows. Returns false if the file
+    /// could use the name anyway.
+    #[doc(hidden)]
+    pub fn take_over(&self) -> Result<bool, Error> {
+        let Some(Member { tag, matched }) = &self.member else { return Ok(false) };
+        self.prepare()?;
+        // A relay's first claim can change the origin.
+        let mut store = LaneStore::open(&self.database)?;
+        match matched {
+            Some(_) => store.claim_tenant_file(&self.database, &tag.name)?,
+            None => store.claim_file(&self.database)?,
+        }
+        let source = connection::open(&self.database, Access::ReadWrite)?;
+        let is_taken = self.target.take_over(&tag.name, &self.owner(&source)?)?;
+        log::commit_marker(&source)?;
+        Ok(is_taken)
+    }
+}

@@ -1,0 +1,81 @@
+//! One replica for each file that a pattern matches, all into the same tables.
+//!
+//! Invariant: the files share the target's connections and the notes that were reported, and nothing else.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures_util::future::BoxFuture;
+use litepost::location::Pattern;
+use litepost_core::{Unavailable, UnavailableKind};
+use litepost_engine::inspect::Finding;
+use litepost_engine::sink::{Sink, SinkContext, SinkFactory};
+
+use super::member::Member;
+use super::{Replication, Shared};
+
+impl Replication {
+    /// The same replica for a `file` of `pattern`, whose rows have its name in `column`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_match(&self, pattern: &Pattern, column: &str, file: &Path) -> Self {
+        let member = Member::new(column, &pattern.name_of(file), Some(file));
+        let shared = Shared::new(Arc::clone(&self.shared.notices));
+        Self { database: file.to_owned(), member: Some(member), shared, ..self.clone() }
+    }
+
+    /// As [`Replication::sink_factory`], for every file of `pattern`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pattern_factory(&self, pattern: Pattern, column: &str) -> Arc<dyn SinkFactory> {
+        Arc::new(Factory { template: self.clone(), pattern, column: column.to_owned(), files: Mutex::default() })
+    }
+}
+
+struct Factory {
+    template: Replication,
+    pattern: Pattern,
+    column: String,
+    /// By the source's name.
+    files: Mutex<HashMap<Arc<str>, Arc<dyn SinkFactory>>>,
+}
+
+impl Factory {
+    fn of(&self, file: &Path) -> Arc<dyn SinkFactory> {
+        self.template.for_match(&self.pattern, &self.column, file).sink_factory()
+    }
+
+    fn named(&self, name: &Arc<str>) -> Arc<dyn SinkFactory> {
+        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(files.entry(Arc::clone(name)).or_insert_with(|| self.of(&self.pattern.file_of(name))))
+    }
+}
+
+impl SinkFactory for Factory {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let unmatched =
+                || Unavailable::new(UnavailableKind::Denied, "the replica's pattern does not match this file");
+            self.named(context.tenant().ok_or_else(unmatched)?).connect(context).await
+        })
+    }
+
+    /// The first file stands for all.
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move {
+            match self.pattern.files().first() {
+                Some(file) => self.of(file).inspect(context).await,
+                None => Ok(vec![Finding::weaker("the target was not checked, because no file matches", "")]),
+            }
+        })
+    }
+
+    fn needs_watermark(&self) -> bool {
+        true
+    }
+
+    fn is_long_running(&self) -> bool {
+        true
+    }
+}
