@@ -3,10 +3,13 @@
 //! A replica is declared in a configuration, and a relay delivers to it like to any destination.
 
 use std::path::Path;
+use std::sync::Once;
 
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
+#[doc(hidden)]
+pub use litepost_replicate::Summary;
 use litepost_replicate::destination::Address;
 pub use litepost_replicate::{Error, Options, Progress, Replication, is_fenced};
 
@@ -18,6 +21,15 @@ pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
         return Ok(Vec::new());
     }
     litepost_replicate::progress(&connection::open(database, Access::ReadOnly)?)
+}
+
+/// As [`progress`], with the rest of each replica's state.
+#[doc(hidden)]
+pub fn summaries(database: &Path) -> Result<Vec<Summary>, Error> {
+    if !database.is_file() {
+        return Ok(Vec::new());
+    }
+    litepost_replicate::summaries(&connection::open(database, Access::ReadOnly)?)
 }
 
 /// The name of a replica that the user has not named. It depends on where the target is, and not on how to log in.
@@ -37,12 +49,18 @@ pub fn creates_outbox(source: &SourceConfig) -> bool {
 
 /// Creates the outbox tables of a replicated database that has none. Never creates the file.
 pub(crate) fn create_outbox(source: &SourceConfig) -> Result<(), StoreError> {
-    if creates_outbox(source) {
-        let mut connection = connection::open(&source.path, Access::ReadWrite)?;
-        if schema::version(&connection)? == SchemaState::Absent {
-            tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE);
-            schema::migrate(&mut connection)?;
-        }
+    static WARNED: Once = Once::new();
+    if !creates_outbox(source) {
+        return Ok(());
+    }
+    let mut connection = connection::open(&source.path, Access::ReadWrite)?;
+    if schema::version(&connection)? != SchemaState::Absent {
+        return Ok(());
+    }
+    WARNED.call_once(|| tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE));
+    // No command prepares the files of a pattern. If this is not recorded, `--remove` only needs `--purge`.
+    if schema::migrate(&mut connection)?.from.is_none() && source.tenant().is_some() {
+        let _ = litepost_replicate::claim_outbox(&connection);
     }
     Ok(())
 }

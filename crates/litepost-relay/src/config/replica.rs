@@ -1,19 +1,21 @@
 //! `[app.NAME.replica.R]`: a destination that receives the rows of the application's tables.
 //!
-//! Invariant: a replica has one source file and one lane, and no setting lets it skip or reorder a change.
+//! Invariant: a replica has one lane in each source file, and no setting lets it skip or reorder a change.
 
 mod kinds;
+mod sources;
 mod values;
 
 use std::sync::Arc;
 
+use litepost::location::Pattern;
 use litepost_replicate::{Options, Replication};
 
 pub(super) use self::kinds::{KINDS, is_kind};
 pub(super) use self::values::{ColumnTypes, ColumnZones, Columns, TableNames, ZoneName};
 use super::build_context::BuildContext;
 use super::connection;
-use super::keys::{ConversionKeys, Delivery, Given, ReplicaKeys, RetryKeys, SourceKeys, read_key};
+use super::keys::{ConversionKeys, Delivery, ReplicaKeys, RetryKeys, SourceKeys, read_key};
 use super::policy::Policy;
 use super::problem::{Problem, quoted};
 use super::reader::{Entry, join, table_of};
@@ -35,12 +37,43 @@ pub(super) const DELIVERY_KEYS: [&str; 3] = ["lease", "timeout", "freshness"];
 pub struct Replica {
     /// Its full name, `app.name`.
     pub name: Arc<str>,
-    /// The database whose tables are replicated.
+    /// The database whose tables are replicated, or a pattern; see [`Replica::sources`].
     pub database: std::path::PathBuf,
     /// Which tables and columns are replicated.
     pub options: Options,
     /// The operations on it; `None` if the configuration was loaded without its connections.
     pub replication: Option<Replication>,
+    /// The column that names each row's source, if many share the target's tables.
+    pub source_column: Option<String>,
+    /// The value of that column; `None` for a pattern.
+    pub source: Option<String>,
+    pattern: Option<Pattern>,
+}
+
+impl Replica {
+    /// Whether it stands for the files of a pattern. Only its [`Replica::sources`] can then be operated on.
+    #[must_use]
+    pub fn is_pattern(&self) -> bool {
+        self.pattern.is_some()
+    }
+
+    /// The replica of each file that its pattern matches now; itself if it has a single file.
+    #[must_use]
+    pub fn sources(&self) -> Vec<Self> {
+        let Some((pattern, column)) = self.pattern.as_ref().zip(self.source_column.as_ref()) else {
+            return vec![self.clone()];
+        };
+        let of = |database: std::path::PathBuf| Self {
+            name: Arc::clone(&self.name),
+            options: self.options.clone(),
+            replication: self.replication.as_ref().map(|template| template.for_match(pattern, column, &database)),
+            source_column: Some(column.clone()),
+            source: Some(pattern.name_of(&database)),
+            pattern: None,
+            database,
+        };
+        pattern.files().into_iter().map(of).collect()
+    }
 }
 
 /// The types that a replica can have in this build.
@@ -105,8 +138,13 @@ pub(super) fn resolve(
     context: &BuildContext<'_>,
     problems: &mut Vec<Problem>,
 ) -> Option<(Destination, Replica)> {
-    let (database, kind) = (source(app, target, context, problems), kind(target, problems)?);
-    let (database, options) = (database?, options(keys));
+    let (database, kind) = (sources::database(app, target, context, problems), kind(target, problems)?);
+    let ((database, pattern), options) = (database?, options(keys));
+    let found = sources::problems(&target.sources, keys, kind.name, pattern.is_some());
+    if !found.is_empty() {
+        problems.extend(found);
+        return None;
+    }
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let (mut factory, mut fingerprint, mut replication) =
         (Arc::new(connection::Unbuilt) as Arc<dyn SinkFactory>, 0, None);
@@ -122,9 +160,9 @@ pub(super) fn resolve(
             tables: std::collections::BTreeMap::new(),
         };
         let refused = |error| problems.push(connection::refused(&error, target, context.masks));
-        let built = kinds::replication(kind.name, &settings).map_err(refused).ok()?;
+        let (built, own) = kinds::build(kind.name, &settings).map_err(refused).ok()?;
         fingerprint = connection::fingerprint(kind, &settings);
-        factory = rotation::follow(kind, settings, &target.connection, built.sink_factory());
+        factory = rotation::follow(kind, settings, &target.connection, own);
         factory = super::conceal::wrap(&name, &target.connection, factory);
         replication = Some(built);
     }
@@ -139,33 +177,10 @@ pub(super) fn resolve(
         tables: Arc::new([]),
         policy: policy(app, target),
     };
-    Some((destination, Replica { name, database: context.folder.join(database), options, replication }))
-}
-
-/// The app's `database`, if that is a single file.
-fn source<'a>(
-    app: &'a AppSpec,
-    target: &TargetSpec,
-    context: &BuildContext<'_>,
-    problems: &mut Vec<Problem>,
-) -> Option<&'a str> {
-    let is_pattern =
-        |given: &Given<String>| litepost::location::Pattern::new(context.folder, given.value.as_ref()).is_some();
-    let given = match (&app.keys.database, &app.keys.db_dir) {
-        (Some(given), _) if app.postgres.is_none() && !is_pattern(given) => return Some(&given.value),
-        (Some(given), _) | (None, Some(given)) => given,
-        (None, None) => return None,
-    };
-    problems.push(
-        Problem::error(
-            &target.path,
-            format!("{}: a replica needs a single SQLite database as its source", target.path),
-        )
-        .at(target.span.clone())
-        .label("this replica")
-        .hint(format!("replace {} with the path of one file, in an app of its own", given.key)),
-    );
-    None
+    let [source_column, source] =
+        [&target.sources.source_column, &target.sources.source].map(|given| Some(given.as_ref()?.value.clone()));
+    let database = context.folder.join(database);
+    Some((destination, Replica { name, database, options, replication, source_column, source, pattern }))
 }
 
 fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static SinkType> {

@@ -70,7 +70,7 @@ impl SourceConfig {
     }
 
     /// The file's name among those of its pattern.
-    pub(super) fn tenant(&self) -> Option<std::sync::Arc<str>> {
+    pub(crate) fn tenant(&self) -> Option<std::sync::Arc<str>> {
         self.destinations.first()?.factory.extra_settings().tenant
     }
 

@@ -58,6 +58,13 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.replica.R]` about its sources.
     pub #[non_exhaustive] struct SourceKeys / SourceOptions {
+        /// Lets [many files](how-to/many-sources.md) share the tables of a PostgreSQL target, which get this column for the name
+        /// of each row's source. `database` may then be a pattern.
+        #[default = "none"]
+        source_column: String,
+        /// With `source_column`, the name of a `database` that is a single file. The files of a pattern are named by their paths.
+        #[default = "none"]
+        source: String,
         /// The most log that a source keeps during an [outage](replication.md#long-outages) of the replica. Beyond it, the log is
         /// pruned and the tables are copied again.
         #[default = "three times the size of the tables, and at least 8 MiB"]

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use litepost::location::Pattern;
 use litepost_replicate::destination::Address;
 use litepost_replicate::{MaxBacklog, Options, Replication, TimeZones};
 
@@ -69,6 +70,9 @@ pub(super) fn pack(database: &str, options: &Options, target: &TargetSpec) -> to
     let limit =
         sources.max_backlog.as_ref().map(|given| given.value.0.map_or(MaxBacklog::Unlimited, MaxBacklog::Bytes));
     table.extend(limit.and_then(|limit| Some(("max_backlog".to_owned(), toml::Value::try_from(limit).ok()?))));
+    for (key, given) in [("source_column", &sources.source_column), ("source", &sources.source)] {
+        table.extend(given.as_ref().map(|given| (key.to_owned(), given.value.clone().into())));
+    }
     table
 }
 
@@ -88,16 +92,34 @@ fn unpack(table: &toml::Table) -> Option<(PathBuf, Options)> {
 }
 
 fn factory(kind: &str, settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    replication(kind, settings).map(|replication| replication.sink_factory())
+    build(kind, settings).map(|(_, factory)| factory)
 }
 
-pub(super) fn replication(kind: &str, settings: &SinkSettings) -> Result<Replication, SinkConfigError> {
+pub(super) fn build(
+    kind: &str,
+    settings: &SinkSettings,
+) -> Result<(Replication, Arc<dyn SinkFactory>), SinkConfigError> {
     let (database, options) = unpack(&settings.options).ok_or_else(|| SinkConfigError::new("", "is not a replica"))?;
     let target = Address::configured(kind, settings)?;
     let rounds = settings.options.get("round").and_then(toml::Value::as_bool).unwrap_or(false);
     let mut zones = TimeZones::default();
     zones.default = read(&settings.options, "time_zone");
     zones.columns = read(&settings.options, "time_zones").unwrap_or_default();
-    let replication = Replication::new(settings.base_dir.join(database), &settings.destination, target, options);
-    Ok(replication.rounding(rounds).with_time_zones(zones).with_max_backlog(read(&settings.options, "max_backlog")))
+    let mut replication = Replication::new(settings.base_dir.join(&database), &settings.destination, target, options)
+        .rounding(rounds)
+        .with_time_zones(zones)
+        .with_max_backlog(read(&settings.options, "max_backlog"));
+    let [column, source] = ["source_column", "source"].map(|key| read::<String>(&settings.options, key));
+    let factory = match (column, source) {
+        (None, _) => replication.sink_factory(),
+        (Some(column), Some(name)) => {
+            replication = replication.with_source(&column, &name);
+            replication.sink_factory()
+        }
+        (Some(column), None) => {
+            let pattern = Pattern::new(&settings.base_dir, &database);
+            replication.pattern_factory(pattern.ok_or_else(|| SinkConfigError::new("", "has no source name"))?, &column)
+        }
+    };
+    Ok((replication, factory))
 }

@@ -45,6 +45,12 @@ pub(super) fn stamps(path: &Path) -> Stamps {
     [stamp(path), stamp(&wal_files(path)[0])]
 }
 
+/// Runs `read`, which opens a file outside its turn.
+pub(super) async fn read_closed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let _reading = READING.acquire().await.ok()?;
+    tokio::task::spawn_blocking(read).await.ok()
+}
+
 /// Why waiting ended.
 #[derive(PartialEq, Eq)]
 pub(super) enum Woken {
@@ -132,7 +138,6 @@ impl Source {
 
     async fn read_demand(&self, seen: &Stamps) -> Option<Demand> {
         seen[0]?;
-        let _reading = READING.acquire().await.ok()?;
         let (path, coverage, owner) = (self.config.path.clone(), Coverage::default(), self.owner.clone());
         coverage.set(&self.config.destinations);
         let (settings, has_replicas, has_failed) =
@@ -151,6 +156,6 @@ impl Source {
             demand.ready = demand.ready || (has_replicas && !has_failed && Capture::is_outdated(&path).ok()?);
             Some(demand)
         };
-        tokio::task::spawn_blocking(read).await.ok()?
+        read_closed(read).await?
     }
 }

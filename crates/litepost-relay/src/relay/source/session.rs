@@ -40,13 +40,14 @@ impl Source {
         let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());
         self.orders.fix_start(&mut self.config.destinations);
         loop {
+            let clear_leftover = || previous.iter().for_each(|(file, leftover)| file.clear_leftover(*leftover));
+            clear_leftover();
+            self.wait_for_migration().await;
             let turn = self.wait_for_turn().await;
             if self.end.is_cancelled() {
                 return reports;
             }
-            if let Some((file, leftover)) = &previous {
-                file.clear_leftover(*leftover);
-            }
+            clear_leftover();
             self.stop = self.end.child_token();
             let (seen, settings) = (stamps(&self.config.path), self.unrouted.all_of(&self.config.path));
             match self.open(&seen).await {
