@@ -95,6 +95,68 @@ impl TypedValueParser for OutboxName {
     }
 }
 
+/// `value`, if it is a path with wildcards.
+fn pattern(value: &OsStr) -> Option<PathBuf> {
+    database_path(value.to_str()?).ok().map(PathBuf::from).filter(|path| is_pattern(path))
+}
+
+/// As [`OutboxName`], and also accepts a pattern.
+#[derive(Clone)]
+pub(crate) struct OutboxOrPattern;
+
+impl TypedValueParser for OutboxOrPattern {
+    type Value = Location;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Location, clap::Error> {
+        pattern(value).map_or_else(|| OutboxName.parse_ref(command, arg, value), |path| Ok(Location::File(path)))
+    }
+}
+
+/// An argument that may hold a password.
+#[derive(Clone)]
+pub(crate) struct Secret(pub(crate) String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("***")
+    }
+}
+
+/// The first argument of `replicate`.
+#[derive(Clone, Debug)]
+pub(crate) enum Side {
+    /// A file or a pattern.
+    Source(PathBuf),
+    /// A PostgreSQL URL, for an action that needs no source.
+    Target(Secret),
+}
+
+/// Parses a [`Side`].
+#[derive(Clone)]
+pub(crate) struct SideName;
+
+impl TypedValueParser for SideName {
+    type Value = Side;
+
+    fn parse_ref(&self, command: &clap::Command, arg: Option<&clap::Arg>, value: &OsStr) -> Result<Side, clap::Error> {
+        if postgres_url(value).is_some() {
+            return Ok(Side::Target(value.to_string_lossy().into_owned().into()));
+        }
+        pattern(value).map_or_else(|| DatabaseName.parse_ref(command, arg, value), Ok).map(Side::Source)
+    }
+}
+
 /// `None` unless `value` has a scheme of PostgreSQL.
 pub(crate) fn postgres_url(value: &OsStr) -> Option<Result<PostgresUrl, String>> {
     PostgresUrl::parse(&value.to_string_lossy(), Path::new(""))

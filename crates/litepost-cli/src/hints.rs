@@ -13,6 +13,8 @@ use litepost_relay::stores::Location;
 use litepost_store::StoreError;
 pub(crate) use litepost_store::text::quoted;
 
+use crate::args::Side;
+
 /// Builds the parser that validates suggestions.
 type Parser = fn() -> Command;
 
@@ -22,6 +24,8 @@ const FLAGS: [(&str, &str); 3] = [("config", "--config"), ("database", "--databa
 /// The flag that the user gave, its value, and the parser.
 static GIVEN: OnceLock<(&str, String, Parser)> = OnceLock::new();
 
+static PARSER: OnceLock<Parser> = OnceLock::new();
+
 /// The destination that the command line names.
 static DESTINATION: OnceLock<String> = OnceLock::new();
 
@@ -30,14 +34,21 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
     if let Some((_, inner)) = matches.subcommand() {
         return remember(inner, parser);
     }
+    PARSER.get_or_init(|| parser);
     if let Ok(Some(name)) = matches.try_get_one::<String>("destination") {
         DESTINATION.get_or_init(|| name.clone());
     }
     for (id, flag) in FLAGS {
-        let value = match (matches.try_get_one::<Location>(id), matches.try_get_one::<PathBuf>(id)) {
-            (Ok(Some(Location::File(path))), _) | (_, Ok(Some(path))) => path.display().to_string(),
+        let value = match (
+            matches.try_get_one::<Location>(id),
+            matches.try_get_one::<PathBuf>(id),
+            matches.try_get_one::<Side>(id),
+        ) {
+            (Ok(Some(Location::File(path))), ..) | (_, Ok(Some(path)), _) | (.., Ok(Some(Side::Source(path)))) => {
+                path.display().to_string()
+            }
             // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
-            (Ok(Some(_)), _) => "postgres://...".to_owned(),
+            (Ok(Some(_)), ..) => "postgres://...".to_owned(),
             _ => continue,
         };
         GIVEN.get_or_init(|| (flag, value, parser));
@@ -47,6 +58,11 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
 /// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
 pub(crate) fn complete(hint: &str) -> String {
     GIVEN.get().map_or_else(|| hint.to_owned(), |(flag, value, parser)| with_flag(hint, flag, value, *parser))
+}
+
+/// Returns `hint` with each of its commands restricted to one `database`.
+pub(crate) fn for_database(hint: &str, database: &str) -> String {
+    PARSER.get().map_or_else(|| hint.to_owned(), |parser| with_flag(hint, "--database", database, *parser))
 }
 
 /// The error's hint, for the destination that the command line names.

@@ -8,7 +8,7 @@ use litepost_store::status::Condition;
 
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
-use crate::standing::Row;
+use crate::standing::{Row, sources};
 use crate::{hints, store};
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
@@ -40,19 +40,21 @@ pub(crate) fn remove_command(database: &Path, name: &str) -> String {
     harmless(&format!("`litepost replicate {database} --name {name} --remove`"))
 }
 
+/// The first few of `names`, and how many more there are.
+pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
+    const SHOWN: usize = 5;
+    let shown = harmless(&names.iter().take(SHOWN).map(AsRef::as_ref).collect::<Vec<_>>().join(", "));
+    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+}
+
 /// Prints a table of the rows that are replicas, if there are any.
 pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     let mut table = output::table(["REPLICA", "PHASE", "TABLES", "ROWS COPIED", "LAG"]);
     for (row, replica) in rows.iter().filter_map(|row| Some((row, row.replica.as_ref()?))) {
-        let phase = match (row.cut_over, replica.copying) {
-            (true, _) => "cut over",
-            (false, true) => "copying",
-            (false, false) => "following",
-        };
         let of = |done: String, total: String| if replica.copying { format!("{done} of {total}") } else { total };
         table.add_row([
             harmless(&replica.destination),
-            phase.to_owned(),
+            row.phase.to_owned(),
             of(replica.tables_copied.to_string(), replica.tables.to_string()),
             of(replica.rows_copied.to_string(), replica.rows_total.to_string()),
             output::age(replica.lag_ms),
@@ -60,6 +62,9 @@ pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     }
     if !table.is_empty() {
         out.line(format_args!("\n{}", output::trimmed(&table)))?;
+    }
+    for row in rows.iter().filter(|row| !row.sources.is_empty()) {
+        out.line(harmless(&format!("{}: {}", row.full_name(), sources::totals(&row.sources))))?;
     }
     for replica in rows.iter().filter_map(|row| row.replica.as_ref()) {
         for table in &replica.skipped {

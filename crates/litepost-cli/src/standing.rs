@@ -3,11 +3,12 @@
 //! Called by `status`, `top` and `doctor`. Invariant: opens read-only, works beside a running relay, changes nothing.
 
 mod findings;
+pub(crate) mod sources;
 
 use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::config::OutboxFile;
-use litepost_relay::replica::{self, Progress};
+use litepost_relay::replica::{self, Progress, Summary};
 use litepost_relay::stores::Location;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, Position, Wait, Waiting};
@@ -16,9 +17,10 @@ use litepost_store::operations::{Hold, Pause, oldest_hold};
 use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
 use serde::Serialize;
 
+use self::sources::SourceRow;
 use crate::failure::Failure;
 use crate::places::Place;
-use crate::{clock, replicas, store};
+use crate::{clock, store};
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Default, Serialize)]
@@ -69,7 +71,13 @@ pub(crate) struct Row {
     #[serde(skip)]
     pub(crate) left_behind: Option<String>,
     pub(crate) outboxes: Vec<OutboxRow>,
-    /// The progress of a replica.
+    /// Its files, if it is a replica with a source column.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sources: Vec<SourceRow>,
+    /// What a replica is doing.
+    #[serde(skip)]
+    pub(crate) phase: &'static str,
+    /// The progress of a replica, summed over its files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replica: Option<Progress>,
     /// Whether it is a replica whose cutover has made the source's tables read-only.
@@ -93,6 +101,16 @@ impl Row {
             self.next_attempt.get_or_insert(until);
         }
         problem.merge_into(&mut self.assessed);
+    }
+
+    fn add_replica(&mut self, location: &Location, summary: &Summary) {
+        self.cut_over = summary.is_cut_over;
+        if self.replica.is_none() || summary.progress.copying {
+            self.phase = summary.phase();
+        }
+        self.replica.get_or_insert_default().add(&summary.progress);
+        let database = location.to_string();
+        self.sources.iter_mut().filter(|source| source.database == database).for_each(|source| source.add(summary));
     }
 
     pub(crate) fn describe(&mut self) {
@@ -166,12 +184,11 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(Location, Failu
         place.files().iter().filter_map(|location| Some((location.clone(), bare(location, &mut rows).err()?))).collect()
     };
     for location in place.files() {
-        match replica::progress(location.name()) {
+        match replica::summaries(location.name()) {
             Ok(replicas) => {
-                for progress in replicas {
-                    if let Some(row) = rows.iter_mut().find(|row| row.full_name() == progress.destination) {
-                        row.cut_over = replicas::is_cut_over(&location, &progress);
-                        row.replica = Some(progress);
+                for summary in replicas {
+                    if let Some(row) = rows.iter_mut().find(|row| row.full_name() == summary.progress.destination) {
+                        row.add_replica(&location, &summary);
                     }
                 }
             }
@@ -183,7 +200,12 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(Location, Failu
             outboxes.filter(|outbox| outbox.location == location).for_each(|outbox| outbox.moved = true);
         }
     }
-    rows.iter_mut().for_each(Row::describe);
+    for row in &mut rows {
+        if row.sources.iter().all(|source| source.name.is_none()) {
+            row.sources.clear();
+        }
+        row.describe();
+    }
     (rows, failures)
 }
 
@@ -305,7 +327,9 @@ fn add<'a>(
         row.left_behind = Some(location.to_string());
     }
     row.condition = row.condition.max(Some(found.condition));
-    found.assess(freshness_ms).into_iter().for_each(|problem| row.note(problem));
+    let problems = found.assess(freshness_ms);
+    row.sources.push(SourceRow::new(location, &found.destination, &problems));
+    problems.into_iter().for_each(|problem| row.note(problem));
     row.pending += found.pending;
     row.oldest_age_ms = row.oldest_age_ms.max(found.oldest_age_ms);
     row.dead += found.dead;

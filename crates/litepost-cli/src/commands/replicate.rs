@@ -3,18 +3,22 @@
 //! Invariants: the source is never created; the target's URL, which may hold a password, is never printed.
 
 mod cutover;
+mod discovery;
 mod follow;
 #[cfg(feature = "postgres")]
 mod inbox;
+mod names;
 #[cfg(feature = "postgres")]
 mod outbox;
 mod plan;
 mod progress;
 mod remove;
 mod select;
+mod stored;
+mod totals;
 mod verify;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -23,7 +27,7 @@ use litepost_replicate::{Error, Replication, TimeZones};
 use serde::Serialize;
 
 use super::run_admin::Admin;
-use crate::args::DatabaseName;
+use crate::args::{SQLITE_ONLY, Secret, Side, SideName};
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
 
@@ -35,6 +39,8 @@ Examples:
   LITEPOST_TARGET=postgres://… litepost replicate app.db --verify
   litepost replicate --config litepost.toml --cutover
   litepost replicate app.db --remove
+  litepost replicate 'tenants/*.db' postgres://host/db --source-column tenant
+  litepost replicate postgres://host/db --remove-source acme.db
 
 Running the command again resumes, with the --tables, --exclude and --type given before. Without SOURCE,
 the command acts on the replicas of the configuration. --verify, --repair, --cutover and --remove also
@@ -47,15 +53,17 @@ bring the target up to date: it is unreachable, or a value does not fit its colu
 const SELECTION: &str = "Tables and columns";
 /// The heading of the flags that do something other than replicate.
 const ACTIONS: &str = "Actions";
+/// The heading of the flags for tables that many files share.
+const MANY: &str = "Many sources";
 
 /// Replicate tables.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, group = ArgGroup::new("action").conflicts_with("until_idle"))]
 #[allow(clippy::struct_excessive_bools, reason = "independent command-line flags")]
 pub(crate) struct Replicate {
-    /// The SQLite database to replicate
-    #[arg(id = "database", value_name = "SOURCE", value_parser = DatabaseName)]
-    source: Option<PathBuf>,
+    /// The SQLite database to replicate, or with --source-column a quoted pattern such as 'tenants/*.db'
+    #[arg(id = "database", value_name = "SOURCE", value_parser = SideName)]
+    first: Option<Side>,
     /// A postgres://, mysql:// or libsql:// URL, or a SQLite file [default: the variable LITEPOST_TARGET]
     #[arg(value_name = "TARGET")]
     target: Option<Secret>,
@@ -130,21 +138,24 @@ pub(crate) struct Replicate {
     /// With --remove: drop litepost's unused tables even if the replica is not known to have created them
     #[arg(long, requires = "remove", help_heading = ACTIONS)]
     purge: bool,
+    /// Share the tables of a PostgreSQL target with other files, and keep the name of each row's source in this column
+    #[arg(long, value_name = "COLUMN", requires = "database", conflicts_with = "config", help_heading = MANY)]
+    source_column: Option<String>,
+    /// The name of a single SOURCE; with a pattern or a configuration, the one source that an action applies to
+    #[arg(long, value_name = "NAME", help_heading = MANY)]
+    source: Option<String>,
+    /// Give the source's name to this file although another had it or it was removed, and exit; replication then replaces its rows
+    #[arg(long, group = "action", conflicts_with_all = ["repair", "dry_run"], help_heading = MANY)]
+    take_over: bool,
+    /// Delete this source's rows from the target, or those of all with '*', and stop it from writing; needs no SOURCE; repeatable
+    #[arg(long, value_name = "NAME", group = "action", conflicts_with_all = ["repair", "source"], help_heading = MANY)]
+    remove_source: Vec<String>,
 }
 
-/// An argument that may hold a password.
-#[derive(Clone)]
-struct Secret(String);
-
-impl From<String> for Secret {
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("***")
+impl Replicate {
+    /// SOURCE: a file or a pattern.
+    fn database(&self) -> Option<&Path> {
+        if let Some(Side::Source(path)) = &self.first { Some(path) } else { None }
     }
 }
 
@@ -175,27 +186,43 @@ fn sequence(text: &str) -> Result<(String, String), String> {
 /// Replicates, or does what a flag asks for.
 pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
     if !command.surplus.is_empty() {
-        return Err(Failure::user("too many arguments", "give SOURCE and TARGET; separate table names with commas"));
+        return Err(Failure::user(
+            "too many arguments",
+            "give SOURCE and TARGET; separate table names with commas, and quote a pattern",
+        ));
+    }
+    if matches!(command.first, Some(Side::Target(_))) && (command.remove_source.is_empty() || command.target.is_some())
+    {
+        let message = "a postgres: URL does not name a SQLite file, which SOURCE must be";
+        return Err(Failure::user(message, format!("give the file first, and then the target; {SQLITE_ONLY}")));
+    }
+    if !command.remove_source.is_empty() {
+        return names::remove(command);
     }
     if command.remove {
         return remove::run(command);
     }
     let config = select::config(command)?;
     let mut replicas = select::replicas(&config);
-    if command.overwrite && command.source.is_none() {
+    if command.overwrite && command.database().is_none() {
         select::overwrite(command, &mut replicas)?;
     }
-    for replica in &replicas {
+    for replica in replicas.iter().filter_map(|replica| replica.sources().into_iter().next()) {
         select::require_source(&replica.database, command.any_file_system)?;
     }
+    if !(command.verify || command.repair || command.cutover || command.take_over || command.dry_run) {
+        return follow::run(command, &config, &replicas);
+    }
+    let sources = select::sources(command, &replicas)?;
     if command.verify || command.repair {
-        verify::run(command, &replicas)
+        names::note_without_file(command, &replicas)?;
+        verify::run(command, &sources)
     } else if command.cutover {
-        cutover::run(command, &replicas)
-    } else if command.dry_run {
-        plan::run(command, &replicas)
+        cutover::run(command, &sources)
+    } else if command.take_over {
+        names::take_over(command, &sources)
     } else {
-        follow::run(command, &config, &replicas)
+        plan::run(command, &sources)
     }
 }
 
@@ -208,8 +235,24 @@ fn operations(replica: &Replica) -> Result<&Replication, Failure> {
 #[derive(Serialize)]
 struct Named<T> {
     name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<String>,
     #[serde(flatten)]
     result: T,
+}
+
+impl<T> Named<T> {
+    fn new(replica: &Replica, result: T) -> Self {
+        Self { name: replica.name.to_string(), source: replica.source.clone(), result }
+    }
+}
+
+/// The replica's name in messages, with that of its source if it is one of many.
+fn label(replica: &Replica) -> String {
+    replica
+        .source
+        .as_ref()
+        .map_or_else(|| replica.name.to_string(), |source| harmless(&format!("{} ({source})", replica.name)))
 }
 
 /// Runs `action` on each replica and prints the results, as JSON or through `show`.
@@ -219,20 +262,28 @@ fn each<T: Serialize>(
     action: impl Fn(&Replica) -> Result<T, Failure>,
     show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
 ) -> Result<Vec<Named<T>>, Failure> {
-    let mut results = Vec::new();
+    let (mut results, mut failed) = (Vec::new(), Vec::new());
     for replica in replicas {
-        let result = action(replica)?;
-        if !command.json {
-            let mut out = Out::new();
-            show(&mut out, &replica.name, &result)?;
-            out.flush()?;
+        match action(replica) {
+            Ok(result) => {
+                if !command.json {
+                    let mut out = Out::new();
+                    show(&mut out, &label(replica), &result)?;
+                    out.flush()?;
+                }
+                results.push(Named::new(replica, result));
+            }
+            Err(failure) => failed.push(Named::new(replica, totals::tolerate(replica, replicas, failure)?)),
         }
-        results.push(Named { name: replica.name.to_string(), result });
     }
     if command.json {
-        output::json(&serde_json::json!({ "dry_run": command.dry_run, "replicas": results }))?;
+        let mut all = serde_json::json!({ "dry_run": command.dry_run, "replicas": results });
+        if !failed.is_empty() {
+            all["failed"] = serde_json::json!(failed);
+        }
+        output::json(&all)?;
     }
-    Ok(results)
+    if failed.is_empty() { Ok(results) } else { Err(Failure::Finding) }
 }
 
 /// Prints SQL, indented and with its line breaks.

@@ -2,8 +2,11 @@
 //!
 //! Invariant: opens read-only, works beside a running relay, changes nothing.
 
+mod patterns;
 pub(super) mod stuck;
+mod target;
 
+use std::collections::HashSet;
 use std::path::Path;
 
 use clap::Args;
@@ -11,11 +14,12 @@ use litepost::sqloutbox::StuckReason;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_replicate::changes::Lack;
-use litepost_store::status::Condition;
+use litepost_store::status::{Condition, Growth};
 
+use self::patterns::Unread;
 use self::stuck::StuckRow;
 use super::import::unimported::{self, Unimported};
-use crate::args::Where;
+use crate::args::{OutboxOrPattern, Secret, Where};
 use crate::capture::{self, Incomplete};
 use crate::failure::Failure;
 use crate::output::{self, Out};
@@ -28,6 +32,8 @@ Examples:
   litepost status                          all configured destinations
   litepost status --config litepost.toml --json
   litepost status --database shop.db       all destinations registered in the file
+  litepost status --database 'tenants/*.db'
+  litepost status --target postgres://host/db
 
 States: delivering, retrying (a rejected event will be retried), unavailable (the relay cannot use
 the destination or the outbox), no relay running, paused, partly paused (a topic or key), stopped
@@ -39,19 +45,32 @@ half_open or stalled. `problems` lists each problem with its cause and next step
 /// Show how far delivery is.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
+#[command(mut_args = accept_pattern)]
 pub(crate) struct Status {
     #[command(flatten)]
     place: Where,
+    /// List the sources that replicate into this PostgreSQL database, and when each last wrote to it
+    #[arg(long, value_name = "URL", conflicts_with_all = ["database", "db_dir", "config"])]
+    target: Option<Secret>,
     /// Print JSON
     #[arg(long)]
     json: bool,
 }
 
+fn accept_pattern(arg: clap::Arg) -> clap::Arg {
+    if arg.get_id() == "database" { arg.value_parser(OutboxOrPattern) } else { arg }
+}
+
 /// Shows it.
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
+    if let Some(url) = &command.target {
+        return target::run(&url.0, command.json);
+    }
     let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
-    let skipped = place.skip_unusable();
+    let unread = Unread::take(&mut place)?;
+    let mut skipped = place.skip_unusable();
     let (mut rows, failures) = standing::look_at_readable(&place);
+    skipped |= unread.add_to(&mut rows);
     let has_failed = |path: &Path| failures.iter().any(|(failed, _)| failed.name() == path);
     let mut files = place.files();
     files.retain(|location| !has_failed(location.name()));
@@ -179,10 +198,16 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
         } else {
             output::table(["OUTBOX", "EVENTS KEPT", "SIZE"])
         };
-        for OutboxRow { database, growth, .. } in files {
-            let sizes = [growth.file_bytes, growth.free_bytes, growth.wal_bytes].map(output::size);
+        let many = rows.iter().filter(|row| row.sources.len() > 1);
+        let sources: HashSet<&str> = many.flat_map(|row| &row.sources).map(|source| &*source.database).collect();
+        let (sources, others): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| sources.contains(&*file.database));
+        for group in others.chunks(1).chain(sources.chunks(usize::MAX)) {
+            let name = if let [file] = group { file.database.clone() } else { output::count(group.len(), "source") };
+            let sum = |of: fn(&Growth) -> i64| group.iter().map(|file| of(&file.growth)).sum::<i64>();
+            let sizes = [sum(|file| file.file_bytes), sum(|file| file.free_bytes), sum(|file| file.wal_bytes)]
+                .map(output::size);
             let sizes = sizes.into_iter().take(if has_file { 3 } else { 1 });
-            table.add_row([database.clone(), growth.log_rows.to_string()].into_iter().chain(sizes).collect::<Vec<_>>());
+            table.add_row([name, sum(|file| file.log_rows).to_string()].into_iter().chain(sizes).collect::<Vec<_>>());
         }
         out.line(format_args!("\n{}", output::trimmed(&table)))?;
     }

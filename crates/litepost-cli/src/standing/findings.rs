@@ -11,6 +11,9 @@ use crate::{clock, hints, output, replicas};
 
 /// The findings of a destination, the most urgent first.
 pub(super) fn of(row: &Row) -> Vec<Finding> {
+    if row.sources.len() > 1 {
+        return super::sources::findings(&row.sources);
+    }
     let name = row.full_name();
     let mut findings: Vec<Finding> = unconfigured(row, &name).into_iter().collect();
     // No relay will deliver to it, so its other problems have the same remedy.

@@ -2,18 +2,21 @@
 //!
 //! Invariant: a first start that cannot use the target leaves the source unchanged. A later start waits for the target.
 
-use std::path::Path;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
 use litepost_relay::config::{Config, Replica};
-use litepost_relay::relay::{Drained, Relay, RunReport};
+use litepost_relay::relay::{Drained, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
 use litepost_replicate::catalog::Skipped;
 use serde::Serialize;
 
 use super::progress::Reporter;
-use super::{Replicate, each, operations, select, verify};
+use super::stored::has_content;
+use super::{Replicate, discovery, operations, select, totals, verify};
 use crate::commands::run::{stopped, systemd};
 use crate::commands::run_admin;
 use crate::failure::Failure;
@@ -24,6 +27,8 @@ use crate::{replicas, report};
 /// How a run with `--until-idle` ended for one replica.
 #[derive(Serialize)]
 struct Ended {
+    #[serde(skip)]
+    replica: Arc<str>,
     up_to_date: bool,
     /// The tables that have changed in the target since a cutover.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -41,17 +46,30 @@ struct Prepared {
 }
 
 pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) -> Result<(), Failure> {
+    if command.source.is_some() && replicas.iter().any(|replica| replica.source != command.source) {
+        let hint = "leave it out, or add --verify, --repair, --take-over, --remove or --dry-run";
+        return Err(Failure::user(
+            "with a pattern or a configuration, --source only selects a file for an action",
+            hint,
+        ));
+    }
     let telemetry = Telemetry::start();
     let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
     let sources = config.relay();
     let listening = runtime.block_on(run_admin::start(&command.admin, config, &sources, telemetry.meter()))?;
-    let prepared: Vec<Prepared> =
-        replicas.iter().map(|replica| prepare(replica, replicas)).collect::<Result<_, _>>()?;
-    let relay = Relay::new(sources).when_ready(systemd::ready);
+    let prepared: Vec<Prepared> = replicas
+        .iter()
+        .map(|replica| if replica.is_pattern() { announce(command, replica) } else { prepare(replica, replicas) })
+        .collect::<Result<_, _>>()?;
+    let (lanes, files) = (lanes(&sources), discovery::files(&sources));
+    let mut relay = Relay::new(sources).when_ready(systemd::ready);
+    if !command.until_idle && replicas.iter().any(Replica::is_pattern) {
+        runtime.spawn(discovery::follow(config.clone(), files, relay.reloader(), listening.monitoring()));
+    }
     // Change events are left to `litepost run`.
-    relay.unrouted_retention().set_changes(std::collections::HashMap::new());
+    relay.unrouted_retention().set_changes(HashMap::new());
     // Without a configuration file, the retention and size limits stored in the source stay as they are.
-    if command.source.is_none() {
+    if command.database().is_none() {
         relay.unrouted_retention().set(config.retain_unrouted());
         relay.unrouted_retention().set_byte_limits(config.byte_limits());
     }
@@ -70,7 +88,48 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) ->
     // A replica's thread may wait for a target that does not answer.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
-    if command.until_idle { conclude(command, replicas, &prepared, &done) } else { Ok(()) }
+    if command.until_idle { conclude(command, replicas, &prepared, &lanes, &done) } else { Ok(()) }
+}
+
+/// The file and replica of each lane, in the order of the relay's reports.
+fn lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
+    let files = relay.sources.iter();
+    files
+        .flat_map(|file| file.destinations.iter().map(|replica| (file.path.clone(), Arc::clone(&replica.name))))
+        .collect()
+}
+
+fn print_note(name: &str, note: &str) {
+    report::say(&format!("{name}: note: {}", harmless(note)));
+}
+
+/// Fails if no file of a pattern can be replicated. The relay prepares each file in its turn, so that none delays another.
+fn announce(command: &Replicate, replica: &Replica) -> Result<Prepared, Failure> {
+    let (name, pattern) = (&replica.name, replica.database.display());
+    operations(replica)?.print_notes(print_note);
+    let mut files = replica.sources();
+    files.retain(|file| has_content(&file.database));
+    let is_started =
+        |file: &Replica| select::installed(&file.database).is_ok_and(|names| names.iter().any(|own| **own == **name));
+    let is_first_start = !files.iter().any(is_started);
+    if is_first_start {
+        operations(replica)?.target().sources()?;
+    }
+    let check = |file: &Replica| -> Result<(), Failure> {
+        operations(file)?.check_names()?;
+        if is_first_start {
+            operations(file)?.plan()?;
+        }
+        warn_of_locks(&file.database)
+    };
+    let mut checked = files.iter().map(|file| check(file).map_err(|failure| failure.about(&file.database)));
+    match checked.next() {
+        Some(Err(failure)) if !checked.any(|other| other.is_ok()) => return Err(failure),
+        Some(_) => report::say(&format!("{name}: replicating {} of {pattern}", output::count(files.len(), "file"))),
+        None if command.until_idle => {}
+        None => report::say(&format!("{name}: waiting for a file that matches {pattern}")),
+    }
+    Ok(Prepared::default())
 }
 
 /// Installs the triggers, and reports what is replicated and what is not.
@@ -78,7 +137,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     let (name, source) = (&replica.name, replica.database.display());
     let is_installed = select::installed(&replica.database)?.iter().any(|installed| **installed == **name);
     let notes = if is_installed { Vec::new() } else { operations(replica)?.plan()?.notes };
-    operations(replica)?.print_notes(|name, note| report::say(&format!("{name}: note: {}", harmless(note))));
+    operations(replica)?.print_notes(print_note);
     // Before the source is changed.
     for note in &notes {
         operations(replica)?.note(note);
@@ -130,18 +189,40 @@ fn warn_of_locks(database: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn conclude(command: &Replicate, replicas: &[Replica], prepared: &[Prepared], done: &RunReport) -> Result<(), Failure> {
+fn conclude(
+    command: &Replicate,
+    replicas: &[Replica],
+    prepared: &[Prepared],
+    lanes: &[(PathBuf, Arc<str>)],
+    done: &RunReport,
+) -> Result<(), Failure> {
+    // A report does not name its file, and a file that was stopped before its turn has none.
+    let mut results = HashMap::new();
+    for replica in replicas {
+        let own: Vec<_> = lanes.iter().filter(|(_, name)| *name == replica.name).collect();
+        let reports: Vec<_> = done.lanes.iter().filter(|lane| lane.destination == *replica.name).collect();
+        for (at, lane) in own.iter().enumerate() {
+            results.insert(*lane, if reports.len() == own.len() { &reports[at].drained } else { &Drained::Stopped });
+        }
+    }
+    let result = |file: &Replica| results.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
+    let mut files = select::sources(command, replicas)?;
+    // A file that has appeared meanwhile is left to the next run.
+    files.retain(|file| file.source.is_none() || result(file).is_some());
     let ended = |replica: &Replica| {
-        let lane = done.lanes.iter().find(|lane| lane.destination == *replica.name);
-        let drained = lane.map_or(Drained::Stopped, |lane| lane.drained.clone());
+        let drained = result(replica).cloned().unwrap_or(Drained::Stopped);
         let own = replicas.iter().zip(prepared).find(|(other, _)| other.name == replica.name);
         let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
-        let tables = if drained == Drained::Everything { verify::diverged(replica)? } else { Vec::new() };
+        let tables = if drained == Drained::Everything && replica.source.is_none() {
+            verify::diverged(replica)?
+        } else {
+            Vec::new()
+        };
         let up_to_date = drained == Drained::Everything && tables.is_empty();
         let diverged = tables.into_iter().map(|table| table.name).collect();
-        Ok(Ended { up_to_date, diverged, drained, prepared })
+        Ok(Ended { replica: Arc::clone(&replica.name), up_to_date, diverged, drained, prepared })
     };
-    let ended = each(command, replicas, ended, show)?;
+    let ended = totals::each(command, &files, ended, show, ("up to date", |ended| ended.up_to_date))?;
     if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(Failure::Finding) }
 }
 
@@ -155,10 +236,11 @@ fn show(out: &mut Out, name: &str, ended: &Ended) -> Result<(), Failure> {
             (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
         }
         Drained::Unavailable { error } | Drained::Failed { error } => (harmless(error), String::new()),
-        Drained::Paused => ("it is paused".to_owned(), format!("run `litepost resume {name}`")),
-        Drained::HeldElsewhere { by } => {
-            (format!("another process replicates it: {}", harmless(by)), format!("wait with `litepost drain {name}`"))
-        }
+        Drained::Paused => ("it is paused".to_owned(), format!("run `litepost resume {}`", ended.replica)),
+        Drained::HeldElsewhere { by } => (
+            format!("another process replicates it: {}", harmless(by)),
+            format!("wait with `litepost drain {}`", ended.replica),
+        ),
         Drained::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
         _ => ("it cannot continue".to_owned(), "see `litepost status`".to_owned()),
     };

@@ -1,11 +1,13 @@
 //! `--dry-run`: prints what a start would do on both sides, and every problem that it would meet. Changes nothing.
 
+use std::cell::Cell;
+
 use litepost_relay::config::Replica;
 use litepost_replicate::destination::Problem;
 use litepost_replicate::{Error, Plan};
 use serde::Serialize;
 
-use super::{Replicate, each, operations, statements};
+use super::{Replicate, operations, statements, totals};
 use crate::failure::Failure;
 use crate::output::{Out, count, harmless};
 use crate::report;
@@ -19,7 +21,10 @@ struct DryRun {
 }
 
 pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
-    let results = each(command, replicas, examine, show)?;
+    // Of many sources, the first shows the plan.
+    let has_shown = Cell::new(false);
+    let is_plain = |found: &DryRun| has_shown.replace(true) && found.problems.is_empty();
+    let results = totals::each(command, replicas, examine, show, ("no problems, and not shown", is_plain))?;
     let problems = results.iter().flat_map(|named| &named.result.problems);
     match problems.filter(|problem| problem.stops_replication).count() {
         0 => Ok(()),

@@ -2,6 +2,8 @@
 //!
 //! It reads what the replica has recorded in the source, so it is also right while another process does the work.
 
+mod pattern;
+
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use litepost_relay::config::Replica;
 use litepost_relay::replica::Progress;
 use rusqlite::Connection;
 
+use self::pattern::PatternProgress;
 use crate::{clock, output, report};
 
 /// Between two reads of the progress: during a copy, and afterwards.
@@ -27,9 +30,11 @@ const BAR: &str = "{prefix} [{wide_bar}] {human_pos}/{human_len} rows, {msg}, {e
 /// Reports the progress of some replicas.
 pub(super) struct Reporter {
     watched: Vec<Watched>,
+    patterns: Vec<PatternProgress>,
     style: Style,
 }
 
+#[derive(Clone)]
 enum Style {
     Bars(MultiProgress),
     Lines,
@@ -59,12 +64,21 @@ impl Reporter {
             (false, true) => Style::Bars(MultiProgress::new()),
             (false, false) => Style::Lines,
         };
-        Self { watched: replicas.iter().map(watch).collect(), style }
+        let (patterns, files): (Vec<_>, Vec<_>) = replicas.iter().partition(|replica| replica.is_pattern());
+        Self {
+            watched: files.into_iter().map(watch).collect(),
+            patterns: patterns.into_iter().filter_map(PatternProgress::new).collect(),
+            style,
+        }
     }
 
     /// Reports until `--remove` has removed every replica.
     pub(super) async fn until_removed(&mut self) {
-        while !self.watched.is_empty() {
+        while !self.watched.is_empty() || !self.patterns.is_empty() {
+            for pattern in std::mem::take(&mut self.patterns) {
+                let style = self.style.clone();
+                self.patterns.extend(tokio::task::spawn_blocking(move || pattern.report(&style)).await);
+            }
             for index in (0..self.watched.len()).rev() {
                 let watched = &mut self.watched[index];
                 let (database, open) = (watched.database.clone(), watched.open.take());

@@ -3,20 +3,25 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use litepost::location::{Pattern, real};
 use litepost_relay::config::Purpose;
+use litepost_relay::replica;
+use litepost_relay::stores::Location;
 use litepost_replicate::Uninstalled;
 use litepost_store::operations::{self, Operator, Who};
 use serde_json::json;
 
-use super::{Replicate, select};
+use super::{Named, Replicate, select};
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
-use crate::{platform, report, store};
+use crate::{platform, replicas, report, store};
 
 /// What became of one replica.
 struct Removed {
     database: PathBuf,
     name: String,
+    /// Its name among many sources.
+    source: Option<String>,
     existed: bool,
     was_fenced: bool,
     /// The logged changes that the target never got.
@@ -24,31 +29,57 @@ struct Removed {
 }
 
 pub(super) fn run(command: &Replicate) -> Result<(), Failure> {
-    let mut results = Vec::new();
-    for (database, name) in replicas(command)? {
-        results.push(remove(&database, name, command.dry_run).map_err(|failure| failure.about(&database))?);
+    let (files, mut results, mut failures) = (files(command)?, Vec::new(), Vec::new());
+    for (database, name) in &files {
+        require_unmatched(database, name.as_deref())?;
     }
-    let mut databases: BTreeSet<&PathBuf> = results.iter().map(|removed| &removed.database).collect();
-    databases.extend(&command.source);
+    let mut databases = BTreeSet::new();
+    for (database, name) in files {
+        let remove_all = |names: Vec<String>| {
+            names.into_iter().map(|name| remove(&database, name, command.dry_run)).collect::<Result<Vec<_>, _>>()
+        };
+        match names(command, &database, name).and_then(remove_all) {
+            Ok(removed) => {
+                results.extend(removed);
+                databases.insert(database);
+            }
+            Err(failure) => failures.push(failure.about(&database)),
+        }
+    }
+    if !databases.is_empty() {
+        finish(command, &databases, &results)?;
+    }
+    let last = failures.pop();
+    failures.iter().for_each(report::failure);
+    last.map_or(Ok(()), Err)
+}
+
+/// Drops litepost's tables, and prints the results.
+fn finish(command: &Replicate, databases: &BTreeSet<PathBuf>, results: &[Removed]) -> Result<(), Failure> {
     let mut dropped = Vec::new();
-    for database in databases.into_iter().filter(|database| !command.dry_run && database.is_file()) {
+    for database in databases.iter().filter(|database| !command.dry_run && database.is_file()) {
         dropped.extend(uninstall(command, database)?.then_some(database));
     }
-    if command.source.is_none() && !command.dry_run {
+    if command.database().is_none() && command.source.is_none() && !command.dry_run {
         report::say("note: remove the replica from the configuration too, or the next `litepost run` starts it again");
     }
-    for removed in &results {
+    for removed in results {
         warn(removed, command.dry_run);
     }
     if command.json {
-        let results: Vec<_> = results.iter().map(|one| json!({ "name": one.name, "removed": one.existed })).collect();
+        let named = |one: &Removed| Named {
+            name: one.name.clone(),
+            source: one.source.clone(),
+            result: json!({ "removed": one.existed }),
+        };
+        let results: Vec<_> = results.iter().map(named).collect();
         return output::json(&json!({ "dry_run": command.dry_run, "replicas": results }));
     }
     let mut out = Out::new();
     if results.is_empty() {
         out.line("there is no replica to remove")?;
     }
-    for Removed { database, name, existed, .. } in &results {
+    for Removed { database, name, existed, .. } in results {
         let (database, name) = (database.display(), harmless(name));
         let verb = if command.dry_run { "would remove" } else { "removed" };
         if *existed {
@@ -57,8 +88,12 @@ pub(super) fn run(command: &Replicate) -> Result<(), Failure> {
             out.line(format_args!("{database} has no replica {name}"))?;
         }
     }
-    for file in dropped {
+    for file in &dropped {
         out.line(format_args!("dropped litepost's tables from {}", file.display()))?;
+    }
+    if results.iter().any(|removed| removed.source.is_some()) {
+        out.line("--remove-source NAME deletes a source's rows from the target; to replicate a file again, use --take-over first")?;
+    } else if !dropped.is_empty() {
         out.line("to replicate again, use an empty database, or replace the target's rows with --overwrite")?;
     }
     out.flush()
@@ -90,43 +125,74 @@ fn uninstall(command: &Replicate, database: &Path) -> Result<bool, Failure> {
     Ok(false)
 }
 
-/// The source and name of each replica to remove.
-fn replicas(command: &Replicate) -> Result<Vec<(PathBuf, String)>, Failure> {
-    let Some(source) = &command.source else {
-        let declared = select::replicas(&select::declared(command, Purpose::Look)?);
-        return Ok(declared.into_iter().map(|replica| (replica.database, replica.name.to_string())).collect());
+/// Each file, and the name of the replica to remove from it, unless that is its only one.
+fn files(command: &Replicate) -> Result<Vec<(PathBuf, Option<String>)>, Failure> {
+    let Some(source) = command.database() else {
+        let declared = select::sources(command, &select::replicas(&select::declared(command, Purpose::Look)?))?;
+        return Ok(declared.into_iter().map(|replica| (replica.database, Some(replica.name.to_string()))).collect());
     };
-    select::require_source(source, command.any_file_system)?;
+    let files = match Pattern::new(Path::new(""), source) {
+        Some(pattern) => select::chosen(
+            command,
+            pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect(),
+        )?,
+        None => vec![source.to_owned()],
+    };
+    select::require_source(&files[0], command.any_file_system)?;
+    let name = select::name(command, select::target(command)?.map(|(_, address)| address).as_ref());
+    Ok(files.into_iter().map(|file| (file, name.clone())).collect())
+}
+
+/// The replicas to remove from one of [`files`].
+fn names(command: &Replicate, source: &Path, name: Option<String>) -> Result<Vec<String>, Failure> {
     let installed = select::installed(source)?;
     let choose = || format!("select one with --name: {}", harmless(&installed.join(", ")));
-    match select::name(command, select::target(command)?.map(|(_, address)| address).as_ref()) {
+    match name {
         // Succeeding would suggest that the triggers are gone.
-        Some(name) if !installed.is_empty() && !installed.contains(&name) => {
+        Some(name) if command.database().is_some() && !installed.is_empty() && !installed.contains(&name) => {
             Err(Failure::user(format!("{} has no replica {}", source.display(), harmless(&name)), choose()))
         }
-        Some(name) => Ok(vec![(source.clone(), name)]),
+        Some(name) => Ok(vec![name]),
         None if installed.len() > 1 => {
             Err(Failure::user(format!("{} has several replicas", source.display()), choose()))
         }
-        None => Ok(installed.iter().map(|name| (source.clone(), name.clone())).collect()),
+        None => Ok(installed),
     }
 }
 
+/// Fails if a running process would take the file for a new one of its pattern, and replicate it again.
+fn require_unmatched(database: &Path, name: Option<&str>) -> Result<(), Failure> {
+    for found in replica::summaries(database).unwrap_or_default() {
+        let (own, matched) = (found.progress.destination, found.member.and_then(|member| member.matched));
+        if name.is_none_or(|name| name == own)
+            && matched == Some(real(database))
+            && replicas::unconsumed(&Location::File(database.into())).iter().all(|stopped| stopped.destination != own)
+        {
+            return Err(Failure::user(
+                format!("{} matches the pattern of a running replica, which would add it again", database.display()),
+                "stop that process, or move the file out of the pattern first",
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn remove(database: &Path, name: String, dry_run: bool) -> Result<Removed, Failure> {
-    let progress = litepost_relay::replica::progress(database)?.into_iter().find(|found| found.destination == name);
-    let existed = progress.is_some();
-    let was_fenced = existed && litepost_replicate::is_fenced(database, &name)?;
+    let found = replica::summaries(database)?.into_iter().find(|found| found.progress.destination == name);
+    let (existed, was_fenced) = (found.is_some(), found.as_ref().is_some_and(|found| found.is_cut_over));
+    let (progress, member) = found.map(|found| (found.progress, found.member)).unzip();
+    let source = member.flatten().map(|member| member.tag.name);
     // A cutover applies all changes, but does not move the cursor by which they are counted.
     let pending_changes = progress.filter(|_| !was_fenced).map_or(0, |progress| progress.pending_changes);
     if existed && !dry_run {
         forget(database, &name)?;
     }
-    Ok(Removed { database: database.to_owned(), name, existed, was_fenced, pending_changes })
+    Ok(Removed { database: database.to_owned(), name, source, existed, was_fenced, pending_changes })
 }
 
 fn forget(database: &Path, name: &str) -> Result<(), Failure> {
     // First the cursor: a running relay hands over its lane, and without one it cannot install the triggers again.
-    let outbox = litepost_relay::stores::Location::File(database.into());
+    let outbox = Location::File(database.into());
     if store::read(&outbox, operations::destinations)?.iter().any(|known| known == name) {
         let who = Who {
             actor: platform::user_name().unwrap_or_else(|| "unknown".into()),

@@ -4,7 +4,9 @@
 
 use std::path::Path;
 
-use litepost_relay::config::{App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose};
+use litepost_relay::config::{
+    App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose, is_pattern,
+};
 use litepost_relay::config::{
     ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _, SourceOptions as _,
 };
@@ -13,8 +15,11 @@ use litepost_replicate::destination::Address;
 use litepost_replicate::{MaxBacklog, TimeZones};
 
 use super::Replicate;
+use super::stored::{Stored, has_content};
+use crate::args::Side;
 use crate::failure::Failure;
 use crate::output::harmless;
+use crate::replicas::some_of;
 use crate::{filesystem, places, report};
 
 /// The app of a replica that is not in a configuration file.
@@ -24,7 +29,7 @@ const TARGET_VARIABLE: &str = "LITEPOST_TARGET";
 
 /// A configuration whose only destinations are the selected replicas.
 pub(super) fn config(command: &Replicate) -> Result<Config, Failure> {
-    match &command.source {
+    match command.database() {
         Some(source) => from_arguments(command, source),
         None => declared(command, Purpose::Deliver),
     }
@@ -41,6 +46,41 @@ pub(super) fn replicas(config: &Config) -> Vec<Replica> {
         .collect()
 }
 
+/// One replica for each file that an action applies to: all, or the one that `--source` names.
+pub(super) fn sources(command: &Replicate, replicas: &[Replica]) -> Result<Vec<Replica>, Failure> {
+    let mut sources = Vec::new();
+    for replica in replicas {
+        let files = replica.sources().into_iter().filter(|file| !replica.is_pattern() || has_content(&file.database));
+        sources.extend(files.map(|file| (file.source.clone(), file)));
+    }
+    chosen(command, sources)
+}
+
+/// Those of the named `sources` that `--source` selects. Fails if there are none.
+pub(super) fn chosen<T>(command: &Replicate, sources: Vec<(Option<String>, T)>) -> Result<Vec<T>, Failure> {
+    let names: Vec<String> = sources.iter().filter_map(|(name, _)| name.clone()).collect();
+    let selected = sources.into_iter().filter(|(name, _)| command.source.is_none() || *name == command.source);
+    let selected: Vec<T> = selected.map(|(_, source)| source).collect();
+    match &command.source {
+        _ if !selected.is_empty() => Ok(selected),
+        Some(name) => {
+            let hint = if names.is_empty() {
+                "there are no named sources".to_owned()
+            } else {
+                format!("the sources are {}", some_of(&names))
+            };
+            Err(Failure::user(format!("there is no file for the source {}", harmless(name)), hint))
+        }
+        None => {
+            Err(Failure::user("no database matches the pattern", "check the path; `*` matches within one directory"))
+        }
+    }
+}
+
+pub(super) fn no_target() -> Failure {
+    Failure::user("there is no target", format!("add a URL or a file after the source, or set {TARGET_VARIABLE}"))
+}
+
 /// Applies `--overwrite` to a declared replica, for this command only.
 pub(super) fn overwrite(command: &Replicate, replicas: &mut [Replica]) -> Result<(), Failure> {
     if !(command.repair || command.cutover) {
@@ -52,6 +92,9 @@ pub(super) fn overwrite(command: &Replicate, replicas: &mut [Replica]) -> Result
     let [replica] = replicas else {
         return Err(Failure::user("--overwrite would apply to several replicas", "select one with --name"));
     };
+    if replica.source_column.is_some() {
+        return Err(Failure::user("--overwrite could erase the data of other sources", "--repair needs no such flag"));
+    }
     replica.replication = replica.replication.take().map(replica::Replication::overwriting);
     Ok(())
 }
@@ -97,7 +140,8 @@ pub(super) fn declared(command: &Replicate, purpose: Purpose) -> Result<Config, 
 /// TARGET as it was given, and parsed.
 pub(super) fn target(command: &Replicate) -> Result<Option<(String, Address)>, Failure> {
     let variable = || std::env::var(TARGET_VARIABLE).ok().filter(|text| !text.is_empty());
-    let Some(text) = command.target.as_ref().map(|target| target.0.clone()).or_else(variable) else { return Ok(None) };
+    let given = if let Some(Side::Target(url)) = &command.first { Some(url) } else { command.target.as_ref() };
+    let Some(text) = given.map(|target| target.0.clone()).or_else(variable) else { return Ok(None) };
     let address = Address::parse(&text)?;
     Ok(Some((text, address)))
 }
@@ -123,18 +167,17 @@ pub(super) fn require_source(source: &Path, any_file_system: bool) -> Result<(),
 }
 
 fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure> {
-    require_source(source, command.any_file_system)?;
-    let Some((text, address)) = target(command)? else {
-        let hint = format!("add a URL or a file after the source, or set {TARGET_VARIABLE}");
-        return Err(Failure::user("there is no target", hint));
-    };
+    if !is_pattern(source) {
+        require_source(source, command.any_file_system)?;
+    }
+    let (text, address) = target(command)?.ok_or_else(no_target)?;
     let Some(path) = source.to_str() else {
         return Err(Failure::user("the source's path is not valid UTF-8", "reach the file through a symbolic link"));
     };
     let name = name(command, Some(&address)).unwrap_or_default();
-    let Options { tables, exclude, types, overwrite, drop_removed } = options(command, source, &name)?;
-    let keeps_rounding =
-        !command.round && !command.new_selection && litepost_replicate::stored_rounding(source, &name)?;
+    let stored = if command.new_selection { Stored::default() } else { Stored::read(source, &name)? };
+    let Options { tables, exclude, types, overwrite, drop_removed } = options(command, source, &name, stored.options)?;
+    let keeps_rounding = !command.round && stored.rounds;
     if keeps_rounding && !(command.verify || command.repair || command.cutover) {
         report::say(&harmless(&format!("{name}: keeping --round; --new-selection discards earlier choices")));
     }
@@ -146,7 +189,7 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
         .round(command.round || keeps_rounding)
         .overwrite(overwrite)
         .drop_removed(drop_removed);
-    let zones = time_zones(command, source, &name)?;
+    let zones = time_zones(command, stored.time_zones, &name);
     replica = replica.time_zones(zones.columns);
     if let Some(zone) = zones.default {
         replica = replica.time_zone(zone);
@@ -154,14 +197,25 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
     if let Some(tables) = tables {
         replica = replica.tables(tables);
     }
-    if let Some(limit) = max_backlog(command, source, &name)? {
+    let as_value = |limit| if let MaxBacklog::Bytes(bytes) = limit { bytes.to_string() } else { "never".to_owned() };
+    if let Some(limit) = command.max_backlog.clone().or(stored.max_backlog.map(as_value)) {
         replica = replica.max_backlog(limit);
+    }
+    let (column, source_name) = stored.tag.map(|tag| (tag.column, tag.name)).unzip();
+    if let Some(column) = command.source_column.clone().or(column) {
+        replica = replica.source_column(column);
+    } else if is_pattern(source) {
+        let hint = "to replicate every matching file into the same PostgreSQL tables, add --source-column tenant";
+        return Err(Failure::user(format!("{} is a pattern", source.display()), hint));
+    }
+    if let Some(name) = command.source.clone().or(source_name).filter(|_| !is_pattern(source)) {
+        replica = replica.source(name);
     }
     ConfigBuilder::new().app(AppBuilder::new(app).database(path).replica(replica)).build("").map_err(as_flag)
 }
 
 /// Adds the flags to the choices that the replica has stored, so that a forgotten flag cannot copy an excluded column.
-fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Failure> {
+fn options(command: &Replicate, source: &Path, name: &str, stored: Option<Options>) -> Result<Options, Failure> {
     let given = Options {
         tables: (!command.tables.is_empty()).then(|| command.tables.iter().map(|name| name.trim().into()).collect()),
         exclude: command.exclude.iter().map(|name| name.trim().into()).collect(),
@@ -169,11 +223,8 @@ fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Fa
         overwrite: command.overwrite,
         drop_removed: command.drop_removed,
     };
-    if command.new_selection {
-        return Ok(given);
-    }
     let is_action = command.verify || command.repair || command.cutover;
-    let Some(stored) = litepost_replicate::stored_options(source, name)? else {
+    let Some(stored) = stored else {
         let others = if is_action { installed(source)? } else { Vec::new() };
         if others.is_empty() {
             return Ok(given);
@@ -200,9 +251,7 @@ fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Fa
 }
 
 /// The stored time zones, with those of the flags in their place.
-fn time_zones(command: &Replicate, source: &Path, name: &str) -> Result<TimeZones, Failure> {
-    let mut zones =
-        if command.new_selection { TimeZones::default() } else { litepost_replicate::stored_time_zones(source, name)? };
+fn time_zones(command: &Replicate, mut zones: TimeZones, name: &str) -> TimeZones {
     if command.time_zone.is_empty() && !(command.verify || command.repair || command.cutover) {
         let own = zones.columns.iter().map(|(column, zone)| format!("{column}={zone}"));
         for kept in zones.default.iter().cloned().chain(own) {
@@ -219,18 +268,7 @@ fn time_zones(command: &Replicate, source: &Path, name: &str) -> Result<TimeZone
             zones.default = Some(zone);
         }
     }
-    Ok(zones)
-}
-
-/// The flag's value, or else the stored one.
-fn max_backlog(command: &Replicate, source: &Path, name: &str) -> Result<Option<String>, Failure> {
-    if command.max_backlog.is_some() || command.new_selection {
-        return Ok(command.max_backlog.clone());
-    }
-    Ok(litepost_replicate::stored_max_backlog(source, name)?.map(|stored| match stored {
-        MaxBacklog::Bytes(bytes) => bytes.to_string(),
-        _ => "never".to_owned(),
-    }))
+    zones
 }
 
 fn as_flags(options: &Options) -> String {
@@ -249,6 +287,10 @@ fn as_flag(error: ConfigError) -> Failure {
         Some("tables") => "--tables",
         Some("exclude") => "--exclude",
         Some("types") => "--type",
+        Some("source_column") => "--source-column",
+        Some("source") => "--source",
+        Some("overwrite") => "--overwrite",
+        Some("drop_removed") => "--drop-removed",
         Some("max_backlog") => "--max-backlog",
         Some("path" | "url") if problem.message.contains("outbox file") => {
             return Failure::user("the target is the source", "give another database as the target");

@@ -4,7 +4,7 @@ use litepost_relay::config::Replica;
 use litepost_replicate::{Comparison, TableComparison};
 use serde::Serialize;
 
-use super::{Replicate, each, operations};
+use super::{Replicate, operations, totals};
 use crate::failure::Failure;
 use crate::output::{Out, count, harmless};
 use crate::report;
@@ -41,7 +41,7 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
         let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
         Ok(Compared { equal: comparison.is_verified(), repaired: repairs && !comparison.is_equal(), comparison })
     };
-    let results = each(command, replicas, compare, show)?;
+    let results = totals::each(command, replicas, compare, show, ("no differences", |found| found.equal))?;
     if results.iter().all(|named| !has_differences(&named.result.comparison) || named.result.repaired) {
         let is_behind =
             |found: &Compared| found.comparison.is_stalled || !(found.comparison.is_equal() || found.repaired);

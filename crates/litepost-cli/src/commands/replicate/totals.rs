@@ -1,0 +1,58 @@
+//! Keeps the output of an action on many sources short: it shows those that need attention, and then the totals.
+//!
+//! Invariant: a source that fails does not keep the action from the others.
+
+use std::cell::Cell;
+
+use litepost_relay::config::Replica;
+use serde::Serialize;
+
+use super::{Named, Replicate, label};
+use crate::failure::Failure;
+use crate::output::{self, Out, count};
+use crate::{hints, report};
+
+/// Why the action failed for one source.
+#[derive(Serialize)]
+pub(super) struct Failed {
+    error: String,
+}
+
+fn is_many(replicas: &[Replica]) -> bool {
+    replicas.iter().filter(|replica| replica.source.is_some()).nth(1).is_some()
+}
+
+/// Reports the failure of one of many sources, and returns any other.
+pub(super) fn tolerate(replica: &Replica, all: &[Replica], failure: Failure) -> Result<Failed, Failure> {
+    match failure {
+        Failure::User { message, hint } | Failure::Unexpected { message, hint } if is_many(all) => {
+            let hint = hints::for_database(&hint, &replica.database.display().to_string());
+            report::error(&format!("{}: {message}", label(replica)), &hint);
+            Ok(Failed { error: message })
+        }
+        other => Err(other),
+    }
+}
+
+/// As [`super::each`]. Among many sources, the results that pass `is_plain` are only counted, as `plain`.
+pub(super) fn each<T: Serialize>(
+    command: &Replicate,
+    replicas: &[Replica],
+    action: impl Fn(&Replica) -> Result<T, Failure>,
+    show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
+    (plain, is_plain): (&str, impl Fn(&T) -> bool),
+) -> Result<Vec<Named<T>>, Failure> {
+    if command.json || !is_many(replicas) {
+        return super::each(command, replicas, action, show);
+    }
+    let counted = Cell::new(0_usize);
+    let results = super::each(command, replicas, action, |out, name, result| {
+        if !is_plain(result) {
+            return show(out, name, result);
+        }
+        counted.set(counted.get() + 1);
+        Ok(())
+    });
+    output::line(format_args!("{} of {}: {plain}", counted.get(), count(replicas.len(), "source")))?;
+    results
+}
