@@ -44,7 +44,10 @@ fn reasons(files: &[Looked], freshness_ms: i64, show: impl Fn(&Finding) -> Optio
             // The warnings are the causes of an overdue event.
             if findings.iter().any(|finding| finding.severity == Severity::Error) {
                 found.extend(
-                    findings.iter().filter_map(&show).map(|text| format!("{}: {text}", destination.destination)),
+                    findings
+                        .iter()
+                        .filter_map(&show)
+                        .map(|text| format!("{}: {text}", file.label(&destination.destination))),
                 );
             }
         }

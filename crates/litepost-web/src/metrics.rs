@@ -121,9 +121,12 @@ fn describe() {
 pub async fn measure(shown: &Shown) {
     let pinned = pinned(shown).await;
     let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
+    let mut replicas = BTreeMap::<String, Progress>::new();
     for (index, file) in state::look_indexed(shown).await {
         set_file(&file);
-        file.replicas.iter().map(|replica| &replica.progress).for_each(set_replica);
+        for replica in &file.replicas {
+            replicas.entry(replica.progress.destination.clone()).or_default().add(&replica.progress);
+        }
         let readers = pinned.iter().filter(|path| path.display().to_string() == file.database).count();
         gauge!("litepost_pinned_readers", "database" => file.database.clone()).set(count(readers));
         for found in file.destinations() {
@@ -137,6 +140,7 @@ pub async fn measure(shown: &Shown) {
             *dead.entry((found.destination, found.reason)).or_insert(0) += found.count;
         }
     }
+    replicas.values().for_each(set_replica);
     for (destination, total) in &totals {
         set_destination(destination, total);
     }

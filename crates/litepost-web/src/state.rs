@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
+use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores;
@@ -75,6 +76,11 @@ pub(crate) struct Replica {
     /// Whether a cutover has ended it; absent otherwise.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cut_over: bool,
+    /// The file's name among many sources; absent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) source: Option<String>,
+    #[serde(skip)]
+    pub(crate) phase: &'static str,
 }
 
 /// The status of one file, or why there is none.
@@ -102,12 +108,22 @@ pub(crate) struct Looked {
     /// This relay's destinations that the outbox does not know yet.
     #[serde(skip)]
     pub(crate) unregistered: Vec<DestinationStatus>,
+    /// The names of this relay's replicas of the file, started or not.
+    #[serde(skip)]
+    pub(crate) replicated_by: Vec<String>,
 }
 
 impl Looked {
     /// This relay's destinations, registered or not.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationStatus> {
         self.status.iter().flat_map(|status| &status.destinations).chain(&self.unregistered)
+    }
+
+    /// The name of a destination in messages, with this file if that is one of many sources.
+    pub(crate) fn label(&self, destination: &str) -> String {
+        let is_source =
+            self.replicas.iter().any(|found| found.progress.destination == destination && found.source.is_some());
+        if is_source { format!("{destination} ({})", self.database) } else { destination.to_owned() }
     }
 
     /// The problems of a destination that need attention. `freshness_ms` applies unless it has a limit of its own.
@@ -194,6 +210,12 @@ fn looked(source: &Source, now: Millis) -> Looked {
             Ok(status)
         })
     });
+    let replicated_by: Vec<String> = source
+        .routing
+        .iter()
+        .filter(|routing| routing.topics.is_internal())
+        .map(|routing| routing.destination.clone())
+        .collect();
     let (status, error) = match read.unwrap_or_else(|| Err(StoreError::Missing { path: source.path.clone() })) {
         Ok(mut status) => {
             status.destinations.retain(|found| source.destinations.iter().any(|ours| **ours == found.destination));
@@ -201,6 +223,10 @@ fn looked(source: &Source, now: Millis) -> Looked {
         }
         // A file that its first event will make is no trouble.
         Err(StoreError::Missing { .. }) => (None, None),
+        // The relay creates the tables in the file's first turn, unless it cannot write there.
+        Err(StoreError::NotMigrated) if !replicated_by.is_empty() => {
+            (None, connection::open(&source.path, Access::ReadWrite).err().map(|error| error.to_string()))
+        }
         Err(error) => (None, Some(error.to_string())),
     };
     let (database_bytes, wal_bytes, free_bytes) = match source.location().file() {
@@ -218,6 +244,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
         free_bytes,
         freshness_ms: Arc::clone(&source.freshness_ms),
         unregistered,
+        replicated_by,
     }
 }
 
@@ -233,8 +260,13 @@ fn replicas(source: &Source) -> Vec<Replica> {
     if !source.routing.iter().any(|routing| routing.topics.is_internal()) {
         return Vec::new();
     }
-    let mut found = replica::progress(&source.path).unwrap_or_default();
-    found.retain(|replica| source.destinations.iter().any(|ours| **ours == replica.destination));
-    let is_cut_over = |name: &str| replica::is_fenced(&source.path, name).unwrap_or(false);
-    found.into_iter().map(|progress| Replica { cut_over: is_cut_over(&progress.destination), progress }).collect()
+    let mut found = replica::summaries(&source.path).unwrap_or_default();
+    found.retain(|replica| source.destinations.iter().any(|ours| **ours == replica.progress.destination));
+    let shown = |summary: replica::Summary| Replica {
+        phase: summary.phase(),
+        cut_over: summary.is_cut_over,
+        source: summary.member.map(|member| member.tag.name),
+        progress: summary.progress,
+    };
+    found.into_iter().map(shown).collect()
 }

@@ -61,7 +61,12 @@ pub(super) fn of_destination(
             _ => Some(("Open destination", destination_link(index, name))),
         };
         let details = cause.into_iter().chain([next_step]).collect();
-        Problem { severe: severity == Severity::Error, title: format!("{name}: {summary}"), details, action }
+        Problem {
+            severe: severity == Severity::Error,
+            title: format!("{}: {summary}", file.label(name)),
+            details,
+            action,
+        }
     };
     file.findings(found, freshness_ms).into_iter().map(problem).collect()
 }

@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use super::charts::{charts, rate};
 use super::parts::{Table, badge, destination_link, link, number, pager, state};
+use super::sources::{Totals, needs_attention};
 use super::{age, attention, page, replicas, size};
 use crate::history::History;
 use crate::state::{Admin, Looked};
@@ -55,29 +56,42 @@ pub(super) async fn overview(
         problems.extend(attention::of_file(index, file, admin.freshness_ms));
         destinations.extend(file.status.iter().flat_map(|status| &status.destinations).map(|found| (index, found)));
     }
+    let totals = Totals::of(&files, admin.freshness_ms);
+    let is_listed = |file: &Looked, name: &str| !totals.has(name) || needs_attention(file, name, admin.freshness_ms);
+    destinations.retain(|(index, found)| is_listed(&files[*index], &found.destination));
+    let outboxes: Vec<&Looked> =
+        files.iter().filter(|file| file.replicated_by.iter().all(|name| is_listed(file, name))).collect();
+    let single =
+        files.iter().enumerate().flat_map(|(index, file)| file.replicas.iter().map(move |found| (index, found)));
+    let single = single.filter(|(_, found)| !totals.has(&found.progress.destination));
     destinations.sort_by_key(|(_, found)| ["bad", "warn", "good"].iter().position(|class| *class == state(found).0));
     let end = skip.saturating_add(PAGE);
-    let next = (end < destinations.len().max(files.len())).then(|| format!("/?skip={end}"));
+    let next = (end < destinations.len().max(outboxes.len())).then(|| format!("/?skip={end}"));
     let body = html! {
+        (totals.section())
         div id="attention" data-live {
             @if problems.is_empty() { p class="notice good" { strong { "No problems found." } } }
             @else { h2 { "Needs attention" } (attention::list(problems, "/")) }
         }
         h2 { "Last hour" }
         div id="charts" data-live { (charts(&history.points(None))) }
-        h2 { "Destinations" }
-        div id="destinations" data-live { (DESTINATIONS.render(&html! {
-            @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, found, &history)) }
-        })) }
-        (replicas::section(files.iter().enumerate().flat_map(|(index, file)| file.replicas.iter().map(move |found| (index, found)))))
-        h2 { "Outboxes" }
-        div id="files" data-live { (FILES.render(&html! { @for file in files.iter().skip(skip).take(PAGE) { (outbox(file)) } })) }
+        div id="destinations" data-live { @if !destinations.is_empty() {
+            h2 { "Destinations" }
+            (DESTINATIONS.render(&html! {
+                @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, &files[*index], found, &history)) }
+            }))
+        } }
+        (replicas::section(single))
+        div id="files" data-live { @if !outboxes.is_empty() {
+            h2 { "Outboxes" }
+            (FILES.render(&html! { @for file in outboxes.iter().skip(skip).take(PAGE) { (outbox(file)) } }))
+        } }
         (pager((skip > 0).then(|| "/".to_owned()), next))
     };
     page("/", "Overview", &body)
 }
 
-fn destination(file: usize, found: &DestinationStatus, history: &History) -> Markup {
+fn destination(file: usize, looked: &Looked, found: &DestinationStatus, history: &History) -> Markup {
     let name = found.destination.as_str();
     let (class, label) = state(found);
     let listed = |path, value: i64| {
@@ -85,7 +99,7 @@ fn destination(file: usize, found: &DestinationStatus, history: &History) -> Mar
     };
     let latest = history.points(Some(name)).last().map(|point| rate(point.delivered_per_second));
     let cells = [
-        html! { a href=(destination_link(file, name)) { (name) } },
+        html! { a href=(destination_link(file, name)) { (looked.label(name)) } },
         badge(class, label),
         html! { (number(found.pending)) },
         html! { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) },

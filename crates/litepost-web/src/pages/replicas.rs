@@ -28,12 +28,7 @@ pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a Replica)>) 
     }
 }
 
-fn row(file: usize, Replica { progress: replica, cut_over }: &Replica) -> Markup {
-    let phase = match (cut_over, replica.copying) {
-        (true, _) => "cut over",
-        (false, true) => "copying",
-        (false, false) => "following",
-    };
+fn row(file: usize, Replica { progress: replica, phase, .. }: &Replica) -> Markup {
     let count = |value: u64| number(i64::try_from(value).unwrap_or(i64::MAX));
     let of = |done: u64, total: u64| html! { @if replica.copying { (count(done)) " of " } (count(total)) };
     let cells = [
