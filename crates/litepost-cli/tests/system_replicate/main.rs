@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
+mod backlog;
 mod change_events;
 #[cfg(feature = "failpoints")]
 mod closed_files;
@@ -11,6 +12,8 @@ mod cutover;
 #[cfg(feature = "postgres")]
 mod frameworks;
 mod locks;
+#[cfg(feature = "postgres")]
+mod many;
 #[cfg(feature = "postgres")]
 mod moving;
 mod site;

@@ -1,4 +1,4 @@
-"""A small Django site on app.db, or on PostgreSQL if POSTGRES_PORT is set. Each argument names a step below."""
+"""A small Django site on SQLITE_FILE or app.db, or on PostgreSQL at POSTGRES_PORT. Each argument names a step."""
 
 import datetime
 import os
@@ -14,7 +14,7 @@ from django.db.migrations.loader import MigrationLoader
 
 PORT = os.environ.get("POSTGRES_PORT")
 OPTIONS = {"timeout": 60, "transaction_mode": "IMMEDIATE"}
-SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "app.db", "OPTIONS": OPTIONS}
+SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ.get("SQLITE_FILE", "app.db"), "OPTIONS": OPTIONS}
 POSTGRES = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres", "HOST": "127.0.0.1"}
 settings.configure(
     DATABASES={"default": {**POSTGRES, "PORT": PORT} if PORT else SQLITE},
