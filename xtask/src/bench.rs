@@ -210,7 +210,8 @@ fn printed(output: &str) -> Vec<&str> {
 const PUSH: &str = "clients/python/benches/push.py";
 
 /// The scripts that drive an optimised binary: name, path and the arguments of a quick run.
-const BINARY: [(&str, &str, &[&str]); 2] = [
+const BINARY: [(&str, &str, &[&str]); 3] = [
+    ("sources", "tests/bench/many_sources.py", &["--files=20", "--seconds=1", "--copied-files=2", "--rounds=1"]),
     (
         "replication",
         "tests/bench/replication.py",
