@@ -1,6 +1,6 @@
 //! Which topics the destinations of an outbox take.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use litepost_core::pipeline::LeftToOthers;
 use litepost_core::{Split, TopicFilter};
@@ -11,7 +11,11 @@ use crate::lane::filters_of;
 
 /// The destinations of a file and what they take; changes when the configuration is read again.
 #[derive(Clone, Default)]
-pub struct Coverage(Arc<Mutex<Known>>);
+pub struct Coverage {
+    known: Arc<Mutex<Known>>,
+    /// Each connection attempt of a replica holds a weak reference.
+    connecting: Arc<()>,
+}
 
 #[derive(Default)]
 struct Known {
@@ -37,6 +41,16 @@ struct Taker {
 }
 
 impl Coverage {
+    /// Whether a replica is connecting. The outbox shows its previous outage until that has ended.
+    pub fn has_connecting_replica(&self) -> bool {
+        Arc::weak_count(&self.connecting) > 0
+    }
+
+    /// A replica counts as connecting until the result is dropped.
+    pub(crate) fn connecting_replica(&self) -> Weak<()> {
+        Arc::downgrade(&self.connecting)
+    }
+
     /// Replaces the destinations.
     pub fn set(&self, destinations: &[DestinationConfig]) {
         let takers = destinations.iter().map(|d| Taker {
@@ -48,12 +62,12 @@ impl Coverage {
         let routings = filters_of(destinations, false);
         let wanted = routings.iter().map(|own| own.routing.clone()).zip(destinations.iter().map(split_of)).collect();
         let known = Known { takers: takers.collect(), wanted, told: Vec::new() };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
     /// The filter and the split of each destination.
     pub fn wanted(&self) -> Vec<(Routing, Split)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
     }
 
     /// Warns once about each topic that a lane passed over and no destination takes.
@@ -62,7 +76,7 @@ impl Coverage {
         if left.is_empty() {
             return;
         }
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         // Replicas may be served by another relay than the destinations for events.
         if known.has_only_replicas() {
             return;
@@ -95,17 +109,23 @@ impl Coverage {
     /// Whether all destinations are replicas.
     #[must_use]
     pub fn has_only_replicas(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).has_only_replicas()
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).has_only_replicas()
     }
 
     /// The names of all destinations.
     pub fn names(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).takers.iter().map(|taker| taker.name.clone()).collect()
+        self.known
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .takers
+            .iter()
+            .map(|taker| taker.name.clone())
+            .collect()
     }
 
     /// The destinations that take an event of `topic` without headers, and whether one of them executes statements.
     pub fn of(&self, topic: &str) -> (Vec<String>, bool) {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let takers = || known.takers.iter().filter(|taker| !taker.asks && taker.topics.matches(topic));
         (takers().map(|taker| taker.name.clone()).collect(), takers().any(|taker| taker.statements))
     }

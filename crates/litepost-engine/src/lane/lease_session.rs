@@ -201,7 +201,9 @@ impl<'a> LeaseSession<'a> {
                 let (reader, writer, deadline) =
                     (self.task.reader.of(&self.identity), self.task.writer.clone(), self.task.deadline);
                 let fresh = std::mem::take(&mut self.fresh);
+                let connecting = factory.is_long_running().then(|| self.task.coverage.connecting_replica());
                 let open = async move {
+                    let _connecting = connecting;
                     if !fresh && slot::asks_what_is_settled(&*factory) {
                         slot::look_up_settled(&mut context, &writer, &reader).await;
                     }

@@ -5,6 +5,8 @@ mod model;
 mod names;
 mod operations;
 mod schemas;
+#[cfg(feature = "failpoints")]
+mod turns;
 
 use litepost_testkit::servers::Postgres;
 

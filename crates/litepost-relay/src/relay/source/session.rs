@@ -223,13 +223,14 @@ impl Monitor {
             if turns.is_none() && !self.sleeps {
                 continue;
             }
+            let was_connecting = self.coverage.has_connecting_replica();
             let (wanted, replicas, owner) = (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.owner.clone());
             let read = move |SqliteLanes { store, .. }: &mut SqliteLanes| {
                 Ok((store.demand_of(&wanted, &owner, clock::wall())?, store.demand(&replicas, &owner, clock::wall())?))
             };
             // A file that cannot be read must not keep its turn.
             let (demand, replicas) = self.writer.call_as(read).await.unwrap_or_default();
-            let awaits_replica = turn.awaits_replica(replicas);
+            let awaits_replica = turn.awaits_replica(replicas) || was_connecting;
             if turn.is_over(demand, turns.is_some_and(|turns| turns.is_contended()), clock::mono()) && !awaits_replica {
                 break false;
             }

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use litepost_core::{Millis, UnavailableKind};
+use litepost_core::{Millis, Unavailable, UnavailableKind};
 use litepost_store::clock;
 
 use super::{Fault, Session, Step, unavailable};
@@ -41,6 +41,8 @@ struct State {
     is_draining: bool,
     /// Whether a thread is closing the idle connections.
     is_watched: bool,
+    /// Why the last connection failed, and whether another attempt is under way.
+    outage: Option<(Unavailable, bool)>,
 }
 
 /// The right to one connection.
@@ -132,7 +134,20 @@ impl Pool {
         let idle = state.idle.pop().map(|(session, _)| session);
         drop(state);
         let permit = Permit { pool: Arc::clone(self), is_long };
-        Ok(Loan { is_reused: idle.is_some(), session: idle.map_or_else(&self.connect, Ok)?, permit })
+        Ok(Loan { is_reused: idle.is_some(), session: idle.map_or_else(|| self.open(), Ok)?, permit })
+    }
+
+    /// During an outage, only one source at a time waits for the server.
+    fn open(&self) -> Result<Box<dyn Session>, Error> {
+        if let Some((trouble, is_probing)) = &mut self.state().outage
+            && std::mem::replace(is_probing, true)
+        {
+            return Err(Error::Target(trouble.clone()));
+        }
+        let opened = (self.connect)();
+        self.state().outage =
+            if let Err(Error::Target(trouble)) = &opened { Some((trouble.clone(), false)) } else { None };
+        opened
     }
 }
 

@@ -1,0 +1,27 @@
+//! A source whose file is closed whenever it is idle or failing, as if others were waiting.
+
+use litepost_testkit::proxy::Proxy;
+
+use super::Tenants;
+use crate::site::{Running, SHOP, query};
+
+fn start(tenants: &Tenants) -> Running {
+    let mut command = tenants.place.command(&tenants.arguments(&[]));
+    command.env("LITEPOST_CLOSE_IDLE", "1");
+    Running::of(command)
+}
+
+#[test]
+fn a_source_recovers_from_an_outage_over_a_slow_link() {
+    let mut tenants = Tenants::new(&["a"], SHOP);
+    let link = Proxy::start(tenants.server.port());
+    tenants.url = tenants.url.replace(&format!(":{}", tenants.server.port()), &format!(":{}", link.port()));
+    tenants.good(&["--until-idle"]);
+    link.away(true);
+    tenants.execute("a", "UPDATE orders SET total = 1");
+    tenants.bad(&["--until-idle"]);
+    assert_eq!(query(&tenants.place, "tenants/a.db", "SELECT state FROM litepost_cursor"), "open");
+    link.delay_replies(100);
+    link.away(false);
+    start(&tenants).until("the change arrives", |_| tenants.totals() == "a.db|2");
+}
