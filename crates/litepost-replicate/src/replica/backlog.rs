@@ -108,7 +108,7 @@ impl Backlogs {
         let is_stopped = breaker::message(error.as_deref()).is_some_and(|error| Stop::read(&error).is_some());
         if is_stopped
             || log::head(&snapshot)? - acked < Self::EVENTS_MIN
-            || lease::has_working_relay(&snapshot, destination, &mut None)?
+            || lease::is_at_work(&snapshot, destination)?
             || fence::is_raised(&snapshot, destination)?
         {
             return Ok(false);

@@ -63,14 +63,15 @@ pub(super) fn arrives(replication: &Replication, source: &Connection, target: &m
     }
 }
 
-/// Whether a relay holds the lease, renews it, is not paused and has not just failed. `heartbeat` is the last one seen, and when.
-pub(super) fn has_working_relay(
+/// Whether a relay holds the lease or watches the closed file, is not silent, is not paused and has not just failed. `heartbeat`
+/// is the last one seen, and when.
+fn has_working_relay(
     source: &Connection,
     destination: &str,
     heartbeat: &mut Option<(i64, Millis)>,
 ) -> Result<bool, Error> {
     let sql = "SELECT coalesce(holder, ''), token + beat, lease_ms FROM main.litepost_cursor \
-               WHERE destination = ?1 AND owner IS NOT NULL AND state IN ('closed', 'half_open') \
+               WHERE destination = ?1 AND coalesce(owner, holder) IS NOT NULL AND state IN ('closed', 'half_open') \
                AND NOT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1)";
     let lease: Option<(String, i64, i64)> =
         source.query_row(sql, [destination], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).optional()?;
@@ -79,4 +80,10 @@ pub(super) fn has_working_relay(
     let since = heartbeat.filter(|(last, _)| *last == beat).map_or(now, |(_, since)| since);
     *heartbeat = Some((beat, since));
     Ok(now.since(since) <= lease_ms && !litepost_store::lanes::holder_is_gone(&holder))
+}
+
+/// Whether a working relay has the file open for the replica.
+pub(super) fn is_at_work(source: &Connection, destination: &str) -> Result<bool, Error> {
+    let sql = "SELECT 1 FROM main.litepost_cursor WHERE owner IS NOT NULL AND destination = ?1";
+    Ok(source.prepare(sql)?.exists([destination])? && has_working_relay(source, destination, &mut None)?)
 }

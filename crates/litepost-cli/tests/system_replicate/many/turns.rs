@@ -25,3 +25,14 @@ fn a_source_recovers_from_an_outage_over_a_slow_link() {
     link.away(false);
     start(&tenants).until("the change arrives", |_| tenants.totals() == "a.db|2");
 }
+
+#[test]
+fn verify_waits_until_the_file_has_had_its_turn() {
+    let tenants = Tenants::new(&["a"], SHOP);
+    let mut running = start(&tenants);
+    running.until_printed("following changes");
+    let is_closed = "SELECT owner IS NULL AND holder IS NOT NULL FROM litepost_cursor";
+    running.until("the file is closed", |_| query(&tenants.place, "tenants/a.db", is_closed) == "1");
+    tenants.execute("a", "ALTER TABLE orders ADD note TEXT DEFAULT 'new'");
+    tenants.good(&["--verify"]);
+}
