@@ -92,10 +92,10 @@ const POSTGRES: [&str; 3] = [
        LATERAL (SELECT CASE WHEN a.attnum > 0 AND NOT a.attisdropped THEN coalesce(
          (SELECT d.refobjid::regclass::text FROM pg_attrdef f
             JOIN pg_depend d ON d.classid = 'pg_attrdef'::regclass AND d.objid = f.oid AND d.refclassid = 'pg_class'::regclass
-            JOIN pg_sequence ON seqrelid = d.refobjid WHERE f.adrelid = c.oid AND f.adnum = a.attnum LIMIT 1),
+            JOIN pg_sequence ON seqrelid = d.refobjid WHERE a.atthasdef AND f.adrelid = c.oid AND f.adnum = a.attnum LIMIT 1),
          pg_get_serial_sequence(c.oid::regclass::text, a.attname),
          (SELECT d.refobjid::regclass::text FROM pg_depend d JOIN pg_sequence ON seqrelid = d.refobjid
-          WHERE d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.refclassid = 'pg_class'::regclass
+          WHERE t.typdefaultbin IS NOT NULL AND d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.refclassid = 'pg_class'::regclass
             AND NOT a.atthasdef LIMIT 1)) END AS name OFFSET 0) s
      WHERE {here} AND c.relkind IN ('r', 'p') AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
     "SELECT c.relname, k.conname FROM pg_class c JOIN pg_constraint k ON k.conrelid = c.oid WHERE {here} UNION
@@ -127,7 +127,7 @@ fn ask(session: &mut dyn Session, query: &str, names: &[&str]) -> Result<Vec<Row
 
 pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bool, Fault> {
     let rows = match session.engine().dialect {
-        Dialect::Postgres => ask(session, POSTGRES[0], names)?,
+        Dialect::Postgres => ask(session, "SELECT c.relname FROM pg_class c WHERE {here}", names)?,
         Dialect::MySql(_) => ask(session, MYSQL[0], names)?,
         Dialect::Sqlite => session.query("SELECT name FROM sqlite_master WHERE type = 'table'")?,
     };

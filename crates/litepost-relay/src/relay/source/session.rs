@@ -25,8 +25,10 @@ use crate::relay::sqlite::{self, Opened, SqliteLanes};
 const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
 /// Before the next attempt, however often the file changes.
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
-/// Between two checks of an open file: normally, and while files take turns.
-const CHECK_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
+/// Between two checks of an open file.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The same while files take turns, unless one is waiting.
+const CHECK_TURN_EVERY: Duration = Duration::from_millis(250);
 /// Between two checks of a file with captured tables. A rebuilt table loses its changes for this long.
 const CHECK_CAPTURE_EVERY: Duration = Duration::from_millis(100);
 
@@ -211,8 +213,11 @@ impl Monitor {
         let replaced = loop {
             let turns = self.turns.as_ref().filter(|turns| turns.is_limited());
             let captures = self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.changes.poll())).await;
-            let pause = if captures.unwrap_or(false) { CHECK_CAPTURE_EVERY } else { CHECK_EVERY.0 };
-            tokio::time::sleep(if turns.is_some() { CHECK_EVERY.1 } else { pause }).await;
+            let pause = if captures.unwrap_or(false) { CHECK_CAPTURE_EVERY } else { CHECK_EVERY };
+            match turns {
+                Some(turns) => _ = tokio::time::timeout(pause.min(CHECK_TURN_EVERY), turns.contended()).await,
+                None => tokio::time::sleep(pause).await,
+            }
             self.file.note_wal();
             if self.file.has_lost(&self.path)
                 || origin().await.is_some_and(|now| *first.get_or_insert_with(|| now.clone()) != now)

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use litepost::lanes::Demand;
 use litepost_core::Millis;
@@ -14,6 +15,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::relay::config::SourceConfig;
 
 const OPEN_FILES_MAX: usize = 16;
+/// How often an open file asks whether another one is waiting.
+const CONTENTION_POLL: Duration = Duration::from_millis(25);
 /// An idle file stays open this long, unless another one waits.
 const LINGER_MS: i64 = 3_000;
 /// With `sleep`, an outbox must have been idle this long.
@@ -66,6 +69,16 @@ impl Turns {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.waiting);
         Arc::clone(&self.open).acquire_owned().await.ok()
+    }
+
+    /// Pauses briefly, and then until a file is waiting.
+    pub(super) async fn contended(&self) {
+        loop {
+            tokio::time::sleep(CONTENTION_POLL).await;
+            if self.is_contended() {
+                return;
+            }
+        }
     }
 
     pub(super) fn is_contended(&self) -> bool {
