@@ -75,6 +75,8 @@ impl Replication {
     #[doc(hidden)]
     pub fn take_over(&self) -> Result<bool, Error> {
         let Some(Member { tag, matched }) = &self.member else { return Ok(false) };
+        // A target that cannot be reached must leave the file unchanged.
+        self.target.sources()?;
         self.prepare()?;
         // A relay's first claim can change the origin.
         let mut store = LaneStore::open(&self.database)?;
