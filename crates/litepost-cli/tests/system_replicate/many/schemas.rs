@@ -13,7 +13,7 @@ fn a_column_gets_another_type_only_while_it_has_no_values() {
     tenants.execute("a", "UPDATE t SET at = 1700000000");
     tenants.good(&["--until-idle"]);
     tenants.execute("b", "UPDATE t SET at = '2024-01-01 10:00:00'");
-    has(&tenants.bad(&["--until-idle"]), &["1 of 2 sources", "ALTER TABLE"]);
+    has(&tenants.bad(&["--until-idle"]), &["1 of 2 sources", "TYPE numeric"]);
     let refused = tenants.bad(&["--until-idle", "--type", "t.at=text"]);
     assert_eq!(tenants.rows("SELECT at FROM t WHERE tenant = 'a.db'"), "1700000000");
     let note = refused.lines().find(|line| line.contains("keeps the type bigint")).unwrap();

@@ -228,9 +228,14 @@ pub(in crate::destination) fn with_remedy(error: Error, engine: &Engine, layouts
     let Some((layout, (_, field))) = layout.and_then(|layout| Some((layout, layout.find(column)?))) else {
         return error;
     };
-    let hint = match other_type(engine, layout, field).unwrap_or("text") {
-        same if same == field.sql_type => "correct the row, or exclude the column".to_owned(),
-        other => format!("correct the row, or {}", conversion(engine, layout, &field.name, other)),
+    // Only conversions that keep the other sources' values are suggested.
+    let to = |sql_type| format!("correct the row, or {}", conversion(engine, layout, &field.name, sql_type));
+    let hint = match field.codec.kind {
+        _ if field.sql_type == "text" => "correct the row, or exclude the column".to_owned(),
+        Kind::Integer { .. } if other_type(engine, layout, field) != Some("text") => {
+            to("numeric") + "; if the value is not a number, use text instead"
+        }
+        _ => to("text"),
     };
     refused(error.to_string(), hint)
 }
