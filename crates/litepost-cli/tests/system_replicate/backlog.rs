@@ -42,6 +42,7 @@ fn an_outage_keeps_a_bounded_log_stays_visible_and_ends_with_a_new_copy() {
     has(&place.bad(1, &once), &["exceeds max_backlog"]);
     assert!(log_rows(&place) < 10);
     assert!(age() >= before);
+    assert!(destinations(&place)[0]["delivered"].as_i64() < Some(10));
     has(&place.good(&["status", "--database", "app.db"]), &["needs a new copy"]);
     place.good(&["verify", "--database", "app.db"]);
 

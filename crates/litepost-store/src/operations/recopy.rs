@@ -40,7 +40,10 @@ impl Operator {
     pub fn drop_backlog(&mut self, destination: &str, marker: Seq, since: Millis) -> Result<(), StoreError> {
         self.with_lanes_of("drop-backlog", Some(destination), |tx| {
             let (to, record) = (Seq(marker.0 - 1), json!(Recopy { marker, since }));
-            for lane in cursors::readable(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to) {
+            for mut lane in cursors::readable(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to)
+            {
+                // As in an accepted gap, the events do not count as delivered.
+                lane.counters.unrouted += to.0 - lane.furthest().0;
                 move_to(tx, lane, to)?;
                 tx.write(|tx| {
                     tx.routes().save_setting(&Recopy::setting(destination), &record.to_string())?;

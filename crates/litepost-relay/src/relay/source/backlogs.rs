@@ -44,7 +44,7 @@ impl BacklogLimiter {
         match tokio::task::spawn_blocking(limit).await {
             Ok(Ok(backlogs)) => self.backlogs = Some(backlogs),
             Ok(Err(error)) => {
-                tracing::debug!(database = %self.path.display(), %error, "cannot apply max_backlog; retrying")
+                tracing::debug!(database = %self.path.display(), %error, "cannot apply max_backlog; retrying");
             }
             Err(_) => {}
         }
