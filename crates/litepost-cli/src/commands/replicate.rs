@@ -142,10 +142,10 @@ pub(crate) struct Replicate {
     #[arg(long, value_name = "COLUMN", requires = "database", conflicts_with = "config", help_heading = MANY)]
     source_column: Option<String>,
     /// The name of a single SOURCE; with a pattern or a configuration, the one source that an action applies to
-    #[arg(long, value_name = "NAME", help_heading = MANY)]
+    #[arg(long, value_name = "NAME", overrides_with = "source", help_heading = MANY)]
     source: Option<String>,
-    /// Give the source's name to this file although another had it or it was removed, and exit; replication then replaces its rows
-    #[arg(long, group = "action", conflicts_with_all = ["repair", "dry_run"], help_heading = MANY)]
+    /// Give the source's name to this file although another had it or it was removed, and exit; replication, or --until-idle, then replaces its rows
+    #[arg(long, conflicts_with_all = ["action", "repair", "dry_run", "timeout"], help_heading = MANY)]
     take_over: bool,
     /// Delete this source's rows from the target, or those of all with '*', and stop it from writing; needs no SOURCE; repeatable
     #[arg(long, value_name = "NAME", group = "action", conflicts_with_all = ["repair", "source"], help_heading = MANY)]

@@ -24,9 +24,19 @@ pub(super) fn take_over(command: &Replicate, sources: &[Replica]) -> Result<(), 
         let hint = "give --source-column and --source, or select such a replica with --name";
         return Err(Failure::user("--take-over needs a replica with a source column", hint));
     }
-    let take = |source: &Replica| Ok(TakenOver { taken_over: operations(source)?.take_over()? });
+    let take = |source: &Replica| {
+        let taken_over = operations(source)?.take_over()?;
+        if command.until_idle {
+            operations(source)?.repair()?;
+        }
+        Ok(TakenOver { taken_over })
+    };
     let show = |out: &mut Out, name: &str, result: &TakenOver| {
-        let taken = "the name now belongs to this file; replicating it replaces the source's rows";
+        let taken = if command.until_idle {
+            "the name and the source's rows are now this file's"
+        } else {
+            "the name now belongs to this file; replicating it replaces the source's rows"
+        };
         out.line(format_args!("{name}: {}", if result.taken_over { taken } else { UNCHANGED }))
     };
     totals::each(command, sources, take, show, (UNCHANGED, |result| !result.taken_over)).map(drop)

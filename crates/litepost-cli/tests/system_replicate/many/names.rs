@@ -22,7 +22,8 @@ fn a_name_passes_to_another_device_only_on_request_and_fences_the_first() {
     has(&place.bad(1, &["replicate", "new.db", url, "--overwrite", "--until-idle"]), &["rows of many sources"]);
     assert_eq!(tenants.totals(), "pump 17|5119");
 
-    place.good(&device("new.db", "--take-over"));
+    place.good(&[&device("new.db", "--until-idle")[..], &["--source=pump 17", "--take-over"]].concat());
+    assert_eq!(tenants.totals(), "pump 17|120");
     place.good(&["replicate", "new.db", url, "--until-idle"]);
     execute(place, "old.db", "UPDATE orders SET total = 1");
     old.until_printed("belongs to another file");
