@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use litepost::connection::{self, Access};
+use litepost::incarnation::{self, Marked};
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores::Location;
 use litepost_store::status::Condition;
@@ -10,6 +12,17 @@ use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
 use crate::standing::{Row, sources};
 use crate::{hints, store};
+
+/// What to do about one of many sources that is a copy of another file.
+pub(crate) const ADOPT_SOURCE: &str = "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
+                                       so a clone needs a name of its own";
+
+/// Whether a file is a copy that has not been adopted.
+pub(crate) fn is_copy(file: &Path) -> bool {
+    connection::open(file, Access::ReadOnly)
+        .and_then(|found| incarnation::marked(&found, file))
+        .is_ok_and(|found| found == Marked::Copy)
+}
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
 pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {

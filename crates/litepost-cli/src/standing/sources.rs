@@ -11,7 +11,7 @@ use litepost_store::StoreError;
 use litepost_store::health::{Finding, Problem, Severity};
 use serde::Serialize;
 
-use crate::replicas::some_of;
+use crate::replicas::{ADOPT_SOURCE, some_of};
 use crate::{hints, output};
 
 /// The different problems that are described.
@@ -38,9 +38,10 @@ impl SourceRow {
                 let next_step = "start `litepost replicate` or `litepost run`; a process that has just started reaches each file in turn";
                 Finding::warning(problem.kind(), "is not being replicated".into(), next_step.into())
             }
-            Problem::Unavailable { .. } => {
+            Problem::Unavailable { .. } | Problem::Copied => {
                 let mut finding = Finding::of(problem, destination);
-                finding.next_step = "it is retried automatically".into();
+                finding.next_step =
+                    if *problem == Problem::Copied { ADOPT_SOURCE } else { "it is retried automatically" }.into();
                 finding
             }
             _ => Finding::of(problem, destination),

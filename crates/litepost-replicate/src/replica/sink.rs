@@ -11,6 +11,7 @@ use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind};
 use litepost_engine::inspect::Finding;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_store::clock;
+use litepost_store::text::quoted;
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -177,7 +178,14 @@ impl Worker {
 
     /// Converts the error of an attempt that took `took_ms`. A fault of one of many sources gets its name, and a pause.
     fn failure(&self, error: Error, took_ms: i64) -> Unavailable {
-        let is_own = !matches!(error, Error::Target(_) | Error::Restored);
+        if matches!(error, Error::Restored) && self.replication.member.is_some() {
+            let file = quoted(&self.replication.database.display().to_string());
+            let remedy = format!(
+                "put the newer file back, or run `litepost adopt --in-place --database {file}` to replace the source's rows with this file's"
+            );
+            return Unavailable::stopped(StopReason::OutboxBehind, &error.to_string(), &remedy).unsent();
+        }
+        let is_own = !matches!(error, Error::Target(_));
         let mut trouble = unavailable(error);
         if let Some(member) = self.replication.member.as_ref().filter(|_| is_own) {
             trouble.message = format!("{}: {}", member.tag.name, trouble.message);

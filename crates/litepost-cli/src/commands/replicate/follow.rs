@@ -53,6 +53,10 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) ->
             hint,
         ));
     }
+    // A configuration may have `on_copy`.
+    if command.database().is_some() {
+        replicas.iter().try_for_each(require_original)?;
+    }
     let telemetry = Telemetry::start();
     let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
     let sources = config.relay();
@@ -97,6 +101,15 @@ fn lanes(relay: &RelayConfig) -> Vec<(PathBuf, Arc<str>)> {
     files
         .flat_map(|file| file.destinations.iter().map(|replica| (file.path.clone(), Arc::clone(&replica.name))))
         .collect()
+}
+
+/// Fails for one of many sources that is a copy. The relay's own error is about events.
+fn require_original(file: &Replica) -> Result<(), Failure> {
+    if file.source.is_some() && replicas::is_copy(&file.database) {
+        let message = format!("{} is a copy of another file, or a restored backup", file.database.display());
+        return Err(Failure::user(message, replicas::ADOPT_SOURCE));
+    }
+    Ok(())
 }
 
 fn print_note(name: &str, note: &str) {
@@ -211,6 +224,9 @@ fn conclude(
     files.retain(|file| file.source.is_none() || result(file).is_some());
     let ended = |replica: &Replica| {
         let drained = result(replica).cloned().unwrap_or(Drained::Stopped);
+        if matches!(drained, Drained::Failed { .. }) {
+            require_original(replica)?;
+        }
         let own = replicas.iter().zip(prepared).find(|(other, _)| other.name == replica.name);
         let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
         let tables = if drained == Drained::Everything && replica.source.is_none() {

@@ -46,7 +46,10 @@ fn copies_restores_and_successors_of_a_file_change_only_their_own_rows() {
     for (name, total) in [("a", 1), ("b", 2), ("c", 3)] {
         tenants.execute(name, &format!("UPDATE orders SET total = {total}"));
     }
-    has(&tenants.bad(&["--until-idle"]), &["1 of 3 sources", "copy"]);
+    has(
+        &tenants.bad(&["--until-idle"]),
+        &["1 of 3 sources", "`litepost adopt --database tenants/b.db`", "a name of its own"],
+    );
     let adopt = |name: &str| tenants.place.good(&["adopt", "--database", &format!("tenants/{name}.db")]);
     drop(["b", "c"].map(adopt));
     tenants.good(&["--until-idle"]);

@@ -14,7 +14,7 @@ use litepost_relay::replica::{self, Progress};
 
 use super::super::stored::has_content;
 use super::{LINE_INTERVAL, Style};
-use crate::{clock, output, report};
+use crate::{clock, output, replicas, report};
 
 const BAR: &str = "{prefix} [{wide_bar}] {human_pos}/{human_len} sources, {msg}";
 
@@ -36,6 +36,8 @@ impl File {
             self.written = [self.written[1], written];
             self.progress =
                 replica::progress(path).unwrap_or_default().into_iter().find(|found| found.destination == name);
+            // A copy has the progress of its original.
+            self.progress.take_if(|progress| !progress.copying && replicas::is_copy(path));
         }
     }
 }
