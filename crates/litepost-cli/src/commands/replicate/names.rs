@@ -94,7 +94,7 @@ pub(super) fn note_without_file(command: &Replicate, replicas: &[Replica]) -> Re
         let others: Vec<String> = known.filter(|name| !files.contains(name)).collect();
         if !others.is_empty() {
             report::say(&format!(
-                "note: the target also has the rows of {}, with no file here\n  hint: --remove-source NAME deletes them",
+                "note: the rows of {} are not compared, because their files are elsewhere or gone",
                 some_of(&others)
             ));
         }

@@ -24,7 +24,7 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
     // Of many sources, the first shows the plan.
     let has_shown = Cell::new(false);
     let is_plain = |found: &DryRun| has_shown.replace(true) && found.problems.is_empty();
-    let results = totals::each(command, replicas, examine, show, ("no problems, and not shown", is_plain))?;
+    let results = totals::each(command, replicas, examine, show, ("no problems", is_plain))?;
     let problems = results.iter().flat_map(|named| &named.result.problems);
     match problems.filter(|problem| problem.stops_replication).count() {
         0 => Ok(()),

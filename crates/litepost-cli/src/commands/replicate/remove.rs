@@ -135,6 +135,7 @@ fn files(command: &Replicate) -> Result<Vec<(PathBuf, Option<String>)>, Failure>
         Some(pattern) => select::chosen(
             command,
             pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect(),
+            PathBuf::as_path,
         )?,
         None => vec![source.to_owned()],
     };

@@ -53,13 +53,19 @@ pub(super) fn sources(command: &Replicate, replicas: &[Replica]) -> Result<Vec<R
         let files = replica.sources().into_iter().filter(|file| !replica.is_pattern() || has_content(&file.database));
         sources.extend(files.map(|file| (file.source.clone(), file)));
     }
-    chosen(command, sources)
+    chosen(command, sources, |file| &file.database)
 }
 
-/// Those of the named `sources` that `--source` selects. Fails if there are none.
-pub(super) fn chosen<T>(command: &Replicate, sources: Vec<(Option<String>, T)>) -> Result<Vec<T>, Failure> {
+/// Those of the named `sources` that `--source` selects by name or path. Fails if there are none.
+pub(super) fn chosen<T>(
+    command: &Replicate,
+    sources: Vec<(Option<String>, T)>,
+    path: fn(&T) -> &Path,
+) -> Result<Vec<T>, Failure> {
     let names: Vec<String> = sources.iter().filter_map(|(name, _)| name.clone()).collect();
-    let selected = sources.into_iter().filter(|(name, _)| command.source.is_none() || *name == command.source);
+    let selected = sources.into_iter().filter(|(name, file)| {
+        command.source.as_ref().is_none_or(|given| name.as_ref() == Some(given) || path(file) == Path::new(given))
+    });
     let selected: Vec<T> = selected.map(|(_, source)| source).collect();
     match &command.source {
         _ if !selected.is_empty() => Ok(selected),
@@ -205,7 +211,8 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
     if let Some(column) = command.source_column.clone().or(column) {
         replica = replica.source_column(column);
     } else if is_pattern(source) {
-        let hint = "to replicate every matching file into the same PostgreSQL tables, add --source-column tenant";
+        let hint = "to replicate every matching file into the same PostgreSQL tables, add --source-column tenant; \
+                    for a replica that was started with --name, give that again";
         return Err(Failure::user(format!("{} is a pattern", source.display()), hint));
     }
     if let Some(name) = command.source.clone().or(source_name).filter(|_| !is_pattern(source)) {

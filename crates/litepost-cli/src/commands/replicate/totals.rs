@@ -53,6 +53,7 @@ pub(super) fn each<T: Serialize>(
         counted.set(counted.get() + 1);
         Ok(())
     });
-    output::line(format_args!("{} of {}: {plain}", counted.get(), count(replicas.len(), "source")))?;
+    let others = if counted.get() < replicas.len() { "; the rest are listed above" } else { "" };
+    output::line(format_args!("{} of {}: {plain}{others}", counted.get(), count(replicas.len(), "source")))?;
     results
 }

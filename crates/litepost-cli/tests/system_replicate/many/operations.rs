@@ -57,7 +57,7 @@ fn verify_repair_and_remove_apply_to_one_source_or_to_all() {
         .server
         .psql("DELETE FROM orders WHERE tenant = 'a.db' AND id = 10; INSERT INTO orders VALUES ('b.db', 12, 1, 1)");
     has(&tenants.bad(&["--verify"]), &["1 missing", "1 extra", "1 of 3 sources", "rows of gone.db"]);
-    tenants.good(&["--verify", "--source", "c.db"]);
+    tenants.good(&["--verify", "--source", "tenants/c.db"]);
     tenants.good(&["--repair", "--source", "a.db"]);
     assert_eq!(tenants.totals(), "a.db|5119 b.db|5120 c.db|5119 gone.db|5119");
     tenants.good(&["--repair"]);
