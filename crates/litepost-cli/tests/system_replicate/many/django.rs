@@ -31,11 +31,6 @@ fn migrate_while_replicating(count: usize) {
     has(&tenants.good(&["--verify"]), &[&format!("{count} of {count} sources: no differences")]);
 }
 
-#[test]
-fn two_tenants_are_migrated_while_they_replicate() {
-    migrate_while_replicating(2);
-}
-
 mod extended {
     #[test]
     fn fifty_tenants_are_migrated_while_they_replicate() {

@@ -92,6 +92,7 @@ impl Model {
     }
 }
 
+#[allow(clippy::print_stdout, reason = "a failure must show its seed")]
 fn run(seed: u64, files: usize, steps: u32) {
     println!("LITEPOST_SOURCES_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
