@@ -329,7 +329,9 @@ fn add<'a>(
     row.condition = row.condition.max(Some(found.condition));
     let problems = found.assess(freshness_ms);
     row.sources.push(SourceRow::new(location, &found.destination, &problems));
-    problems.into_iter().for_each(|problem| row.note(problem));
+    for problem in problems {
+        row.note(problem);
+    }
     row.pending += found.pending;
     row.oldest_age_ms = row.oldest_age_ms.max(found.oldest_age_ms);
     row.dead += found.dead;

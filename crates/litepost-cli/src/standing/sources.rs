@@ -33,24 +33,26 @@ pub(crate) struct SourceRow {
 
 impl SourceRow {
     pub(super) fn new(location: &Location, destination: &str, problems: &[Problem]) -> Self {
-        let finding = |problem: &Problem| match problem {
-            Problem::NoRelay { .. } => {
-                let next_step = "start `litepost replicate` or `litepost run`; a process that has just started reaches each file in turn";
-                Finding::warning(problem.kind(), "is not being replicated".into(), next_step.into())
+        let database = location.to_string();
+        let finding = |problem: &Problem| {
+            let mut finding = Finding::of(problem, destination);
+            match problem {
+                Problem::NoRelay { .. } => {
+                    let next_step =
+                        "start `litepost replicate` or `litepost run`; a new process reaches each file in turn";
+                    finding = Finding::warning(problem.kind(), "is not being replicated".into(), next_step.into());
+                }
+                Problem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
+                Problem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE, &database),
+                _ => {}
             }
-            Problem::Unavailable { .. } | Problem::Copied => {
-                let mut finding = Finding::of(problem, destination);
-                finding.next_step =
-                    if *problem == Problem::Copied { ADOPT_SOURCE } else { "it is retried automatically" }.into();
-                finding
-            }
-            _ => Finding::of(problem, destination),
+            finding
         };
         let mut problems: Vec<Finding> =
             problems.iter().map(finding).filter(|found| found.severity > Severity::Notice).collect();
         // The last error says more than that nothing is running.
         problems.sort_by_key(|found| (found.kind == "overdue", found.kind == "no_relay"));
-        Self::unstarted(location.to_string(), problems)
+        Self::unstarted(database, problems)
     }
 
     /// A file that has no outbox yet, or cannot be read.
@@ -97,7 +99,8 @@ pub(crate) fn findings(sources: &[SourceRow]) -> Vec<Finding> {
     let mut groups = BTreeMap::<_, (Finding, Vec<&str>)>::new();
     for source in sources {
         let Some(first) = source.problems.first() else { continue };
-        let (finding, files) = groups.entry((first.kind, &first.cause)).or_insert_with(|| (first.clone(), Vec::new()));
+        let (finding, files) =
+            groups.entry((first.kind, &first.cause, &first.next_step)).or_insert_with(|| (first.clone(), Vec::new()));
         finding.severity = source.problems.iter().map(|found| found.severity).fold(finding.severity, Severity::max);
         files.push(&source.database);
     }
