@@ -203,14 +203,13 @@ impl<'a> LeaseSession<'a> {
                 let fresh = std::mem::take(&mut self.fresh);
                 let connecting = factory.is_long_running().then(|| self.task.coverage.connecting_replica());
                 let open = async move {
-                    let _connecting = connecting;
                     if !fresh && slot::asks_what_is_settled(&*factory) {
                         slot::look_up_settled(&mut context, &writer, &reader).await;
                     }
                     let opened = slot::open_for_delivery(factory, context, deadline).await;
                     (opened, reader.head().await)
                 };
-                self.opening = Some(open.boxed());
+                self.opening = Some(open.inspect(move |_| drop(connecting)).boxed());
             }
             Action::Read { after } => {
                 let (reader, pace, looked) = (self.task.reader.of(&self.identity), self.task.pace, self.looked);
