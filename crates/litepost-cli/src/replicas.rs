@@ -2,14 +2,27 @@
 
 use std::path::Path;
 
+use litepost::connection::{self, Access};
+use litepost::incarnation::{self, Marked};
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores::Location;
 use litepost_store::status::Condition;
 
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
-use crate::standing::Row;
+use crate::standing::{Row, sources};
 use crate::{hints, store};
+
+/// What to do about one of many sources that is a copy of another file.
+pub(crate) const ADOPT_SOURCE: &str = "run `litepost adopt`; the file's rows then replace any that the target has under its source name, \
+                                       so a clone needs a name of its own";
+
+/// Whether a file is a copy that has not been adopted.
+pub(crate) fn is_copy(file: &Path) -> bool {
+    connection::open(file, Access::ReadOnly)
+        .and_then(|found| incarnation::marked(&found, file))
+        .is_ok_and(|found| found == Marked::Copy)
+}
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
 pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
@@ -40,19 +53,21 @@ pub(crate) fn remove_command(database: &Path, name: &str) -> String {
     harmless(&format!("`litepost replicate {database} --name {name} --remove`"))
 }
 
+/// The first few of `names`, and how many more there are.
+pub(crate) fn some_of(names: &[impl AsRef<str>]) -> String {
+    const SHOWN: usize = 5;
+    let shown = harmless(&names.iter().take(SHOWN).map(AsRef::as_ref).collect::<Vec<_>>().join(", "));
+    if names.len() > SHOWN { format!("{shown} and {} more", names.len() - SHOWN) } else { shown }
+}
+
 /// Prints a table of the rows that are replicas, if there are any.
 pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     let mut table = output::table(["REPLICA", "PHASE", "TABLES", "ROWS COPIED", "LAG"]);
     for (row, replica) in rows.iter().filter_map(|row| Some((row, row.replica.as_ref()?))) {
-        let phase = match (row.cut_over, replica.copying) {
-            (true, _) => "cut over",
-            (false, true) => "copying",
-            (false, false) => "following",
-        };
         let of = |done: String, total: String| if replica.copying { format!("{done} of {total}") } else { total };
         table.add_row([
             harmless(&replica.destination),
-            phase.to_owned(),
+            row.phase.to_owned(),
             of(replica.tables_copied.to_string(), replica.tables.to_string()),
             of(replica.rows_copied.to_string(), replica.rows_total.to_string()),
             output::age(replica.lag_ms),
@@ -60,6 +75,9 @@ pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     }
     if !table.is_empty() {
         out.line(format_args!("\n{}", output::trimmed(&table)))?;
+    }
+    for row in rows.iter().filter(|row| !row.sources.is_empty()) {
+        out.line(harmless(&format!("{}: {}", row.full_name(), sources::totals(&row.sources))))?;
     }
     for replica in rows.iter().filter_map(|row| row.replica.as_ref()) {
         for table in &replica.skipped {

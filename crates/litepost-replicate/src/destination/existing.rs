@@ -81,8 +81,7 @@ const POSTGRES: [&str; 3] = [
            FROM pg_policy WHERE polrelid = c.oid AND EXISTS (SELECT FROM unnest(polroles) grantee
              WHERE CASE WHEN grantee = 0 THEN true ELSE pg_has_role(grantee, 'USAGE') END)) IS NOT TRUE
      FROM pg_class c WHERE {here}",
-    "SELECT c.relname, a.attname,
-       CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END,
+    "SELECT c.relname, a.attname, {type},
        a.attnotnull, a.attgenerated <> '',
        EXISTS (SELECT FROM pg_constraint WHERE contype = 'p' AND conrelid = c.oid AND a.attnum = ANY (conkey)),
        s.name IS NOT NULL,
@@ -93,16 +92,18 @@ const POSTGRES: [&str; 3] = [
        LATERAL (SELECT CASE WHEN a.attnum > 0 AND NOT a.attisdropped THEN coalesce(
          (SELECT d.refobjid::regclass::text FROM pg_attrdef f
             JOIN pg_depend d ON d.classid = 'pg_attrdef'::regclass AND d.objid = f.oid AND d.refclassid = 'pg_class'::regclass
-            JOIN pg_sequence ON seqrelid = d.refobjid WHERE f.adrelid = c.oid AND f.adnum = a.attnum LIMIT 1),
+            JOIN pg_sequence ON seqrelid = d.refobjid WHERE a.atthasdef AND f.adrelid = c.oid AND f.adnum = a.attnum LIMIT 1),
          pg_get_serial_sequence(c.oid::regclass::text, a.attname),
          (SELECT d.refobjid::regclass::text FROM pg_depend d JOIN pg_sequence ON seqrelid = d.refobjid
-          WHERE d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.refclassid = 'pg_class'::regclass
+          WHERE t.typdefaultbin IS NOT NULL AND d.classid = 'pg_type'::regclass AND d.objid = t.oid AND d.refclassid = 'pg_class'::regclass
             AND NOT a.atthasdef LIMIT 1)) END AS name OFFSET 0) s
      WHERE {here} AND c.relkind IN ('r', 'p') AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
     "SELECT c.relname, k.conname FROM pg_class c JOIN pg_constraint k ON k.conrelid = c.oid WHERE {here} UNION
      SELECT c.relname, x.relname FROM pg_class c JOIN pg_index i ON i.indrelid = c.oid JOIN pg_class x ON x.oid = i.indexrelid
      WHERE {here}",
 ];
+/// [`Present::sql_type`] of the attribute `a`, whose type is `t`.
+pub(super) const POSTGRES_TYPE: &str = "CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END";
 const POSTGRES_HERE: &str =
     "c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) AND c.relname IN ({names})";
 
@@ -121,12 +122,12 @@ fn ask(session: &mut dyn Session, query: &str, names: &[&str]) -> Result<Vec<Row
     let engine = session.engine();
     let here = if engine.dialect == Dialect::Postgres { POSTGRES_HERE } else { MYSQL_HERE };
     let names: Vec<String> = names.iter().map(|name| engine.text(&engine.fold_table(name))).collect();
-    session.query(&query.replace("{here}", here).replace("{names}", &names.join(", ")))
+    session.query(&query.replace("{type}", POSTGRES_TYPE).replace("{here}", here).replace("{names}", &names.join(", ")))
 }
 
 pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bool, Fault> {
     let rows = match session.engine().dialect {
-        Dialect::Postgres => ask(session, POSTGRES[0], names)?,
+        Dialect::Postgres => ask(session, "SELECT c.relname FROM pg_class c WHERE {here}", names)?,
         Dialect::MySql(_) => ask(session, MYSQL[0], names)?,
         Dialect::Sqlite => session.query("SELECT name FROM sqlite_master WHERE type = 'table'")?,
     };

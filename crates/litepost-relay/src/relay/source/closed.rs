@@ -11,7 +11,7 @@ use litepost::lanes::{Demand, LaneStore};
 use litepost::ownership::wal_files;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
-use litepost_replicate::Capture;
+use litepost_replicate::{Backlogs, Capture};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Source;
@@ -43,6 +43,12 @@ pub(super) type Stamps = [Stamp; 2];
 
 pub(super) fn stamps(path: &Path) -> Stamps {
     [stamp(path), stamp(&wal_files(path)[0])]
+}
+
+/// Runs `read`, which opens a file outside its turn.
+pub(super) async fn read_closed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let _reading = READING.acquire().await.ok()?;
+    tokio::task::spawn_blocking(read).await.ok()
 }
 
 /// Why waiting ended.
@@ -132,7 +138,6 @@ impl Source {
 
     async fn read_demand(&self, seen: &Stamps) -> Option<Demand> {
         seen[0]?;
-        let _reading = READING.acquire().await.ok()?;
         let (path, coverage, owner) = (self.config.path.clone(), Coverage::default(), self.owner.clone());
         coverage.set(&self.config.destinations);
         let (settings, has_replicas, has_failed) =
@@ -144,9 +149,13 @@ impl Source {
             demand.obstructed |= store.has_sqloutbox().ok()?;
             demand.ready |= changes::is_outdated(&path, &settings);
             demand.obstructed |= has_failed;
+            // The events of a paused replica do not open its file.
+            if !demand.ready && !demand.obstructed && store.replicated_log_rows().ok()? >= Backlogs::EVENTS_MIN {
+                demand.obstructed = Backlogs::open(&path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
+            }
             demand.ready = demand.ready || (has_replicas && !has_failed && Capture::is_outdated(&path).ok()?);
             Some(demand)
         };
-        tokio::task::spawn_blocking(read).await.ok()?
+        read_closed(read).await?
     }
 }

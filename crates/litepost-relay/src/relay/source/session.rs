@@ -14,6 +14,7 @@ use litepost_replicate::TOPIC;
 use tokio_util::sync::CancellationToken;
 
 use super::Source;
+use super::backlogs::BacklogLimiter;
 use super::closed::{Stamps, stamps};
 use super::turns::{Turn, Turns};
 use crate::clock;
@@ -24,8 +25,10 @@ use crate::relay::sqlite::{self, Opened, SqliteLanes};
 const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
 /// Before the next attempt, however often the file changes.
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
-/// Between two checks of an open file: normally, and while files take turns.
-const CHECK_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
+/// Between two checks of an open file.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The same while files take turns, unless one is waiting.
+const CHECK_TURN_EVERY: Duration = Duration::from_millis(250);
 /// Between two checks of a file with captured tables. A rebuilt table loses its changes for this long.
 const CHECK_CAPTURE_EVERY: Duration = Duration::from_millis(100);
 
@@ -39,13 +42,14 @@ impl Source {
         let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());
         self.orders.fix_start(&mut self.config.destinations);
         loop {
+            let clear_leftover = || previous.iter().for_each(|(file, leftover)| file.clear_leftover(*leftover));
+            clear_leftover();
+            self.wait_for_migration().await;
             let turn = self.wait_for_turn().await;
             if self.end.is_cancelled() {
                 return reports;
             }
-            if let Some((file, leftover)) = &previous {
-                file.clear_leftover(*leftover);
-            }
+            clear_leftover();
             self.stop = self.end.child_token();
             let (seen, settings) = (stamps(&self.config.path), self.unrouted.all_of(&self.config.path));
             match self.open(&seen).await {
@@ -113,6 +117,9 @@ impl Source {
     /// Delivers, then closes the file. True if it was replaced.
     async fn session(&mut self, opened: Opened, reports: &mut Vec<LaneReport>) -> bool {
         self.wake_replicas(true).await;
+        let mut limiter = BacklogLimiter::new(opened.outbox.writer.handle(), &self.config.path);
+        limiter.check().await;
+        let limiter = tokio::spawn(limiter.run());
         let monitor = Monitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
@@ -126,6 +133,9 @@ impl Source {
         };
         let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
         merge(reports, self.deliver(&opened.outbox).await);
+        limiter.abort();
+        // Its connection must be closed before the file is.
+        let _ = limiter.await;
         let mut replaced = false;
         if let Some(monitor) = monitor {
             monitor.abort();
@@ -203,8 +213,11 @@ impl Monitor {
         let replaced = loop {
             let turns = self.turns.as_ref().filter(|turns| turns.is_limited());
             let captures = self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.changes.poll())).await;
-            let pause = if captures.unwrap_or(false) { CHECK_CAPTURE_EVERY } else { CHECK_EVERY.0 };
-            tokio::time::sleep(if turns.is_some() { CHECK_EVERY.1 } else { pause }).await;
+            let pause = if captures.unwrap_or(false) { CHECK_CAPTURE_EVERY } else { CHECK_EVERY };
+            match turns {
+                Some(turns) => _ = tokio::time::timeout(pause.min(CHECK_TURN_EVERY), turns.contended()).await,
+                None => tokio::time::sleep(pause).await,
+            }
             self.file.note_wal();
             if self.file.has_lost(&self.path)
                 || origin().await.is_some_and(|now| *first.get_or_insert_with(|| now.clone()) != now)
@@ -215,13 +228,14 @@ impl Monitor {
             if turns.is_none() && !self.sleeps {
                 continue;
             }
+            let was_connecting = self.coverage.has_connecting_replica();
             let (wanted, replicas, owner) = (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.owner.clone());
             let read = move |SqliteLanes { store, .. }: &mut SqliteLanes| {
                 Ok((store.demand_of(&wanted, &owner, clock::wall())?, store.demand(&replicas, &owner, clock::wall())?))
             };
             // A file that cannot be read must not keep its turn.
             let (demand, replicas) = self.writer.call_as(read).await.unwrap_or_default();
-            let awaits_replica = turn.awaits_replica(replicas);
+            let awaits_replica = turn.awaits_replica(replicas) || was_connecting;
             if turn.is_over(demand, turns.is_some_and(|turns| turns.is_contended()), clock::mono()) && !awaits_replica {
                 break false;
             }
