@@ -6,9 +6,9 @@ Exits with status 1 if a target is missed, unless --json is given.
 import argparse
 import os
 import random
+import resource
 import shutil
 import signal
-import sqlite3
 import statistics
 import subprocess
 import sys
@@ -16,7 +16,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from bulk_commands import peak_mib
@@ -55,6 +55,7 @@ class ManySources:
         self.bench, self.options = bench, bench.options
         self.folder = bench.directory / "tenants"
         self.command = bench.replicate(self.folder / "*.db", "--source-column", "tenant")
+        self.overrun = 0.0
 
     def create(self, count: int, rows: int) -> list[Path]:
         """Makes new files and an empty target."""
@@ -125,13 +126,14 @@ class ManySources:
     def lags(self, pid: int, files: list[Path], per_second: int, seconds: int) -> list[float]:
         """Writes to random files, and returns the lag of each write in order."""
         label, choose = f"{per_second} writes a second in {len(files)} files", random.Random(1).choice
-        began, cpu = time.monotonic(), cpu_seconds(pid)
-        for number in range(per_second * seconds):
-            time.sleep(max(0.0, began + number / per_second - time.monotonic()))
-            with closing(sqlite3.connect(choose(files), isolation_level=None, timeout=60)) as source:
-                source.execute("PRAGMA synchronous = OFF")
-                source.execute("INSERT INTO t0 (email, at) VALUES (?, ?)", [label, round(time.time() * 1000)])
-        took, cpu = time.monotonic() - began, cpu_seconds(pid) - cpu
+        with ExitStack() as stack:
+            sources = [stack.enter_context(closing(connect(file))) for file in files]
+            began, cpu = time.monotonic(), cpu_seconds(pid)
+            for number in range(per_second * seconds):
+                time.sleep(max(0.0, began + number / per_second - time.monotonic()))
+                choose(sources).execute("INSERT INTO t0 (email, at) VALUES (?, ?)", [label, round(time.time() * 1000)])
+            took, cpu = time.monotonic() - began, cpu_seconds(pid) - cpu
+        self.overrun = max(self.overrun, took / seconds)
         self.wait_for(f"SELECT count(*) FROM t0 WHERE email = '{label}'", per_second * seconds)
         lags = [float(line) for line in self.bench.sql(LAGS.format(label)).splitlines()]
         print(
@@ -166,6 +168,7 @@ class ManySources:
             Target("median lag at 5 writes/s in all files, s", 2, [statistics.median(spread)]),
             Target("median lag at 100 writes/s in ten files, s", 2, [statistics.median(few)]),
             Target("lag at 100 writes/s in all files, last third to second", 1.25, [growth]),
+            Target("time that the writes took, relative to their schedule", 1.1, [self.overrun]),
         ]
 
 
@@ -180,6 +183,9 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=2, help="rounds of the first copy")
     parser.add_argument("--json", action="store_true", help="also print each target as JSON, for `cargo xtask bench`")
     options = parser.parse_args()
+    # The writer keeps every file open.
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     programs = postgres_programs()
     with tempfile.TemporaryDirectory() as directory, postgres(programs) as port:
         bench = ManySources(Bench(options, Path(directory), programs, port))
