@@ -125,7 +125,7 @@ class ManySources:
 
     def lags(self, pid: int, files: list[Path], per_second: int, seconds: int) -> list[float]:
         """Writes to random files, and returns the lag of each write in order."""
-        label, choose = f"{per_second} writes a second in {len(files)} files", random.Random(1).choice
+        label, choose = f"{per_second} writes a second in {len(files)} files for {seconds} s", random.Random(1).choice
         with ExitStack() as stack:
             sources = [stack.enter_context(closing(connect(file))) for file in files]
             began, cpu = time.monotonic(), cpu_seconds(pid)
