@@ -174,7 +174,7 @@ fn where_and_body_select_and_replace_events() {
     shop.sql(r#"INSERT INTO litepost_outbox (topic, key, payload) VALUES ('orders', 'a', '{"n":1}'), ('orders', 'b', '{"n":2}')"#);
     assert!(shop.good(&["tail", "--preview", "shop.hook"]).ends_with("\n  B\n"));
     shop.good(&["run", "--until-idle"]);
-    assert_eq!(shop.status("shop.hook")["delivered"], 1);
+    assert_eq!(shop.status("hook")["delivered"], 1);
     assert_eq!(receiver.taken().into_iter().map(|request| request.body).collect::<Vec<_>>(), ["B"]);
     assert_eq!(["1", "2"].map(|seq| shop.good(&["where", seq]).contains("left out")), [true, false]);
     shop.good(&["verify"]);
