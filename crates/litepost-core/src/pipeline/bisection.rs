@@ -28,7 +28,7 @@ impl Bisection {
         match outcome {
             Some(Outcome::Deferred) => {
                 (self.suspects, self.part) =
-                    (events, events.div_ceil(if has_timed_out { PARTS_AFTER_TIMEOUT } else { 2 }))
+                    (events, events.div_ceil(if has_timed_out { PARTS_AFTER_TIMEOUT } else { 2 }));
             }
             Some(Outcome::Rejected(_)) => self.suspects = 0,
             Some(Outcome::Unavailable(_)) => {}

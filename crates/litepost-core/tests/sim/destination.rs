@@ -79,8 +79,9 @@ impl Destination {
     ) -> Vec<Outcome> {
         let sent: Vec<_> = events.iter().filter(|event| !self.leaves_out(event.seq)).cloned().collect();
         let mut outcomes = self.receive(order, &sent, token, ordering, chance).into_iter();
-        let outcome =
-            |event: &EventRef| if self.leaves_out(event.seq) { Outcome::Delivered } else { outcomes.next().unwrap() };
+        let outcome = |event: &EventRef| {
+            if self.leaves_out(event.seq) { Outcome::Delivered } else { outcomes.next().unwrap_or(Outcome::Deferred) }
+        };
         events.iter().map(outcome).collect()
     }
 

@@ -140,7 +140,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         alone: tokio::sync::Mutex::default(),
     };
     Ok(ExtraSettings::attach(Arc::new(Factory(Arc::new(pool))), |extra| {
-        (extra.code, extra.calls_with_batches) = (code.into(), batch)
+        (extra.code, extra.calls_with_batches) = (code.into(), batch);
     }))
 }
 
