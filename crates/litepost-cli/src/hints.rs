@@ -48,6 +48,7 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
                 path.display().to_string()
             }
             // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
+            #[cfg(feature = "postgres")]
             (Ok(Some(_)), ..) => "postgres://...".to_owned(),
             _ => continue,
         };

@@ -165,6 +165,7 @@ pub(crate) struct OutboxRow {
 }
 
 /// Looks at every outbox file of `place`.
+#[cfg(feature = "top")]
 pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
     let (rows, failures) = look_at_readable(place);
     failures.into_iter().next().map_or(Ok(rows), |(_, failure)| Err(failure))
