@@ -19,8 +19,8 @@ from typing import Any
 
 from jobs import ENVIRONMENT, outbox
 
-EVENTS = 50_000
-ROUNDS = 7
+EVENTS = 20_000
+ROUNDS = 5
 PAYLOAD = json.dumps({"total": 25_000, "note": "x" * 228})
 # Every event passes, and its body stays about as large as its payload.
 EXPRESSIONS = """
