@@ -98,7 +98,9 @@ impl Source {
             sleep::stop_when_idle(outbox.clone(), store.clone(), opened.outbox.coverage.clone(), self.stop.clone());
         let resting = (!self.until_idle).then(|| tokio::spawn(resting));
         merge(reports, self.dispatch(&opened.outbox).await);
-        let (is_replaced, wake_at) = (outcome(watching).await.is_some(), outcome(resting).await);
+        // The lanes of a replaced outbox can end before its watcher does.
+        let is_replaced = outcome(watching).await.is_some() || opened.replaced.is_cancelled();
+        let wake_at = outcome(resting).await;
 
         // A relay that only drains ends before its sequencer would delete what was pruned.
         let reclaims = self.until_idle.then(|| store.clone());
