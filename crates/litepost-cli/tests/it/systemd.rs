@@ -20,6 +20,10 @@ impl Drop for Service {
 
 impl Service {
     fn start(place: &Place, failpoints: &str) -> Self {
+        Self::with_variable(place, "LITEPOST_FAILPOINT", failpoints)
+    }
+
+    fn with_variable(place: &Place, name: &str, value: &str) -> Self {
         let path = place.path("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -27,7 +31,7 @@ impl Service {
         let mut run = Command::new("sh");
         run.args(["-c", "WATCHDOG_PID=$$ exec \"$LITEPOST\" run"]).current_dir(place.folder()).env_clear();
         run.env("PATH", "/usr/bin:/bin").env("LITEPOST", env!("CARGO_BIN_EXE_litepost"));
-        run.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").env("LITEPOST_FAILPOINT", failpoints);
+        run.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").env(name, value);
         run.stdout(Stdio::null()).stderr(std::fs::File::create(place.path("relay.log")).unwrap());
         Self { child: run.spawn().unwrap(), socket }
     }
@@ -108,4 +112,22 @@ fn only_a_configured_service_manager_is_notified() {
     assert!(!warns(None));
     assert!(warns(Some("missing")));
     assert_eq!(column(&place.path("shop.db"), "SELECT delivered FROM litepost_cursor"), [2]);
+}
+
+#[test]
+fn files_that_wait_for_their_turn_do_not_prevent_readiness() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let connection = format!("{{ url = 'http://{}', allow_private_addresses = true }}", silent.local_addr().unwrap());
+    let place = shop("type = 'stdout'");
+    place.good(&["enqueue", "--topic", "t", "--payload", "x"]);
+    let template = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+    let app = |n: i32| {
+        template.execute("VACUUM INTO ?", [place.path(&format!("{n}.db")).to_str()]).unwrap();
+        format!(
+            "[app.a{n}]\ndatabase = '{n}.db'\nsink.s = {{ type = 'http', timeout = '1h', connection = {connection} }}\n"
+        )
+    };
+    place.write("litepost.toml", (0..17).map(app).collect::<Vec<_>>().concat());
+    let service = Service::with_variable(&place, "LITEPOST_SHORT_TIMERS", "1");
+    litepost_testkit::until("the relay is ready", || service.told().trim() == "READY=1");
 }

@@ -3,17 +3,35 @@
 //! Used by `run`. Invariant: without `NOTIFY_SOCKET` nothing is sent; WATCHDOG is a sign of progress, so it stops when a
 //! lane is stuck, and then the service manager ends the process and starts it anew.
 
+use std::sync::Once;
+use std::time::Duration;
+
 use litepost_relay::relay::Pulse;
+use litepost_store::failpoint::timer_ms;
 
 use crate::platform;
 
+/// A third of systemd's default limit for a start.
+const READY_WITHIN_MS: u32 = 30_000;
+
+/// READY is sent once, and never after STOPPING.
+static STARTED: Once = Once::new();
+
 /// Says that delivery is under way.
 pub(crate) fn ready() {
-    say("READY=1\nSTATUS=delivering");
+    STARTED.call_once(|| say("READY=1\nSTATUS=delivering"));
+}
+
+/// Reports readiness although files still wait for their first turn, which can take minutes. The service manager would restart the
+/// relay before it reached them.
+pub(crate) async fn ready_in_time() {
+    tokio::time::sleep(Duration::from_millis(timer_ms(READY_WITHIN_MS).into())).await;
+    STARTED.call_once(|| say("READY=1"));
 }
 
 /// Says that what is in flight is being settled.
 pub(crate) fn stopping() {
+    STARTED.call_once(|| ());
     say("STOPPING=1\nSTATUS=finishing in-flight deliveries");
 }
 
