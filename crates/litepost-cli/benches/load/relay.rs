@@ -58,6 +58,8 @@ impl Relay {
         self.stdout.as_mut().unwrap().read_until(b'\n', &mut line).unwrap();
         let first_event = self.began.elapsed();
         assert!(line.starts_with(b"{"), "{}", String::from_utf8_lossy(&line));
+        // A full pipe would keep the other files from getting their turns.
+        self.swallow();
         let (ready, said) = self.said.take().unwrap().join().unwrap();
         assert!(said.starts_with("READY=1"), "{said}");
         Start { ready, first_event }
