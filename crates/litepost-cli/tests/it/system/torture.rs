@@ -20,7 +20,7 @@ fn nothing_is_lost_while_everything_is_killed_frozen_and_starved() {
     let place = Place::new();
     let minutes = (seconds / 60.0).to_string();
     let (answer, told) = torture(&place, &["--minutes", &minutes, "--seed", "20261130", "--own-postgres"]);
-    assert_eq!(answer.code, 0, "{told:#}");
+    assert_eq!(answer.code, 0, "{}\n{told}", told["violations"]);
     let count = |name: &str| told[name].as_u64().unwrap();
     println!("{} committed, {} faults, {} restarts", count("committed"), count("faults"), count("restarts"));
     assert!(count("committed") > 50 && count("faults") > 5 && count("restarts") > 3, "{told:#}");
