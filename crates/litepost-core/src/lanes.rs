@@ -231,7 +231,9 @@ pub(crate) fn position_hash(seq: Seq) -> u64 {
 }
 
 /// FNV-1a, 64 bit (Fowler, Noll, Vo; draft-eastlake-fnv).
-fn fnv1a(bytes: &[u8]) -> u64 {
+#[doc(hidden)]
+#[must_use]
+pub fn fnv1a(bytes: &[u8]) -> u64 {
     const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
     const PRIME: u64 = 0x0000_0100_0000_01b3;
     bytes.iter().fold(OFFSET, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME))

@@ -28,7 +28,7 @@ pub use filter::{
 };
 pub use headers::{header_text, headers};
 pub use inline::InlineStr;
-pub use lanes::{Lane, Line, LineKind, Ordering, Split, line_hash};
+pub use lanes::{Lane, Line, LineKind, Ordering, Split, fnv1a, line_hash};
 pub use outcome::{DeadReason, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 #[doc(hidden)]
 pub use outcome::{TRACEBACK_MARK, split_traceback};

@@ -159,6 +159,8 @@ pub(crate) struct Standing {
     horizon: Millis,
     /// Whether there are any.
     has_distant: bool,
+    /// Whether a watermark may have passed events that a `where` left out.
+    has_left_out: bool,
 }
 
 impl Standing {
@@ -334,10 +336,13 @@ impl LaneTask {
     /// The lane's durable state, synced.
     pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
         let destination = Arc::clone(&self.destination);
+        let may_leave_out = self.config.watermark && !self.config.statements_only && self.factory.remembers();
         let names = self.writer.call(move |store| {
-            Ok((store.state_name(&destination)?, store.restarts(&destination)?, store.lineage(&destination)?))
+            let state_name = store.state_name(&destination)?;
+            let has_left_out = may_leave_out && store.left_out_among(&state_name, &[])?.is_some();
+            Ok((state_name, has_left_out, store.restarts(&destination)?, store.lineage(&destination)?))
         });
-        let (state_name, restarts, lineage) = names.await?;
+        let (state_name, has_left_out, restarts, lineage) = names.await?;
         let horizon = Pipeline::horizon_at(clock::wall());
         let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
         let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
@@ -365,6 +370,7 @@ impl LaneTask {
             head,
             horizon,
             has_distant: first_blocked.is_some(),
+            has_left_out,
         };
         Ok((loaded, identity, standing))
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
+use litepost_store::left_out::Verdict;
 pub use litepost_store::out_of_order::{Applied, Record, Stamp};
 use litepost_store::{LaneWrite, StoreError};
 
@@ -20,7 +21,7 @@ struct Pending {
     /// Committed transactions.
     applied: Vec<Applied>,
     /// See [`litepost_store::left_out`].
-    left_out: Vec<Seq>,
+    left_out: Vec<Verdict>,
 }
 
 impl Unrecorded {
@@ -35,8 +36,13 @@ impl Unrecorded {
         self.lock().applied.push(applied);
     }
 
-    pub(crate) fn add_left_out(&self, events: Vec<Seq>) {
-        self.lock().left_out.extend(events);
+    pub(crate) fn add_left_out(&self, events: impl IntoIterator<Item = Seq>) {
+        self.lock().left_out.extend(events.into_iter().map(|seq| Verdict { seq, is_left_out: true }));
+    }
+
+    /// Withdraws an earlier verdict that left these events out.
+    pub(crate) fn add_selected(&self, events: impl IntoIterator<Item = Seq>) {
+        self.lock().left_out.extend(events.into_iter().map(|seq| Verdict { seq, is_left_out: false }));
     }
 
     /// Writes them to the outbox. Only the writer's thread calls this.

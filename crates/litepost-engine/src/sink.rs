@@ -70,6 +70,17 @@ pub trait Sink: Send {
         None
     }
 
+    /// The positions of the `events` that a delivery would acknowledge without writing them.
+    #[doc(hidden)]
+    fn skips<'a>(&'a mut self, events: &'a [EventRef], order: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
+        let applied = self.applied().unwrap_or_default();
+        let skipped = events.iter().filter(|event| match order {
+            DeliveryOrder::InOrder => applied.covers(event),
+            DeliveryOrder::OutOfOrder => applied.alone(event.seq),
+        });
+        Box::pin(std::future::ready(skipped.map(|event| event.seq).collect()))
+    }
+
     /// Whether the connection has ended without an outage. Asked before each delivery; the relay then connects again.
     fn is_closed(&mut self) -> bool {
         false

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder};
+use litepost_core::pipeline::{Delivery, DeliveryId};
 use litepost_core::{Applied, EventRef, Millis, Outcome, Pipeline, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::Lease;
@@ -100,7 +100,7 @@ pub(crate) fn saved(
 }
 
 /// Connects, unless connected.
-async fn connect(
+pub(crate) async fn connect(
     connection: Connection,
     factory: &dyn SinkFactory,
     context: &SinkContext,
@@ -239,15 +239,11 @@ async fn attempt(
 /// retried out of order.
 async fn after_panic(batch: &Batch, factory: &dyn SinkFactory, context: &SinkContext, deadline: Duration) -> Outcome {
     if factory.needs_watermark() {
-        let applied = match connect(None, factory, context, deadline).await {
-            Ok(sink) => sink.applied().unwrap_or_default(),
+        let mut sink = match connect(None, factory, context, deadline).await {
+            Ok(sink) => sink,
             Err(trouble) => return Outcome::Unavailable(Unavailable { unsent: false, ..trouble }),
         };
-        let is_applied = batch.events.iter().all(|event| match batch.order {
-            DeliveryOrder::InOrder => applied.covers(event),
-            DeliveryOrder::OutOfOrder => applied.alone(event.seq),
-        });
-        if is_applied {
+        if sink.skips(&batch.events, batch.order).await.len() == batch.events.len() {
             return Outcome::Delivered;
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The pipeline keeps the original events. Invariant: no event is sent that must follow a rejected one.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,18 +31,30 @@ pub trait Transform: Debug + Send + Sync {
 /// A transform, with the settings of its lane.
 #[derive(Clone)]
 pub(crate) struct Screen {
-    transform: Arc<dyn Transform>,
+    /// `None` if the expressions were removed, and only [`Repeats`] remain to be applied.
+    transform: Option<Arc<dyn Transform>>,
     ordering: Ordering,
     /// A watermark must not pass an event before its rejection is saved, whatever its key.
-    has_watermark: bool,
+    pub(crate) has_watermark: bool,
     batch_bytes: usize,
+    /// Up to here, an earlier holder of the lane may have sent events under other expressions.
+    inherited_head: Seq,
 }
 
-/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out.
+/// The events of a delivery that the destination would skip. Changed expressions must neither select nor reject them anew.
+#[derive(Default)]
+pub(crate) struct Repeats {
+    pub(crate) skipped: BTreeSet<Seq>,
+    /// Those of them that it never got.
+    pub(crate) left_out: BTreeSet<Seq>,
+}
+
+/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out, unless it has arrived.
 struct Withheld {
     index: usize,
     seq: Seq,
     outcome: Outcome,
+    has_arrived: bool,
 }
 
 /// The events that were taken out of a delivery, in its order.
@@ -50,18 +62,27 @@ struct Withheld {
 pub(crate) struct Screened(Vec<Withheld>);
 
 impl Screen {
-    pub(crate) fn new(transform: Arc<dyn Transform>, config: &PipelineConfig) -> Self {
-        Self { transform, ordering: config.ordering, has_watermark: config.watermark, batch_bytes: config.batch_bytes }
+    pub(crate) fn new(transform: Option<Arc<dyn Transform>>, config: &PipelineConfig, inherited_head: Seq) -> Self {
+        let PipelineConfig { ordering, watermark: has_watermark, batch_bytes, .. } = *config;
+        Self { transform, ordering, has_watermark, batch_bytes, inherited_head }
+    }
+
+    pub(crate) fn may_have_repeats(&self, delivery: &Delivery) -> bool {
+        delivery.events.iter().any(|event| event.seq <= self.inherited_head)
+    }
+
+    pub(crate) fn affects(&self, delivery: &Delivery) -> bool {
+        self.transform.is_some() || self.may_have_repeats(delivery)
     }
 
     /// Replaces the delivery's events with those to send, which may be none.
-    pub(crate) async fn apply(self, delivery: &mut Delivery) -> Screened {
+    pub(crate) async fn apply(self, delivery: &mut Delivery, repeats: Repeats) -> Screened {
         let is_small = delivery.events.iter().map(|event| event.weight()).sum::<usize>() <= INLINE_BYTES_MAX;
-        let (sent, screened) = if is_small && !self.transform.may_block() {
-            self.split(&delivery.events)
+        let (sent, screened) = if is_small && !self.transform.as_ref().is_some_and(|transform| transform.may_block()) {
+            self.split(&delivery.events, &repeats)
         } else {
             let events = delivery.events.clone();
-            tokio::task::spawn_blocking(move || self.split(&events)).await.unwrap_or_else(|_| {
+            tokio::task::spawn_blocking(move || self.split(&events, &repeats)).await.unwrap_or_else(|_| {
                 let trouble = Unavailable::new(UnavailableKind::Server, "evaluating `where` or `body` was aborted");
                 (Vec::new(), Screened::all(&delivery.events, &Outcome::Unavailable(trouble.unsent())))
             })
@@ -70,14 +91,25 @@ impl Screen {
         screened
     }
 
-    fn split(&self, events: &[EventRef]) -> (Vec<EventRef>, Screened) {
+    fn evaluate(&self, event: &EventRef, repeats: &Repeats) -> Result<Option<EventRef>, Rejection> {
+        match &self.transform {
+            _ if repeats.left_out.contains(&event.seq) => Ok(None),
+            Some(transform) => transform.apply(event),
+            None => Ok(Some(event.clone())),
+        }
+    }
+
+    fn split(&self, events: &[EventRef], repeats: &Repeats) -> (Vec<EventRef>, Screened) {
         let (mut sent, mut withheld, mut stopped) = (Vec::with_capacity(events.len()), Vec::new(), HashSet::new());
         let (until, mut bytes) = (clock::instant() + SCREEN_WITHIN, 0);
         for (index, event) in events.iter().enumerate() {
             let group = || if self.has_watermark { 0 } else { line_hash(event, self.ordering) };
             let waits =
                 index > 0 && (bytes >= self.batch_bytes || clock::instant() >= until || stopped.contains(&group()));
-            let mut outcome = match (!waits).then(|| self.transform.apply(event)) {
+            let result = (!waits).then(|| self.evaluate(event, repeats));
+            // As a dead letter, it would be replayed.
+            let has_arrived = matches!(result, Some(Err(_))) && repeats.skipped.contains(&event.seq);
+            let mut outcome = match result {
                 None => Outcome::Deferred,
                 Some(Ok(None)) => Outcome::Delivered,
                 Some(Ok(Some(event))) => {
@@ -85,13 +117,14 @@ impl Screen {
                     sent.push(event);
                     continue;
                 }
+                Some(Err(_)) if has_arrived => Outcome::Delivered,
                 Some(Err(rejection)) => {
                     stopped.insert(group());
                     Outcome::Rejected(rejection)
                 }
             };
             outcome.shorten();
-            withheld.push(Withheld { index, seq: event.seq, outcome });
+            withheld.push(Withheld { index, seq: event.seq, outcome, has_arrived });
         }
         (sent, Screened(withheld))
     }
@@ -99,9 +132,17 @@ impl Screen {
 
 impl Screened {
     fn all(events: &[EventRef], outcome: &Outcome) -> Self {
-        let withhold =
-            |(index, event): (usize, &EventRef)| Withheld { index, seq: event.seq, outcome: outcome.clone() };
+        let withhold = |(index, event): (usize, &EventRef)| Withheld {
+            index,
+            seq: event.seq,
+            outcome: outcome.clone(),
+            has_arrived: false,
+        };
         Self(events.iter().enumerate().map(withhold).collect())
+    }
+
+    pub(crate) fn left_out(&self) -> impl Iterator<Item = Seq> {
+        self.0.iter().filter(|event| event.outcome == Outcome::Delivered && !event.has_arrived).map(|event| event.seq)
     }
 
     /// Of items that belong to the whole delivery, keeps those of the events that were sent.
@@ -116,10 +157,10 @@ impl Screened {
             return (of_sent, Vec::new());
         }
         let (mut all, mut unsent, mut of_sent) = (Vec::new(), Vec::new(), of_sent.into_iter());
-        for Withheld { index, seq, outcome } in self.0 {
+        for Withheld { index, seq, outcome, has_arrived } in self.0 {
             all.extend(of_sent.by_ref().take(index - all.len()));
             all.push(outcome);
-            unsent.push(seq);
+            unsent.extend((!has_arrived).then_some(seq));
         }
         all.extend(of_sent);
         (all, unsent)

@@ -24,6 +24,7 @@ use litepost_core::{Applied, Millis, Seq, Split};
 use litepost_store::horizon::Horizon;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::Shown;
+use litepost_store::left_out::{self, Verdict};
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
 use litepost_store::out_of_order;
@@ -233,8 +234,12 @@ impl LaneWrite for Lanes {
         out_of_order::record(&self.db, lease, applied)
     }
 
-    fn record_left_out(&mut self, lease: &Lease, events: &[Seq]) -> Result<(), StoreError> {
-        litepost_store::left_out::record(&self.db, lease, events)
+    fn record_left_out(&mut self, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
+        left_out::record(&self.db, lease, verdicts)
+    }
+
+    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+        left_out::among(&self.db, state_name, events)
     }
 
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {

@@ -184,7 +184,10 @@ pub trait LaneWrite: Send {
     fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError>;
 
     /// See [`crate::left_out::record`].
-    fn record_left_out(&mut self, lease: &Lease, events: &[Seq]) -> Result<(), StoreError>;
+    fn record_left_out(&mut self, lease: &Lease, verdicts: &[crate::left_out::Verdict]) -> Result<(), StoreError>;
+
+    /// See [`crate::left_out::among`].
+    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError>;
 
     /// See [`Horizon::read`].
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError>;

@@ -1,9 +1,9 @@
 //! Records the events that a destination's `where` has left out, so that none of them is reported as delivered.
 //!
 //! The record is a bitmap in `litepost_meta`, under the destination's state name. It is split into pages, which are deleted once the log
-//! is pruned past them. Invariant: an event is recorded before it is settled. Neither routing nor delivery reads the record.
+//! is pruned past them. Invariant: an event is recorded before it is settled, and before a destination's watermark passes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_core::Seq;
 
@@ -16,6 +16,15 @@ use crate::routing::RouteState;
 const PAGE_POSITIONS: i64 = 2_048;
 
 const DAMAGED: StoreError = StoreError::BadSetting { setting: "the record of left-out events", rule: "hexadecimal" };
+
+/// What `where` has decided about an event.
+#[derive(Clone, Copy, Debug)]
+pub struct Verdict {
+    /// The event.
+    pub seq: Seq,
+    /// False if it is sent.
+    pub is_left_out: bool,
+}
 
 struct Bitmap<'a> {
     store: &'a dyn RouteState,
@@ -46,6 +55,26 @@ impl Bitmap<'_> {
         self.store.save_setting(&self.setting(page), &text)
     }
 
+    /// The pages that `verdicts` change, with their new digits.
+    fn changes(&self, verdicts: &[Verdict]) -> Result<BTreeMap<i64, Vec<u32>>, StoreError> {
+        let stored = self.pages(verdicts.iter().map(|verdict| verdict.seq))?;
+        let mut pages = stored.clone();
+        for &Verdict { seq, is_left_out } in verdicts {
+            let (digits, (digit, bit)) = (pages.entry(page_of(seq)).or_default(), place_of(seq));
+            if is_set(digits, seq) != is_left_out {
+                digits.resize(digits.len().max(digit + 1), 0);
+                digits[digit] ^= bit;
+            }
+        }
+        pages.retain(|page, digits| stored[page] != *digits);
+        Ok(pages)
+    }
+
+    fn pages(&self, events: impl Iterator<Item = Seq>) -> Result<BTreeMap<i64, Vec<u32>>, StoreError> {
+        let pages: BTreeSet<i64> = events.map(page_of).collect();
+        pages.into_iter().map(|page| Ok((page, self.read(page)?))).collect()
+    }
+
     fn delete(&self, pages: std::ops::Range<i64>) -> Result<(), StoreError> {
         let (from, to) = (self.setting(pages.start), self.setting(pages.end));
         while self.store.has_settings(&from, &to)? {
@@ -65,39 +94,45 @@ fn place_of(seq: Seq) -> (usize, u32) {
     (offset / 4, 1 << (offset % 4))
 }
 
-/// Adds events to the record, unless the lease is lost.
-pub fn record(store: &dyn RouteState, lease: &Lease, events: &[Seq]) -> Result<(), StoreError> {
+fn is_set(digits: &[u32], seq: Seq) -> bool {
+    let (digit, bit) = place_of(seq);
+    digits.get(digit).is_some_and(|digit| digit & bit != 0)
+}
+
+/// Stores each event's last verdict, unless the lease is lost.
+pub fn record(store: &dyn RouteState, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
+    let bitmap = Bitmap { store, state_name: &state_name(store, &lease.destination)? };
+    if bitmap.changes(verdicts)?.is_empty() {
+        return Ok(());
+    }
     let tx = store.begin_write("recording events that were left out")?;
     let held = (&*lease.destination, lease.lane, lease.token);
     if !store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
         return Ok(());
     }
-    let bitmap = Bitmap { store, state_name: &state_name(store, &lease.destination)? };
     let first_page = store.oldest_position()?.map_or(0, page_of);
     if bitmap.first_page()? < Some(first_page) {
         bitmap.delete(0..first_page)?;
         store.save_setting(&bitmap.first_page_setting(), &first_page.to_string())?;
     }
-    let mut pages = BTreeMap::<i64, Vec<_>>::new();
-    for &seq in events {
-        pages.entry(page_of(seq)).or_default().push(place_of(seq));
-    }
-    for (page, places) in pages {
-        let mut digits = bitmap.read(page)?;
-        for (digit, bit) in places {
-            digits.resize(digits.len().max(digit + 1), 0);
-            digits[digit] |= bit;
-        }
-        bitmap.write(page, &digits)?;
-    }
+    // Read again under the lock, because the lanes share the pages.
+    bitmap.changes(verdicts)?.into_iter().try_for_each(|(page, digits)| bitmap.write(page, &digits))?;
     tx.commit()
+}
+
+/// Those of `events` that are recorded; `None` if the destination has never left one out.
+pub fn among(store: &dyn RouteState, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+    let bitmap = Bitmap { store, state_name };
+    let pages = bitmap.pages(events.iter().copied())?;
+    let recorded = events.iter().copied().filter(|seq| is_set(&pages[&page_of(*seq)], *seq));
+    Ok(bitmap.first_page()?.map(|_| recorded.collect()))
 }
 
 /// Whether the settled event at `seq` was left out; `None` if that is no longer known.
 pub(crate) fn contains(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option<bool>, StoreError> {
-    let (bitmap, (digit, bit)) = (Bitmap { store, state_name }, place_of(seq));
+    let bitmap = Bitmap { store, state_name };
     let Some(first_page) = bitmap.first_page()? else { return Ok(Some(false)) };
-    let is_set = bitmap.read(page_of(seq))?.get(digit).is_some_and(|digit| digit & bit != 0);
+    let is_set = is_set(&bitmap.read(page_of(seq))?, seq);
     Ok((is_set || page_of(seq) >= first_page).then_some(is_set))
 }
 

@@ -242,3 +242,53 @@ fn the_preview_is_the_request_without_its_secrets() {
         assert!(receiver.requests()[0].contains(&format!("{name}: {value}")), "{name}");
     }
 }
+
+/// The relay dies after the sink has taken a batch, and starts again with other expressions.
+#[cfg(feature = "failpoints")]
+mod edited_after_a_crash {
+    use super::*;
+
+    const BEFORE: [&str; 2] = ["", "where = 'seq % 2'\nbody = 'seq'"];
+    const AFTER: [&str; 3] = ["", "where = 'seq > 1'\nbody = 'random()'", "body = \"payload ->> 'totl'\""];
+
+    /// `received` lists the positions at the destination.
+    fn check(sink: &str, received: impl Fn(&Place) -> Vec<i64>) {
+        for (before, after) in BEFORE.into_iter().flat_map(|before| AFTER.map(|after| (before, after))) {
+            let place = shop(&[sink, before]);
+            insert_series(&place, 4, "n");
+            let mut relay = place.command(&["run", "--until-idle"]);
+            assert_eq!(relay.env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap().status.code(), None);
+            configure(&place, &[sink, after]);
+            place.litepost(&["run", "--until-idle"]);
+
+            let received = received(&place);
+            let dead = numbers(&place, "SELECT seq FROM litepost_dead");
+            assert_eq!(numbers(&place, "SELECT acked FROM litepost_cursor"), [4]);
+            for seq in 1..=4 {
+                let copies = received.iter().chain(&dead).filter(|found| **found == seq).count();
+                let is_left_out = || place.good(&["where", &seq.to_string()]).contains("left out");
+                assert!(copies == 1 || (copies == 0 && is_left_out()), "{before}, then {after}: {received:?} {dead:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_file_gets_no_event_twice() {
+        check(FILE, |place| {
+            let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
+            lines(&text).iter().map(|line| line["seq"].as_i64().unwrap()).collect()
+        });
+    }
+
+    mod system {
+        #[test]
+        fn redis_has_every_event_that_is_called_delivered() {
+            let server = litepost_testkit::servers::Redis::start();
+            super::check(&format!("type = 'redis'\nconnection.url = '{}'", server.url()), |_| {
+                let entries = server.cli(&["XRANGE", "orders", "-", "+"]);
+                server.cli(&["FLUSHALL"]);
+                entries.lines().filter_map(|line| line.strip_suffix("-0")?.parse().ok()).collect()
+            });
+        }
+    }
+}

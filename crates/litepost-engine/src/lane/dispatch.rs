@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use litepost_core::Pipeline;
 use litepost_core::pipeline::Delivery;
+use litepost_core::{Outcome, Pipeline, Unavailable, UnavailableKind};
 
-use super::LaneTask;
+use super::{LaneTask, Standing};
 use crate::rate::RateLimit;
 use crate::reader::ReaderHandle;
 use crate::sink::{PerEvent, SinkContext, SinkFactory};
 use crate::slot::{self, Answer, Call, Connection};
-use crate::transform::{Screen, Screened};
+use crate::transform::{Repeats, Screen, Screened};
 use crate::writer::WriterHandle;
 
 /// Marks a destination whose deliveries are single calls, which can be withdrawn until they begin.
@@ -43,6 +43,12 @@ pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Opt
     (connections, calls)
 }
 
+/// The lane's screen, if its sink has or once had expressions.
+pub(super) fn screen(task: &LaneTask, standing: &Standing) -> Option<Screen> {
+    let transform = task.factory.extra_settings().transform;
+    (transform.is_some() || standing.has_left_out).then(|| Screen::new(transform, &task.config, standing.head))
+}
+
 /// Everything that a delivery needs, so that it borrows nothing from its lane.
 pub(super) struct Dispatch {
     pub(super) connection: Connection,
@@ -59,8 +65,19 @@ pub(super) struct Dispatch {
 impl Dispatch {
     /// The answer has the outcomes of the events that were sent. Rare steps are boxed, which keeps the future of each event small.
     pub(super) async fn run(mut self, mut delivery: Delivery) -> (Answer, Screened) {
-        let screened = match self.screen {
-            Some(screen) => screen.apply(&mut delivery).await,
+        let screened = match self.screen.take().filter(|screen| screen.affects(&delivery)) {
+            Some(screen) if screen.has_watermark => {
+                let (slot, id, count) = (delivery.slot, delivery.id, delivery.events.len());
+                match self.screen_for_watermark(screen, &mut delivery).boxed().await {
+                    Ok(screened) => screened,
+                    Err(mut trouble) => {
+                        trouble.shorten();
+                        let outcomes = vec![Outcome::Unavailable(trouble.unsent()); count];
+                        return (Answer { slot, connection: None, id, outcomes, reached: None }, Screened::default());
+                    }
+                }
+            }
+            Some(screen) => screen.apply(&mut delivery, Repeats::default()).await,
             None => Screened::default(),
         };
         let (count, connection, call) = (delivery.events.len(), self.connection, self.call.as_ref());
@@ -80,4 +97,39 @@ impl Dispatch {
         }
         (slot::deliver(connection, &*self.factory, &self.context, delivery, self.deadline, call).await, screened)
     }
+
+    /// A watermark cannot tell the events that were left out from those that arrived, so they are recorded before it passes them.
+    async fn screen_for_watermark(&mut self, screen: Screen, delivery: &mut Delivery) -> Result<Screened, Unavailable> {
+        let repeats =
+            if screen.may_have_repeats(delivery) { self.repeats(delivery).await? } else { Repeats::default() };
+        let screened = screen.apply(delivery, repeats).await;
+        let log = &self.context.log;
+        log.unrecorded.add_selected(delivery.events.iter().map(|event| event.seq));
+        if let (Some(writer), Some(lease), true) = (&log.writer, log.lease.clone(), self.factory.remembers()) {
+            let unrecorded = log.unrecorded.clone();
+            unrecorded.add_left_out(screened.left_out());
+            if !delivery.events.is_empty() {
+                writer.call(move |store| unrecorded.record(store, &lease)).await.map_err(|error| no_record(&error))?;
+            }
+        }
+        Ok(screened)
+    }
+
+    async fn repeats(&mut self, delivery: &Delivery) -> Result<Repeats, Unavailable> {
+        if let Some((writer, reader)) = self.outbox.take().as_deref() {
+            slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).await;
+        }
+        let sink = slot::connect(self.connection.take(), &*self.factory, &self.context, self.deadline).await?;
+        let events = self.connection.insert(sink).skips(&delivery.events, delivery.order).await;
+        let Some(writer) = self.context.log.writer.as_ref().filter(|_| !events.is_empty()) else {
+            return Ok(Repeats::default());
+        };
+        let (state_name, skipped) = (Arc::clone(self.context.state_name()), events.iter().copied().collect());
+        let left_out = writer.call(move |store| store.left_out_among(&state_name, &events)).await;
+        Ok(Repeats { skipped, left_out: left_out.map_err(|error| no_record(&error))?.into_iter().flatten().collect() })
+    }
+}
+
+fn no_record(error: &str) -> Unavailable {
+    Unavailable::new(UnavailableKind::Busy, format!("the outbox's record of left-out events is unavailable: {error}"))
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 use litepost_store::horizon::Horizon;
+use litepost_store::left_out::{self, Verdict};
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
 use litepost_store::out_of_order;
@@ -188,8 +189,12 @@ impl LaneWrite for LaneStore {
         out_of_order::record(&Routes(&self.connection), lease, applied)
     }
 
-    fn record_left_out(&mut self, lease: &Lease, events: &[Seq]) -> Result<(), StoreError> {
-        litepost_store::left_out::record(&Routes(&self.connection), lease, events)
+    fn record_left_out(&mut self, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
+        left_out::record(&Routes(&self.connection), lease, verdicts)
+    }
+
+    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+        left_out::among(&Routes(&self.connection), state_name, events)
     }
 
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {

@@ -120,7 +120,7 @@ impl Journal {
     }
 
     pub(super) fn has(&self, event: Identity) -> bool {
-        self.keys.contains(&event.key_in_run())
+        [event, Identity { event: 0, ..event }].iter().any(|known| self.keys.contains(&known.key_in_run()))
     }
 
     /// Records lines that the file already has, and where it ends.
@@ -209,8 +209,8 @@ fn marker(kind: u64, Place { offset, file, anchor, modified }: Place) -> Vec<u8>
 
 fn records(events: &[Identity]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for &Identity { line, writer: Writer { outbox, run, lane }, seq, group } in events {
-        let words = [outbox, run, lane, seq.0.cast_unsigned(), group, 0];
+    for &Identity { line, writer: Writer { outbox, run, lane }, seq, event, group } in events {
+        let words = [outbox, run, lane, seq.0.cast_unsigned(), group, event];
         bytes.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
         bytes.extend_from_slice(&line.to_le_bytes());
     }
@@ -237,9 +237,10 @@ fn read(file: &mut File) -> io::Result<(Vec<Identity>, Place, Option<Intent>)> {
                 intent =
                     (kind == INTENT).then(|| Intent { place: end, start: number * RECORD_BYTES, lines: Vec::new() });
             }
-            [outbox, run, lane, seq, group, _, low, high] => {
+            [outbox, run, lane, seq, group, event, low, high] => {
                 let line = (u128::from(high) << 64) | u128::from(low);
-                let event = Identity { line, writer: Writer { outbox, run, lane }, seq: Seq(seq.cast_signed()), group };
+                let event =
+                    Identity { line, writer: Writer { outbox, run, lane }, seq: Seq(seq.cast_signed()), event, group };
                 intent.as_mut().map_or(&mut lines, |intent| &mut intent.lines).push(event);
             }
         }

@@ -17,12 +17,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
+use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{
-    EventRef, Ordering, Outcome, Rejection, Stop, StopReason, Unavailable, UnavailableKind, line_hash,
+    EventRef, Ordering, Outcome, Rejection, Seq, Stop, StopReason, Unavailable, UnavailableKind, line_hash,
 };
 use serde::Deserialize;
 
-use self::recent::{Identity, Writer};
+use self::recent::{Identity, Writer, fingerprint};
 use self::writer::EventFile;
 use crate::inspect::Finding;
 use crate::shared::encode::{self, Format};
@@ -208,8 +209,7 @@ impl Sink for FileSink {
                 let (text, ends) = encode_lines(&events, format, &origin);
                 let starts = std::iter::once(&0).chain(&ends);
                 let lines = starts.zip(&ends).map(|(&start, &end)| &text[start..end]).zip(&events);
-                let lines = lines
-                    .map(|(line, event)| (Identity::new(line, writer, event.seq, line_hash(event, ordering)), line));
+                let lines = lines.map(|(line, event)| (identify(event, line, writer, ordering), line));
                 append(open, &path, sync, &lines.collect::<Vec<_>>())?;
                 Ok(open.as_ref().is_some_and(|file| file.asks(writer)))
             });
@@ -223,6 +223,19 @@ impl Sink for FileSink {
             vec![outcome; batch.events.len()]
         })
     }
+
+    fn skips<'a>(&'a mut self, events: &'a [EventRef], _: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
+        let events: Vec<_> = events.iter().map(|event| identify(event, &[], self.writer, self.ordering)).collect();
+        let recorded = blocking(&self.open, move |open| {
+            let is_recorded = |event: &Identity| open.as_ref().is_some_and(|file| file.has_recorded(*event));
+            Ok(events.into_iter().filter(is_recorded).map(|event| event.seq).collect())
+        });
+        Box::pin(async { recorded.await.unwrap_or_default() })
+    }
+}
+
+fn identify(event: &EventRef, line: &[u8], writer: Writer, ordering: Ordering) -> Identity {
+    Identity { event: fingerprint(event), ..Identity::new(line, writer, event.seq, line_hash(event, ordering)) }
 }
 
 /// The lines of the events, and where each ends.

@@ -7,7 +7,7 @@ use std::collections::{HashSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
 
-use litepost_core::Seq;
+use litepost_core::{Event, Seq, fnv1a};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
@@ -46,14 +46,21 @@ impl Writer {
 pub(super) struct Identity {
     pub(super) line: u128,
     pub(super) writer: Writer,
-    /// The event's position and [`litepost_core::line_hash`], which only decide when it is forgotten.
     pub(super) seq: Seq,
+    /// See [`fingerprint`]. It is 0 in the journals of version 0.1.2.
+    pub(super) event: u64,
+    /// The event's [`litepost_core::line_hash`], which only decides when it is forgotten.
     pub(super) group: u64,
+}
+
+/// Distinguishes the events that have had one position. Unlike their lines, it does not depend on the sink's `body` or format.
+pub(super) fn fingerprint(event: &Event) -> u64 {
+    (fnv1a(event.id.as_bytes()) ^ event.created_at.0.cast_unsigned()).max(1)
 }
 
 impl Identity {
     pub(super) fn new(line: &[u8], writer: Writer, seq: Seq, group: u64) -> Self {
-        Self { line: line_digest(line), writer, seq, group }
+        Self { line: line_digest(line), writer, seq, event: 0, group }
     }
 
     fn key(self) -> u128 {
@@ -61,7 +68,10 @@ impl Identity {
     }
 
     pub(super) fn key_in_run(self) -> u128 {
-        self.line ^ u128::from(self.writer.run)
+        match self.event {
+            0 => self.line ^ u128::from(self.writer.run),
+            event => (u128::from(event ^ self.writer.run) << 64) | u128::from(self.seq.0.cast_unsigned()),
+        }
     }
 }
 

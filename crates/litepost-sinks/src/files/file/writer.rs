@@ -107,6 +107,10 @@ impl EventFile {
         }
     }
 
+    pub(super) fn has_recorded(&self, event: Identity) -> bool {
+        self.journal.as_ref().is_some_and(|journal| journal.has(event))
+    }
+
     /// Whether `path` still names the open file (and not a renamed or deleted one).
     fn still_at(&self, path: &Path) -> bool {
         matches!((file_id(path), open_file_id(&self.file)), (Ok(there), Ok(here)) if there == here)
@@ -117,7 +121,7 @@ impl EventFile {
     pub(super) fn append(&mut self, lines: &[(Identity, &[u8])]) -> Result<bool, Unavailable> {
         let (mut found, mut fresh, mut text) = (Vec::new(), Vec::new(), Vec::new());
         for &(event, line) in lines {
-            if self.journal.as_ref().is_some_and(|journal| journal.has(event)) {
+            if self.has_recorded(event) {
                 continue;
             }
             if self.recent.claims(event) {
