@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::TortureError;
 use crate::producer::{is_poison, key};
+use crate::timeouts::Timeouts;
 
 /// An event: its producer and its number.
 pub(crate) type Name = (u64, u64);
@@ -239,9 +240,14 @@ pub(crate) struct Receipt {
 /// What may make a relay send again what was confirmed: from when until when, milliseconds.
 pub(crate) type Disturbed = (u64, u64);
 
-/// Checks what is delivered at least once: each event under one id of its own, and again only where a lost answer or a
+/// Checks what is delivered at least once: each event under one id of its own, and again only where a lost answer, a timeout or a
 /// disturbance of the relays explains it. The other promises are [`destination`]'s, for what came [`first`].
-pub(crate) fn again(name: &str, receipts: &[Receipt], disturbed: &[Disturbed]) -> Vec<Violation> {
+pub(crate) fn again(
+    name: &str,
+    receipts: &[Receipt],
+    disturbed: &[Disturbed],
+    mut timeouts: Timeouts,
+) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut ids: BTreeMap<&str, Name> = BTreeMap::new();
     let mut last: BTreeMap<Name, &Receipt> = BTreeMap::new();
@@ -263,7 +269,7 @@ pub(crate) fn again(name: &str, receipts: &[Receipt], disturbed: &[Disturbed]) -
         // A request that was given up may arrive behind the one that was sent after it.
         let asked_again = !before.sure || !receipt.sure;
         let happened = disturbed.iter().any(|&(from, until)| from <= receipt.at_ms && before.at_ms <= until);
-        if !asked_again && !happened {
+        if !asked_again && !happened && !timeouts.take(&receipt.id) {
             found.push(Violation::Repeated { destination, event, first_ms: before.at_ms, again_ms: receipt.at_ms });
         }
     }
@@ -334,10 +340,22 @@ mod tests {
     }
 
     #[test]
+    fn a_logged_timeout_explains_one_repeat_of_its_event() {
+        let mut timeouts = Timeouts::default();
+        timeouts.read(
+            br#"{"target":"litepost_timeouts","destination":"torture.webhook","event_id":"1"}
+                {"target":"litepost_timeouts","destination":"torture.postgres","event_id":"2"}"#,
+        );
+        let receipt = |n: u64| Receipt { at_ms: 0, event: (3, n), id: n.to_string(), sure: true, network: false };
+        let repeated = |n| Violation::Repeated { destination: "d".to_owned(), event: (3, n), first_ms: 0, again_ms: 0 };
+        assert_eq!(again("d", &[2, 2, 1, 1, 1].map(receipt), &[], timeouts), [2, 1].map(repeated));
+    }
+
+    #[test]
     fn what_comes_again_needs_a_reason_and_the_same_id() {
         let one = |at_ms, n, id: &str| Receipt { at_ms, event: (3, n), id: id.to_owned(), sure: true, network: false };
         let unsure = |receipt: Receipt| Receipt { sure: false, ..receipt };
-        let told = |receipts: &[Receipt]| kinds(&again("d", receipts, &[(100, 200), (900, 900)]));
+        let told = |receipts: &[Receipt]| kinds(&again("d", receipts, &[(100, 200), (900, 900)], Timeouts::default()));
         let none: [&str; 0] = [];
         assert_eq!(told(&[one(1, 1, "a"), one(2, 9, "b")]), none);
         assert_eq!(told(&[one(1, 1, "a"), one(2, 1, "a")]), ["repeated"], "nothing had happened");

@@ -24,6 +24,7 @@ mod session;
 mod shrink;
 mod soak;
 mod stage;
+mod timeouts;
 
 pub use check::Violation;
 pub use network::Troubles;

@@ -38,8 +38,13 @@ impl Process {
             .open(folder.join(log))
             .map_err(TortureError::io("opening a process log"))?;
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", START]).arg(program).args(arguments).current_dir(folder).env("LOG_LEVEL", "warn");
-        command.env_remove("RUST_LOG").env_remove("LITEPOST_FAILPOINT");
+        command
+            .args(["-c", START])
+            .arg(program)
+            .args(arguments)
+            .current_dir(folder)
+            .env("RUST_LOG", crate::timeouts::LOG_FILTER);
+        command.env_remove("LITEPOST_FAILPOINT");
         command.env("LITEPOST_CLOCK", folder.join("clock")).env("LITEPOST_DISK", &disk);
         if let Some(arm) = failpoint {
             command.env("LITEPOST_FAILPOINT", arm);

@@ -19,6 +19,7 @@ use crate::postgres_outbox::PostgresOutbox;
 use crate::producer::SOON_MS;
 use crate::reap::Process;
 use crate::stage::Stage;
+use crate::timeouts::{LOG_FILTER, Timeouts};
 use crate::{TortureError, clock};
 
 /// Between two looks at the processes.
@@ -345,12 +346,14 @@ impl<'a> Run<'a> {
     }
 
     /// Delivers what is left, undisturbed.
-    fn drain(&mut self) -> Result<Option<String>, TortureError> {
+    fn drain(&mut self, timeouts: &mut Timeouts) -> Result<Option<String>, TortureError> {
         let arguments = ["run", "--config", "litepost.toml", "--until-idle"];
         let mut said = String::new();
         for _ in 0..DRAINS {
             let (began, before) = (self.now(), self.lease_steps());
-            let output = self.command(&arguments).output().map_err(TortureError::io("running the final drain"))?;
+            let output = self.command(&arguments).env("RUST_LOG", LOG_FILTER).output();
+            let output = output.map_err(TortureError::io("running the final drain"))?;
+            timeouts.read(&output.stderr);
             // On a slow machine, a lease can also expire while the relays stop, or during the drain.
             if before.iter().zip(self.lease_steps()).any(|(before, after)| after - before > 1) {
                 self.disturbed.push((began, self.now()));
@@ -382,8 +385,11 @@ impl<'a> Run<'a> {
         // Refused while a relay did not give its lanes away; now nobody has any.
         self.adopt();
         self.undo.clear();
-        let stuck = self.drain()?;
-        self.roles.clear();
+        let mut timeouts = Timeouts::default();
+        let stuck = self.drain(&mut timeouts)?;
+        for role in std::mem::take(&mut self.roles) {
+            timeouts.read(&std::fs::read(self.stage.folder.join(&role.log)).unwrap_or_default());
+        }
         let mut journals = BTreeMap::new();
         for producer in 0..self.plan.producers {
             journals.insert(producer as u64, Journal::read(&self.stage.journal(producer))?);
@@ -405,7 +411,7 @@ impl<'a> Run<'a> {
             deliveries.push(("webhook", Takes::WhatIsGood, check::first(&receipts)));
         }
         violations.extend(self.stage.violations(&journals, &deliveries, &self.permitted)?);
-        violations.extend(check::again("webhook", &receipts, &self.disturbed));
+        violations.extend(check::again("webhook", &receipts, &self.disturbed, timeouts));
         violations.extend(stuck.map(|problem| Violation::Books { problem }));
         if committed == 0 {
             violations.push(Violation::Books { problem: "the producers wrote nothing".to_owned() });

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::Health;
-use litepost_core::{EventRef, Millis, Outcome, Stop};
+use litepost_core::{EventRef, Millis, Outcome, Stop, UnavailableKind};
 use litepost_store::breaker::{BreakerState, with_next_attempt};
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
@@ -87,7 +87,15 @@ impl Notices {
 
     pub(super) fn answered<'e>(&mut self, outcomes: &[Outcome], events: impl FnOnce() -> &'e [EventRef]) {
         match outcomes.iter().position(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
-            Some(at) => self.failed = events().get(at).cloned(),
+            Some(at) => {
+                self.failed = events().get(at).cloned();
+                if let (Some(event), Outcome::Unavailable(trouble)) = (&self.failed, &outcomes[at])
+                    && trouble.kind == UnavailableKind::Timeout
+                {
+                    // `litepost torture` reads this.
+                    tracing::debug!(target: "litepost_timeouts", destination = %self.destination, event_id = &*event.id, "timed out");
+                }
+            }
             None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
             None => self.reached(),
         }
