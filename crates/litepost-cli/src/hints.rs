@@ -61,9 +61,11 @@ pub(crate) fn complete(hint: &str) -> String {
     GIVEN.get().map_or_else(|| hint.to_owned(), |(flag, value, parser)| with_flag(hint, flag, value, *parser))
 }
 
-/// Returns `hint` with each of its commands restricted to one `database`.
+/// Returns `hint` with each of its commands restricted to one `database`, if that is a file.
 pub(crate) fn for_database(hint: &str, database: &str) -> String {
-    PARSER.get().map_or_else(|| hint.to_owned(), |parser| with_flag(hint, "--database", database, *parser))
+    // The name of an outbox in PostgreSQL lacks its password, and parsing it would replace the registered URL.
+    let parser = PARSER.get().filter(|_| Location::of(Path::new(database)).file().is_some());
+    parser.map_or_else(|| hint.to_owned(), |parser| with_flag(hint, "--database", database, *parser))
 }
 
 /// The error's hint, for the destination that the command line names.
