@@ -37,7 +37,7 @@ pub(crate) const EXEC: SinkType = SinkType {
     name: "exec",
     summary: "sends events to your program as JSON lines over stdin and stdout",
     acknowledged: "the program has replied `ok` for the event",
-    duplicates: "the last batch is resent if the relay or the program crashes. Deduplicate by `id`",
+    duplicates: "the last batch is resent if the program crashes, and the events since the last saved cursor if the relay does. Deduplicate by `id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build: build_exec,
