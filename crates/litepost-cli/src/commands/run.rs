@@ -171,9 +171,7 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
         if command.supervised { supervised::stopped(command.timeout).await } else { stopped(command.timeout).await }
     };
     let stop = runtime.block_on(writers::start(writers, stop))?;
-    if !command.supervised {
-        runtime.spawn(systemd::ready_in_time());
-    }
+    let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
     let done = if command.until_idle {
         runtime.block_on(relay.run_until_idle(stop))
     } else {
