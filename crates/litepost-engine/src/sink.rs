@@ -81,6 +81,12 @@ pub trait Sink: Send {
         Box::pin(std::future::ready(skipped.map(|event| event.seq).collect()))
     }
 
+    /// The positions of the `events` that the destination can no longer take in order, because it has later ones.
+    #[doc(hidden)]
+    fn has_passed<'a>(&'a mut self, events: &'a [EventRef], order: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
+        self.skips(events, order)
+    }
+
     /// Whether the connection has ended without an outage. Asked before each delivery; the relay then connects again.
     fn is_closed(&mut self) -> bool {
         false

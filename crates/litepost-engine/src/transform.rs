@@ -41,11 +41,12 @@ pub(crate) struct Screen {
     inherited_head: Seq,
 }
 
-/// The events of a delivery that the destination would skip. Changed expressions must neither select nor reject them anew.
+/// The events of a delivery that an earlier holder of the lane has dealt with, perhaps under other expressions.
 #[derive(Default)]
 pub(crate) struct Repeats {
+    /// The destination would skip these, so they are not rejected.
     pub(crate) skipped: BTreeSet<Seq>,
-    /// Those of them that it never got.
+    /// These stay left out, because the destination has passed them.
     pub(crate) left_out: BTreeSet<Seq>,
 }
 

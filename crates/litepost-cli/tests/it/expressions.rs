@@ -255,13 +255,14 @@ mod edited_after_a_crash {
     fn check(sink: &str, received: impl Fn(&Place) -> Vec<i64>) {
         for (before, after) in BEFORE.into_iter().flat_map(|before| AFTER.map(|after| (before, after))) {
             let place = shop(&[sink, before]);
-            insert_series(&place, 4, "n");
+            insert(&place, "SELECT 'one key', '', '{}' FROM json_each('[1, 2, 3, 4]')");
             let mut relay = place.command(&["run", "--until-idle"]);
             assert_eq!(relay.env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap().status.code(), None);
             configure(&place, &[sink, after]);
             place.litepost(&["run", "--until-idle"]);
 
             let received = received(&place);
+            assert!(received.is_sorted(), "{before}, then {after}: {received:?}");
             let dead = numbers(&place, "SELECT seq FROM litepost_dead");
             assert_eq!(numbers(&place, "SELECT acked FROM litepost_cursor"), [4]);
             for seq in 1..=4 {
@@ -273,7 +274,7 @@ mod edited_after_a_crash {
     }
 
     #[test]
-    fn a_file_gets_no_event_twice() {
+    fn a_file_gets_no_event_twice_or_out_of_order() {
         check(FILE, |place| {
             let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
             lines(&text).iter().map(|line| line["seq"].as_i64().unwrap()).collect()

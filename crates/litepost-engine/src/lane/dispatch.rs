@@ -1,5 +1,6 @@
 //! How a lane's deliveries reach its destination: through the sink's expressions, the rate limit, and then the connection.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,14 +99,15 @@ impl Dispatch {
         (slot::deliver(connection, &*self.factory, &self.context, delivery, self.deadline, call).await, screened)
     }
 
-    /// A watermark cannot tell the events that were left out from those that arrived, so they are recorded before it passes them.
+    /// Left-out events are recorded before the destination passes them. After a crash, another `where` could select them, and they
+    /// would be skipped as repeats or written out of order.
     async fn screen_for_watermark(&mut self, screen: Screen, delivery: &mut Delivery) -> Result<Screened, Unavailable> {
         let repeats =
             if screen.may_have_repeats(delivery) { self.repeats(delivery).await? } else { Repeats::default() };
         let screened = screen.apply(delivery, repeats).await;
         let log = &self.context.log;
         log.unrecorded.add_selected(delivery.events.iter().map(|event| event.seq));
-        if let (Some(writer), Some(lease), true) = (&log.writer, log.lease.clone(), self.factory.remembers()) {
+        if let (Some(writer), Some(lease)) = (&log.writer, log.lease.clone()) {
             let unrecorded = log.unrecorded.clone();
             unrecorded.add_left_out(screened.left_out());
             if !delivery.events.is_empty() {
@@ -120,13 +122,15 @@ impl Dispatch {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).await;
         }
         let sink = slot::connect(self.connection.take(), &*self.factory, &self.context, self.deadline).await?;
-        let events = self.connection.insert(sink).skips(&delivery.events, delivery.order).await;
-        let Some(writer) = self.context.log.writer.as_ref().filter(|_| !events.is_empty()) else {
-            return Ok(Repeats::default());
-        };
-        let (state_name, skipped) = (Arc::clone(self.context.state_name()), events.iter().copied().collect());
-        let left_out = writer.call(move |store| store.left_out_among(&state_name, &events)).await;
-        Ok(Repeats { skipped, left_out: left_out.map_err(|error| no_record(&error))?.into_iter().flatten().collect() })
+        let (sink, mut recorded) = (self.connection.insert(sink), delivery.events.clone());
+        let Some(writer) = &self.context.log.writer else { return Ok(Repeats::default()) };
+        let state_name = Arc::clone(self.context.state_name());
+        let seqs: Vec<_> = recorded.iter().map(|event| event.seq).collect();
+        let seqs = writer.call(move |store| store.left_out_among(&state_name, &seqs)).await;
+        let seqs: HashSet<_> = seqs.map_err(|error| no_record(&error))?.into_iter().flatten().collect();
+        recorded.retain(|event| seqs.contains(&event.seq));
+        let left_out = sink.has_passed(&recorded, delivery.order).await.into_iter().collect();
+        Ok(Repeats { left_out, skipped: sink.skips(&delivery.events, delivery.order).await.into_iter().collect() })
     }
 }
 

@@ -21,6 +21,14 @@ macro_rules! forward_sink {
             self.$inner.skips(events, order)
         }
 
+        fn has_passed<'a>(
+            &'a mut self,
+            events: &'a [litepost_core::EventRef],
+            order: litepost_core::pipeline::DeliveryOrder,
+        ) -> futures_util::future::BoxFuture<'a, Vec<litepost_core::Seq>> {
+            self.$inner.has_passed(events, order)
+        }
+
         fn is_closed(&mut self) -> bool {
             self.$inner.is_closed()
         }

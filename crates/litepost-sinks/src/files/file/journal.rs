@@ -4,7 +4,7 @@
 //! lack its result, and nothing is appended until the file that it went to has shown how much of it was written. A line is
 //! forgotten only after its outbox has durably settled it.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
@@ -121,6 +121,16 @@ impl Journal {
 
     pub(super) fn has(&self, event: Identity) -> bool {
         [event, Identity { event: 0, ..event }].iter().any(|known| self.keys.contains(&known.key_in_run()))
+    }
+
+    /// The positions of those `events`, all of one run, that a later line of their key follows.
+    pub(super) fn passed(&self, events: &[Identity]) -> Vec<Seq> {
+        let Some(run) = events.first().map(|event| event.writer.run) else { return Vec::new() };
+        let mut newest: HashMap<u64, Seq> = events.iter().map(|event| (event.group, Seq::ZERO)).collect();
+        for line in self.lines.iter().filter(|line| line.writer.run == run) {
+            newest.entry(line.group).and_modify(|seq| *seq = line.seq.max(*seq));
+        }
+        events.iter().filter(|event| event.seq < newest[&event.group]).map(|event| event.seq).collect()
     }
 
     /// Records lines that the file already has, and where it ends.

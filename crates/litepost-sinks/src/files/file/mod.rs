@@ -23,6 +23,7 @@ use litepost_core::{
 };
 use serde::Deserialize;
 
+use self::journal::Journal;
 use self::recent::{Identity, Writer, fingerprint};
 use self::writer::EventFile;
 use crate::inspect::Finding;
@@ -225,12 +226,28 @@ impl Sink for FileSink {
     }
 
     fn skips<'a>(&'a mut self, events: &'a [EventRef], _: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
+        self.ask_journal(events, |journal, events| {
+            events.iter().filter(|event| journal.has(**event)).map(|event| event.seq).collect()
+        })
+    }
+
+    fn has_passed<'a>(&'a mut self, events: &'a [EventRef], _: DeliveryOrder) -> BoxFuture<'a, Vec<Seq>> {
+        self.ask_journal(events, Journal::passed)
+    }
+}
+
+impl FileSink {
+    /// Without a journal, no event is selected.
+    fn ask_journal(
+        &self,
+        events: &[EventRef],
+        select: fn(&Journal, &[Identity]) -> Vec<Seq>,
+    ) -> BoxFuture<'_, Vec<Seq>> {
         let events: Vec<_> = events.iter().map(|event| identify(event, &[], self.writer, self.ordering)).collect();
-        let recorded = blocking(&self.open, move |open| {
-            let is_recorded = |event: &Identity| open.as_ref().is_some_and(|file| file.has_recorded(*event));
-            Ok(events.into_iter().filter(is_recorded).map(|event| event.seq).collect())
+        let selected = blocking(&self.open, move |open| {
+            Ok(open.as_ref().and_then(EventFile::journal).map(|journal| select(journal, &events)))
         });
-        Box::pin(async { recorded.await.unwrap_or_default() })
+        Box::pin(async { selected.await.ok().flatten().unwrap_or_default() })
     }
 }
 

@@ -107,8 +107,8 @@ impl EventFile {
         }
     }
 
-    pub(super) fn has_recorded(&self, event: Identity) -> bool {
-        self.journal.as_ref().is_some_and(|journal| journal.has(event))
+    pub(super) fn journal(&self) -> Option<&Journal> {
+        self.journal.as_ref()
     }
 
     /// Whether `path` still names the open file (and not a renamed or deleted one).
@@ -121,7 +121,7 @@ impl EventFile {
     pub(super) fn append(&mut self, lines: &[(Identity, &[u8])]) -> Result<bool, Unavailable> {
         let (mut found, mut fresh, mut text) = (Vec::new(), Vec::new(), Vec::new());
         for &(event, line) in lines {
-            if self.has_recorded(event) {
+            if self.journal.as_ref().is_some_and(|journal| journal.has(event)) {
                 continue;
             }
             if self.recent.claims(event) {
