@@ -25,7 +25,8 @@ mod system {
         let disk = place.path("data");
         let Some(_mounted) = crate::system::full_disk::SmallDisk::mount(&disk, "4m") else { return };
         with_site(&place, |site| {
-            site.prepare("lease = '1s'");
+            // Frequent renewals would use up the reserve, and an expired lease is another problem.
+            site.prepare("lease = '5m'");
             let (relay, database) = (site.relay(), disk.join("shop.db"));
             site.insert(1);
             until("the event is delivered", || column(&database, "SELECT acked FROM litepost_cursor") == [1]);
