@@ -159,7 +159,7 @@ pub(crate) struct Standing {
     horizon: Millis,
     /// Whether there are any.
     has_distant: bool,
-    /// Whether a watermark may have passed events that a `where` left out.
+    /// Whether a `where` has ever left an event out.
     has_left_out: bool,
 }
 
@@ -336,7 +336,7 @@ impl LaneTask {
     /// The lane's durable state, synced.
     pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
         let destination = Arc::clone(&self.destination);
-        let may_leave_out = self.config.watermark && !self.config.statements_only;
+        let may_leave_out = !self.config.statements_only;
         let names = self.writer.call(move |store| {
             let state_name = store.state_name(&destination)?;
             let has_left_out = may_leave_out && store.left_out_among(&state_name, &[])?.is_some();

@@ -39,6 +39,7 @@ mod slot;
 pub mod trace;
 #[doc(hidden)]
 pub mod transform;
+mod verdicts;
 mod writer;
 
 pub use coverage::Coverage;

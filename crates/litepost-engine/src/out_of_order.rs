@@ -4,13 +4,13 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost_core::{Seq, Unavailable, UnavailableKind};
+use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
-use litepost_store::left_out::Verdict;
 pub use litepost_store::out_of_order::{Applied, Record, Stamp};
 use litepost_store::{LaneWrite, StoreError};
 
 use crate::sink::SinkContext;
+use crate::verdicts::Unwritten;
 
 /// What the outbox must record before a lane's next settlement.
 #[derive(Clone, Debug, Default)]
@@ -20,8 +20,7 @@ pub struct Unrecorded(Arc<Mutex<Pending>>);
 struct Pending {
     /// Committed transactions.
     applied: Vec<Applied>,
-    /// See [`litepost_store::left_out`].
-    left_out: Vec<Verdict>,
+    left_out: Unwritten,
 }
 
 impl Unrecorded {
@@ -36,13 +35,8 @@ impl Unrecorded {
         self.lock().applied.push(applied);
     }
 
-    pub(crate) fn add_left_out(&self, events: impl IntoIterator<Item = Seq>) {
-        self.lock().left_out.extend(events.into_iter().map(|seq| Verdict { seq, is_left_out: true }));
-    }
-
-    /// Withdraws an earlier verdict that left these events out.
-    pub(crate) fn add_selected(&self, events: impl IntoIterator<Item = Seq>) {
-        self.lock().left_out.extend(events.into_iter().map(|seq| Verdict { seq, is_left_out: false }));
+    pub(crate) fn with_verdicts<T>(&self, change: impl FnOnce(&mut Unwritten) -> T) -> T {
+        change(&mut self.lock().left_out)
     }
 
     /// Writes them to the outbox. Only the writer's thread calls this.
@@ -52,10 +46,11 @@ impl Unrecorded {
             store.record_out_of_order(lease, &applied)?;
             self.lock().applied.drain(..applied.len());
         }
-        if !left_out.is_empty() {
-            store.record_left_out(lease, &left_out)?;
-            self.lock().left_out.drain(..left_out.len());
+        let verdicts = left_out.verdicts();
+        if !verdicts.is_empty() {
+            store.record_left_out(lease, &verdicts)?;
         }
+        self.lock().left_out.remove(&left_out);
         Ok(())
     }
 

@@ -13,6 +13,7 @@ use litepost_core::{
 };
 
 use crate::clock;
+use crate::verdicts::Inherited;
 
 /// Up to this size, a delivery is screened in less time than it takes to hand it to another thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
@@ -39,6 +40,8 @@ pub(crate) struct Screen {
     batch_bytes: usize,
     /// Up to here, an earlier holder of the lane may have sent events under other expressions.
     inherited_head: Seq,
+    /// `None` if no earlier holder has left an event out.
+    pub(crate) inherited: Option<Arc<Inherited>>,
 }
 
 /// The events of a delivery that an earlier holder of the lane has dealt with, perhaps under other expressions.
@@ -46,7 +49,7 @@ pub(crate) struct Screen {
 pub(crate) struct Repeats {
     /// The destination would skip these, so they are not rejected.
     pub(crate) skipped: BTreeSet<Seq>,
-    /// These stay left out, because the destination has passed them.
+    /// These stay left out, because the destination may have later ones.
     pub(crate) left_out: BTreeSet<Seq>,
 }
 
@@ -54,6 +57,7 @@ pub(crate) struct Repeats {
 struct Withheld {
     index: usize,
     seq: Seq,
+    group: u64,
     outcome: Outcome,
     has_arrived: bool,
 }
@@ -63,9 +67,19 @@ struct Withheld {
 pub(crate) struct Screened(Vec<Withheld>);
 
 impl Screen {
-    pub(crate) fn new(transform: Option<Arc<dyn Transform>>, config: &PipelineConfig, inherited_head: Seq) -> Self {
+    pub(crate) fn new(
+        transform: Option<Arc<dyn Transform>>,
+        config: &PipelineConfig,
+        inherited_head: Seq,
+        inherited: Option<Inherited>,
+    ) -> Self {
         let PipelineConfig { ordering, watermark: has_watermark, batch_bytes, .. } = *config;
-        Self { transform, ordering, has_watermark, batch_bytes, inherited_head }
+        Self { transform, ordering, has_watermark, batch_bytes, inherited_head, inherited: inherited.map(Arc::new) }
+    }
+
+    /// Identifies the events that must stay in order with this one.
+    pub(crate) fn group(&self, event: &EventRef) -> u64 {
+        if self.has_watermark { 0 } else { line_hash(event, self.ordering) }
     }
 
     pub(crate) fn may_have_repeats(&self, delivery: &Delivery) -> bool {
@@ -77,13 +91,13 @@ impl Screen {
     }
 
     /// Replaces the delivery's events with those to send, which may be none.
-    pub(crate) async fn apply(self, delivery: &mut Delivery, repeats: Repeats) -> Screened {
+    pub(crate) async fn apply(&self, delivery: &mut Delivery, repeats: Repeats) -> Screened {
         let is_small = delivery.events.iter().map(|event| event.weight()).sum::<usize>() <= INLINE_BYTES_MAX;
         let (sent, screened) = if is_small && !self.transform.as_ref().is_some_and(|transform| transform.may_block()) {
             self.split(&delivery.events, &repeats)
         } else {
-            let events = delivery.events.clone();
-            tokio::task::spawn_blocking(move || self.split(&events, &repeats)).await.unwrap_or_else(|_| {
+            let (screen, events) = (self.clone(), delivery.events.clone());
+            tokio::task::spawn_blocking(move || screen.split(&events, &repeats)).await.unwrap_or_else(|_| {
                 let trouble = Unavailable::new(UnavailableKind::Server, "evaluating `where` or `body` was aborted");
                 (Vec::new(), Screened::all(&delivery.events, &Outcome::Unavailable(trouble.unsent())))
             })
@@ -104,9 +118,9 @@ impl Screen {
         let (mut sent, mut withheld, mut stopped) = (Vec::with_capacity(events.len()), Vec::new(), HashSet::new());
         let (until, mut bytes) = (clock::instant() + SCREEN_WITHIN, 0);
         for (index, event) in events.iter().enumerate() {
-            let group = || if self.has_watermark { 0 } else { line_hash(event, self.ordering) };
+            let group = self.group(event);
             let waits =
-                index > 0 && (bytes >= self.batch_bytes || clock::instant() >= until || stopped.contains(&group()));
+                index > 0 && (bytes >= self.batch_bytes || clock::instant() >= until || stopped.contains(&group));
             let result = (!waits).then(|| self.evaluate(event, repeats));
             // As a dead letter, it would be replayed.
             let has_arrived = matches!(result, Some(Err(_))) && repeats.skipped.contains(&event.seq);
@@ -120,12 +134,12 @@ impl Screen {
                 }
                 Some(Err(_)) if has_arrived => Outcome::Delivered,
                 Some(Err(rejection)) => {
-                    stopped.insert(group());
+                    stopped.insert(group);
                     Outcome::Rejected(rejection)
                 }
             };
             outcome.shorten();
-            withheld.push(Withheld { index, seq: event.seq, outcome, has_arrived });
+            withheld.push(Withheld { index, seq: event.seq, group, outcome, has_arrived });
         }
         (sent, Screened(withheld))
     }
@@ -136,14 +150,17 @@ impl Screened {
         let withhold = |(index, event): (usize, &EventRef)| Withheld {
             index,
             seq: event.seq,
+            group: 0,
             outcome: outcome.clone(),
             has_arrived: false,
         };
         Self(events.iter().enumerate().map(withhold).collect())
     }
 
-    pub(crate) fn left_out(&self) -> impl Iterator<Item = Seq> {
-        self.0.iter().filter(|event| event.outcome == Outcome::Delivered && !event.has_arrived).map(|event| event.seq)
+    /// The position and the group of each left-out event.
+    pub(crate) fn left_out(&self) -> impl Iterator<Item = (Seq, u64)> {
+        let left_out = self.0.iter().filter(|event| event.outcome == Outcome::Delivered && !event.has_arrived);
+        left_out.map(|event| (event.seq, event.group))
     }
 
     /// Of items that belong to the whole delivery, keeps those of the events that were sent.
@@ -158,7 +175,7 @@ impl Screened {
             return (of_sent, Vec::new());
         }
         let (mut all, mut unsent, mut of_sent) = (Vec::new(), Vec::new(), of_sent.into_iter());
-        for Withheld { index, seq, outcome, has_arrived } in self.0 {
+        for Withheld { index, seq, outcome, has_arrived, .. } in self.0 {
             all.extend(of_sent.by_ref().take(index - all.len()));
             all.push(outcome);
             unsent.extend((!has_arrived).then_some(seq));

@@ -281,6 +281,40 @@ mod edited_after_a_crash {
         });
     }
 
+    /// The positions cross a page of the record. Repeats are allowed, so only each event's first request counts.
+    #[test]
+    fn a_webhook_first_gets_each_keys_events_in_order() {
+        let body_is_seq = "body = 'seq'";
+        for (batch, crash_at) in [("", 20), ("lanes = 2", 30), ("connection.batch = 'ndjson'", 1)] {
+            for after in ["", "where = 'seq > 2030'"] {
+                let receiver = accepting();
+                let sink = format!("{}\n{batch}", hook(&receiver, "/"));
+                let place = shop(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
+                insert_series(&place, 2_030, "0");
+                place.good(&["run", "--until-idle"]);
+                insert_series(&place, 70, "0");
+                let mut relay = place.command(&["run", "--until-idle"]);
+                relay.env("LITEPOST_FAILPOINT", format!("deliver.after:{crash_at}=abort"));
+                assert_eq!(relay.output().unwrap().status.code(), None);
+                insert_series(&place, 3, "0");
+                configure(&place, &[&sink, body_is_seq, after]);
+                place.good(&["run", "--until-idle"]);
+
+                // The crash can cut a request off.
+                let requests = receiver.requests();
+                let bodies = requests.iter().filter_map(|request| Some(request.split_once("\r\n\r\n")?.1));
+                let mut firsts: Vec<i64> = bodies.flat_map(str::lines).filter_map(|line| line.parse().ok()).collect();
+                let mut seen = std::collections::BTreeSet::new();
+                firsts.retain(|seq| seen.insert(*seq));
+                firsts.sort_by_key(|seq| seq % 7);
+                assert!(firsts.is_sorted_by_key(|seq| (seq % 7, *seq)), "{batch}, then {after}: {firsts:?}");
+                let missing: Vec<_> = (2_031..=2_103).filter(|seq| !seen.contains(seq)).collect();
+                assert!(missing.iter().all(|seq| seq % 3 == 0 && *seq <= 2_100), "{missing:?}");
+                assert!(place.good(&["where", &missing[0].to_string()]).contains("left out"));
+            }
+        }
+    }
+
     mod system {
         #[test]
         fn redis_has_every_event_that_is_called_delivered() {

@@ -1,12 +1,12 @@
 //! How a lane's deliveries reach its destination: through the sink's expressions, the rate limit, and then the connection.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::Delivery;
-use litepost_core::{Outcome, Pipeline, Unavailable, UnavailableKind};
+use litepost_core::{Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
 
 use super::{LaneTask, Standing};
 use crate::rate::RateLimit;
@@ -14,6 +14,7 @@ use crate::reader::ReaderHandle;
 use crate::sink::{PerEvent, SinkContext, SinkFactory};
 use crate::slot::{self, Answer, Call, Connection};
 use crate::transform::{Repeats, Screen, Screened};
+use crate::verdicts::Inherited;
 use crate::writer::WriterHandle;
 
 /// Marks a destination whose deliveries are single calls, which can be withdrawn until they begin.
@@ -47,7 +48,10 @@ pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Opt
 /// The lane's screen, if its sink has or once had expressions.
 pub(super) fn screen(task: &LaneTask, standing: &Standing) -> Option<Screen> {
     let transform = task.factory.extra_settings().transform;
-    (transform.is_some() || standing.has_left_out).then(|| Screen::new(transform, &task.config, standing.head))
+    let inherited = standing
+        .has_left_out
+        .then(|| Inherited::new(task.writer.clone(), Arc::clone(&standing.state_name), task.config.watermark));
+    (transform.is_some() || inherited.is_some()).then(|| Screen::new(transform, &task.config, standing.head, inherited))
 }
 
 /// Everything that a delivery needs, so that it borrows nothing from its lane.
@@ -67,9 +71,9 @@ impl Dispatch {
     /// The answer has the outcomes of the events that were sent. Rare steps are boxed, which keeps the future of each event small.
     pub(super) async fn run(mut self, mut delivery: Delivery) -> (Answer, Screened) {
         let screened = match self.screen.take().filter(|screen| screen.affects(&delivery)) {
-            Some(screen) if screen.has_watermark => {
+            Some(screen) => {
                 let (slot, id, count) = (delivery.slot, delivery.id, delivery.events.len());
-                match self.screen_for_watermark(screen, &mut delivery).boxed().await {
+                match self.apply(&screen, &mut delivery).boxed().await {
                     Ok(screened) => screened,
                     Err(mut trouble) => {
                         trouble.shorten();
@@ -78,7 +82,6 @@ impl Dispatch {
                     }
                 }
             }
-            Some(screen) => screen.apply(&mut delivery, Repeats::default()).await,
             None => Screened::default(),
         };
         let (count, connection, call) = (delivery.events.len(), self.connection, self.call.as_ref());
@@ -99,36 +102,49 @@ impl Dispatch {
         (slot::deliver(connection, &*self.factory, &self.context, delivery, self.deadline, call).await, screened)
     }
 
-    /// Left-out events are recorded before the destination passes them. After a crash, another `where` could select them, and they
-    /// would be skipped as repeats or written out of order.
-    async fn screen_for_watermark(&mut self, screen: Screen, delivery: &mut Delivery) -> Result<Screened, Unavailable> {
-        let repeats =
-            if screen.may_have_repeats(delivery) { self.repeats(delivery).await? } else { Repeats::default() };
+    /// Screens the delivery, and records the left-out events that it would pass. See [`crate::verdicts`].
+    async fn apply(&mut self, screen: &Screen, delivery: &mut Delivery) -> Result<Screened, Unavailable> {
+        let repeats = self.repeats(screen, delivery).await?;
         let screened = screen.apply(delivery, repeats).await;
-        let log = &self.context.log;
-        log.unrecorded.add_selected(delivery.events.iter().map(|event| event.seq));
-        if let (Some(writer), Some(lease)) = (&log.writer, log.lease.clone()) {
-            let unrecorded = log.unrecorded.clone();
-            unrecorded.add_left_out(screened.left_out());
-            if !delivery.events.is_empty() {
-                writer.call(move |store| unrecorded.record(store, &lease)).await.map_err(|error| no_record(&error))?;
+        let (log, sent) = (&self.context.log, &delivery.events);
+        let must_record = log.unrecorded.with_verdicts(|verdicts| {
+            verdicts.add(sent.iter().map(|event| event.seq), false);
+            for (seq, group) in screened.left_out() {
+                verdicts.add_to_group(seq, group);
             }
+            // Ahead of a watermark, a selected event can also withdraw an inherited verdict.
+            (screen.has_watermark && !sent.is_empty())
+                || verdicts.holds_any(sent.iter().map(|event| screen.group(event)))
+        });
+        if must_record && let (Some(writer), Some(lease)) = (&log.writer, log.lease.clone()) {
+            let unrecorded = log.unrecorded.clone();
+            writer.call(move |store| unrecorded.record(store, &lease)).await.map_err(|error| no_record(&error))?;
         }
         Ok(screened)
     }
 
-    async fn repeats(&mut self, delivery: &Delivery) -> Result<Repeats, Unavailable> {
+    async fn repeats(&mut self, screen: &Screen, delivery: &Delivery) -> Result<Repeats, Unavailable> {
+        if !screen.may_have_repeats(delivery) {
+            return Ok(Repeats::default());
+        }
+        let left_out = match &screen.inherited {
+            Some(inherited) => inherited.left_out(&delivery.events).await.map_err(|error| no_record(&error))?,
+            None => BTreeSet::new(),
+        };
+        if screen.has_watermark {
+            return self.ask_destination(delivery, &left_out).boxed().await;
+        }
+        Ok(Repeats { left_out, ..Repeats::default() })
+    }
+
+    /// A destination with a watermark knows which events it has, and which of the `recorded` ones it has passed.
+    async fn ask_destination(&mut self, delivery: &Delivery, recorded: &BTreeSet<Seq>) -> Result<Repeats, Unavailable> {
         if let Some((writer, reader)) = self.outbox.take().as_deref() {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).await;
         }
         let sink = slot::connect(self.connection.take(), &*self.factory, &self.context, self.deadline).await?;
-        let (sink, mut recorded) = (self.connection.insert(sink), delivery.events.clone());
-        let Some(writer) = &self.context.log.writer else { return Ok(Repeats::default()) };
-        let state_name = Arc::clone(self.context.state_name());
-        let seqs: Vec<_> = recorded.iter().map(|event| event.seq).collect();
-        let seqs = writer.call(move |store| store.left_out_among(&state_name, &seqs)).await;
-        let seqs: HashSet<_> = seqs.map_err(|error| no_record(&error))?.into_iter().flatten().collect();
-        recorded.retain(|event| seqs.contains(&event.seq));
+        let sink = self.connection.insert(sink);
+        let recorded: Vec<_> = delivery.events.iter().filter(|event| recorded.contains(&event.seq)).cloned().collect();
         let left_out = sink.has_passed(&recorded, delivery.order).await.into_iter().collect();
         Ok(Repeats { left_out, skipped: sink.skips(&delivery.events, delivery.order).await.into_iter().collect() })
     }
