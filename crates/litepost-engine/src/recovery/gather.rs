@@ -1,4 +1,4 @@
-//! Reads the evidence that [`super::decide`] needs.
+//! Reads the evidence that [`super::decide()`] needs.
 //!
 //! Invariant: nothing is written, in the outbox or at the destination.
 

@@ -15,7 +15,7 @@ pub struct Mark {
     pub seq: i64,
     /// The newest fencing token.
     pub token: i64,
-    /// The [`super::hash`] of the event at `seq`; empty in a new row.
+    /// The [`super::hash()`] of the event at `seq`; empty in a new row.
     pub last_hash: String,
     /// Changes with every claim, and when a copy of the outbox connects. Each transaction requires it to be as it was left.
     pub updated_at: i64,
@@ -95,7 +95,7 @@ impl Row {
 pub struct Stray {
     /// Its position.
     pub seq: i64,
-    /// Its [`super::hash`].
+    /// Its [`super::hash()`].
     pub hash: String,
     /// The row's lane assignment.
     pub generation: i64,

@@ -1,7 +1,7 @@
 //! Compares an outbox with a destination's ledger, because either may have been restored, copied or failed over.
 //!
 //! 1. **Gather** the evidence: an [`Outbox`], a [`Ledger`], and the few events of the [`Log`] that the ledger names.
-//! 2. **[`decide`]**, without I/O.
+//! 2. **[`decide()`]**, without I/O.
 //! 3. **Act** on the [`Verdict`]: a lane stops or delivers, and a command reports.
 //!
 //! Only `gather` and `act` do I/O. `litepost-sql` has the statements that read and write a ledger.

@@ -48,7 +48,7 @@ pub enum Entry {
 pub struct Retried {
     /// Its position.
     pub seq: i64,
-    /// Its [`super::hash`].
+    /// Its [`super::hash()`].
     pub hash: String,
     /// The stamp of its transaction; 0 if it only marks how many entries were deleted.
     pub stamp: i64,

@@ -413,7 +413,7 @@ pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Optio
     settings::options(&connection::open(database, Access::ReadOnly)?, destination)
 }
 
-/// Records that litepost's tables were created for a replica, so that [`uninstall`] may drop them.
+/// Records that litepost's tables were created for a replica, so that [`uninstall()`] may drop them.
 pub fn claim_outbox(source: &Connection) -> Result<(), Error> {
     settings::update(source, settings::CREATED, Some(&true))
 }

@@ -298,7 +298,7 @@ impl Client {
         why
     }
 
-    /// As [`Client::clean`], for a text.
+    /// As `Client::clean`, for a text.
     pub fn clean_text(&self, text: &str) -> String {
         self.secrets.mask(text)
     }

@@ -82,7 +82,7 @@ fn held_topics(
     Ok(found)
 }
 
-/// Stores the [`routes`]. Their lanes counted as taking every event so far, so those events are checked again.
+/// Stores the [`routes()`]. Their lanes counted as taking every event so far, so those events are checked again.
 pub(super) fn record(store: &dyn RouteState, first: &[Route]) -> Result<(), StoreError> {
     first.iter().try_for_each(|route| {
         unrouted::check_again(store, gapless_end(&route.before))?;

@@ -33,7 +33,7 @@ pub enum SchemaState {
         /// Its name.
         object: String,
     },
-    /// An object or a required row is gone. [`repair`](super::repair) restores it.
+    /// An object or a required row is gone. [`repair`](super::repair()) restores it.
     Damaged {
         /// Its name.
         missing: String,

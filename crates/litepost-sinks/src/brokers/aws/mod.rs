@@ -1,7 +1,7 @@
 //! AWS's queues and topics: what `sqs` and `sns` have in common.
 //!
 //! Called by the two sink types. Both send batches of ten over HTTP and answer entry by entry, so one sink serves both and a
-//! [`deliver::Service`] makes the request. Their settings are checked in every build; without the feature `aws` there is no
+//! `deliver::Service` makes the request. Their settings are checked in every build; without the feature `aws` there is no
 //! client behind them, which `check` says. Invariants: an event is delivered only when the service has answered for its entry;
 //! nothing is tried again here (the relay does that); no key of the account appears in a message.
 

@@ -16,7 +16,7 @@ use crate::sink::{Batch, SinkContext};
 /// Beyond this many ranges, the older half is merged into one.
 const RANGES_MAX: usize = 1_024;
 
-/// Stores ARGV[2] in the lane's state KEYS[1] if ARGV[1] is its token. Returns the token that it has.
+/// Stores `ARGV[2]` in the lane's state `KEYS[1]` if `ARGV[1]` is its token. Returns the token that it has.
 const STORE: &str = "local token = redis.call('HGET', KEYS[1], 'token') \
     if token == ARGV[1] then redis.call('HSET', KEYS[1], 'gaps', ARGV[2]) end return token or '0'";
 

@@ -1,4 +1,4 @@
-//! Finds out whether a lane can keep [records](litepost_sql::ledger::records), and reads those of other epochs.
+//! Finds out whether a lane can keep [records], and reads those of other epochs.
 //!
 //! Invariant: a missing table or privilege never stops delivery.
 
