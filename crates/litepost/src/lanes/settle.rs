@@ -128,8 +128,7 @@ fn move_cursor(
              expired = expired + ?9, skipped = skipped + ?10, unrouted = unrouted + ?11, updated_at = ?12, \
              reached = max(reached, ?13), beat = beat + 1 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND acked <= ?5 AND beat BETWEEN ?14 AND ?15 \
-             AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?16 AND id = ?17)) \
-             RETURNING beat",
+             AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?16 AND id = ?17))",
     );
     let values = params![
         &*lease.destination,
@@ -150,9 +149,10 @@ fn move_cursor(
         seen_at,
         seen,
     ];
-    let beat: Option<i64> = tx.row(DOING, &sql, values, |row| row.get(0))?;
-    if let Some(beat) = beat {
-        shown.set(lease, beat);
+    if tx.run(DOING, &sql, values)? > 0 {
+        // Cheaper than RETURNING, for which SQLite builds a temporary table.
+        let sql = "SELECT beat FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2";
+        shown.set(lease, tx.value(DOING, sql, params![&*lease.destination, lease.lane])?);
         return Ok(true);
     }
     // Either the lease is gone, which happens (with another pulse, or another event where one was delivered: an older copy was
