@@ -58,10 +58,17 @@ impl Interner {
     }
 
     /// The shared text, and whether it was valid UTF-8.
+    #[inline]
     fn intern(&mut self, bytes: &[u8]) -> (Arc<str>, bool) {
-        if let Some(last) = self.last.as_ref().filter(|last| last.as_bytes() == bytes) {
-            return (Arc::clone(last), true);
+        match &self.last {
+            Some(last) if last.as_bytes() == bytes => (Arc::clone(last), true),
+            _ => self.look_up(bytes),
         }
+    }
+
+    /// Kept out of line, so that the comparison with the previous text is inlined into the loop over rows.
+    #[inline(never)]
+    fn look_up(&mut self, bytes: &[u8]) -> (Arc<str>, bool) {
         if let Some(known) = self.known.get(bytes) {
             self.last = Some(Arc::clone(known));
             return (Arc::clone(known), true);
@@ -213,6 +220,7 @@ fn lossy<T: From<String>>(bytes: &[u8], column: &str, defects: &mut Defects) -> 
     String::from_utf8_lossy(bytes).into_owned().into()
 }
 
+#[inline]
 fn interned(interner: &mut Interner, value: ValueRef<'_>, column: &str, defects: &mut Defects) -> Arc<str> {
     let bytes = match value {
         ValueRef::Text(bytes) => bytes,
