@@ -58,7 +58,8 @@ pub fn lex(sql: &str, dialect: Dialect) -> Result<Vec<Token<'_>>, DialectError> 
         return Err(DialectError::Nul);
     }
     let mut lexer = Lexer { sql, bytes: sql.as_bytes(), dialect, escape_continues: false };
-    let mut tokens = Vec::new();
+    // Enough for most statements, so that the vector rarely grows.
+    let mut tokens = Vec::with_capacity(sql.len().min(64));
     let mut at = 0;
     while at < sql.len() {
         let (kind, end) = lexer.next(at)?;
