@@ -1,8 +1,8 @@
 //! Curves of the relay: payload, topics, files, destinations, keys, poisoned keys; and what an event's whole life writes to
 //! disk beside every peer. `cargo xtask bench relay-curves [--only NAME]`.
 //!
-//! Every point is a backlog that is delivered from its beginning, the median of several rounds, each by destinations of
-//! their own, durable reads, receipts written. Invariant: everything is delivered, to every destination, or the bench ends.
+//! Every point is a backlog that is delivered from its beginning, the median of several rounds, each on a copy of
+//! the files, durable reads, receipts written. Invariant: everything is delivered, to every destination, or the bench ends.
 
 use std::collections::HashSet;
 use std::future;
@@ -23,7 +23,7 @@ use rusqlite::params;
 use serde_json::json;
 use tokio::sync::Notify;
 
-use crate::outbox::truncate;
+use crate::outbox::{copy_of, truncate};
 use crate::{PAYLOAD_BYTES, life, named, per};
 
 const KEYS: i64 = 10_000;
@@ -87,8 +87,8 @@ fn curve(name: &str, points: &[i64], shape: impl Fn(i64) -> Shape) {
         let shape = shape(at);
         let backlog = Backlog::new(shape);
         let mut rate = Rounds::default();
-        for round in 0..if quick() { 1 } else { 5 } {
-            rate.add(backlog.drain(round));
+        for _ in 0..if quick() { 1 } else { 5 } {
+            rate.add(backlog.drain());
         }
         let megabytes = rate.median() * shape.payload_bytes as f64 / 1e6;
         println!("{at:<14} {:>10} {:>34} {megabytes:>10.1}", shape.events, rate.shown());
@@ -113,12 +113,10 @@ impl Backlog {
         Self { folder, shape }
     }
 
-    /// Destinations that no round had before.
-    fn configure(&self, round: i64) -> RelayConfig {
+    fn configure(&self) -> RelayConfig {
         let app = |file: i64| {
-            let sinks = (0..self.shape.destinations).map(|sink| {
-                format!("[app.shop{file}.sink.none{round}x{sink}]\ntype = \"blackhole\"\nconnection = {{}}\n")
-            });
+            let sinks = (0..self.shape.destinations)
+                .map(|sink| format!("[app.shop{file}.sink.none{sink}]\ntype = \"blackhole\"\nconnection = {{}}\n"));
             let sinks: String = sinks.collect();
             format!("[app.shop{file}]\ndatabase = \"shop{file}.db\"\nretain = \"never\"\n{sinks}")
         };
@@ -128,8 +126,9 @@ impl Backlog {
     }
 
     /// Deliveries per second.
-    fn drain(&self, round: i64) -> f64 {
-        let config = self.configure(round);
+    fn drain(&self) -> f64 {
+        let copy = Self { folder: copy_of(self.folder.path()), shape: self.shape };
+        let config = copy.configure();
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let start = Instant::now();
         let report = runtime.block_on(Relay::new(config).run_until_idle(future::pending()));
@@ -142,7 +141,7 @@ impl Backlog {
     /// The same where every so many thousandths of the keys are rejected: events per second of the healthy ones, until the
     /// last of them is through.
     fn drain_healthy(&self, poisoned: i64) -> f64 {
-        let mut config = self.configure(0);
+        let mut config = self.configure();
         let healthy = self.shape.events - self.shape.events * poisoned / THOUSAND;
         let destination = Arc::new(Picky { poisoned, left: AtomicI64::new(healthy), through: Notify::new() });
         for each in config.sources.iter_mut().flat_map(|source| &mut source.destinations) {

@@ -68,7 +68,7 @@ fn body() -> String {
 }
 
 fn litepost(events: i64) -> (f64, f64) {
-    let mut outbox = Outbox::empty();
+    let outbox = Outbox::empty();
     let config = outbox.configure(true, false);
     let open = || {
         let connection = connection::open(outbox.database(), Access::ReadWrite).unwrap();

@@ -122,7 +122,7 @@ fn header() {
 fn side_by_side(backlog: i64, targets: &mut Targets) {
     header();
     let rounds = if quick() { 1 } else { 5 };
-    let mut ours = Outbox::with_backlog(backlog);
+    let ours = Outbox::with_backlog(backlog);
     let (mut written, mut mended) = (Article::as_written(backlog), Article::mended(backlog));
     let [mut durable, mut volatile, mut claims, mut mended_claims] = [
         "litepost, durable reads",
@@ -152,7 +152,7 @@ fn side_by_side(backlog: i64, targets: &mut Targets) {
 /// litepost beside the peers.
 fn with_peers(backlog: i64) {
     header();
-    let mut outbox = Outbox::with_backlog(backlog);
+    let outbox = Outbox::with_backlog(backlog);
     let mut ours = Line::new("litepost, durable reads");
     let mut lines = peers::PEERS.map(|(name, _)| Line::new(name));
     for _ in 0..if quick() { 1 } else { 3 } {
@@ -174,7 +174,7 @@ fn curve(most: i64, targets: &mut Targets) {
     let mut backlog = 1_000;
     while backlog <= most {
         if named(&backlog.to_string()) {
-            let mut ours = Outbox::with_backlog(backlog);
+            let ours = Outbox::with_backlog(backlog);
             let (mut durable, mut volatile) =
                 (Line::new("litepost, durable reads"), Line::new("litepost, durable_reads = false"));
             for _ in 0..if quick() || backlog > LARGE { 1 } else { 5 } {

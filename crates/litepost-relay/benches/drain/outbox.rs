@@ -1,4 +1,4 @@
-//! A litepost outbox with a backlog that stays: each drain is by a destination of its own, from the first event on.
+//! A litepost outbox with a backlog that stays: each drain works on a copy.
 //!
 //! Invariant: every drain delivers the whole backlog, or the bench ends there.
 
@@ -23,7 +23,6 @@ const KEYS: i64 = 10_000;
 pub(crate) struct Outbox {
     folder: tempfile::TempDir,
     backlog: i64,
-    drains: u32,
 }
 
 impl Outbox {
@@ -39,7 +38,7 @@ impl Outbox {
 
     fn made(prepare: impl FnOnce(&Connection)) -> Self {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let outbox = Self { folder, backlog: 0, drains: 0 };
+        let outbox = Self { folder, backlog: 0 };
         let mut connection = Options::new(Access::ReadWrite).create(true).open(outbox.database()).unwrap();
         prepare(&connection);
         connection::enable_wal(&connection).unwrap();
@@ -73,14 +72,12 @@ impl Outbox {
         self.backlog += events;
     }
 
-    /// The configuration of one more destination. `keep`: nothing is pruned.
-    pub(crate) fn configure(&mut self, durable: bool, keep: bool) -> PathBuf {
-        self.drains += 1;
+    /// The configuration of its destination. `keep`: nothing is pruned.
+    pub(crate) fn configure(&self, durable: bool, keep: bool) -> PathBuf {
         let retain = if keep { "retain = \"never\"\n" } else { "" };
         let config = format!(
             "[app.shop]\ndatabase = \"shop.db\"\ndurable_reads = {durable}\n{retain}\
-             [app.shop.sink.none{}]\ntype = \"blackhole\"\nconnection = {{}}\n",
-            self.drains
+             [app.shop.sink.none]\ntype = \"blackhole\"\nconnection = {{}}\n"
         );
         let path = self.folder.path().join("litepost.toml");
         std::fs::write(&path, config).unwrap();
@@ -88,11 +85,21 @@ impl Outbox {
     }
 
     /// Delivers everything to a destination that has had nothing.
-    pub(crate) fn drain(&mut self, durable: bool) -> Drained {
-        let config = self.configure(durable, true);
-        truncate(&connection::open(self.database(), Access::ReadWrite).unwrap());
-        drain(&config, self.backlog)
+    pub(crate) fn drain(&self, durable: bool) -> Drained {
+        let copy = Self { folder: copy_of(self.folder.path()), backlog: self.backlog };
+        drain(&copy.configure(durable, true), self.backlog)
     }
+}
+
+/// Copies a directory of closed databases, and syncs them so that the measured relay does not pay for it.
+pub(crate) fn copy_of(directory: &Path) -> tempfile::TempDir {
+    let copy = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    for entry in std::fs::read_dir(directory).unwrap().map(Result::unwrap) {
+        let path = copy.path().join(entry.file_name());
+        std::fs::copy(entry.path(), &path).unwrap();
+        std::fs::File::open(path).unwrap().sync_all().unwrap();
+    }
+    copy
 }
 
 /// Writes the events of these numbers in one transaction.

@@ -14,7 +14,7 @@ use crate::{per, process};
 pub(crate) fn run(events: i64, targets: &mut Targets) {
     let [mut relay, mut bare, mut megabytes] = std::array::from_fn(|_| Rounds::default());
     for _ in 0..if quick() { 1 } else { 5 } {
-        let mut outbox = Outbox::with_backlog(events);
+        let outbox = Outbox::with_backlog(events);
         let config = outbox.configure(true, false);
         relay.add(rate(events, &outbox, || megabytes.add(process::drain(&config))));
         let outbox = Outbox::with_backlog(events);
