@@ -25,6 +25,8 @@ use serde_json::json;
 
 /// Steps in one round of the relay.
 const STEPS: u32 = 20;
+/// The relay's shortest pause between rounds while another program writes.
+const REST: Duration = Duration::from_millis(20);
 /// The relay moves the WAL ten times a second.
 const CHECKPOINT_EVERY: Duration = Duration::from_millis(100);
 /// Between two events of the producer.
@@ -73,7 +75,7 @@ fn measure(events: i64, payload_bytes: i64, targets: &mut Targets) {
                 store.checkpoint(Mode::Passive).unwrap();
                 moved = Instant::now();
             }
-            std::thread::yield_now();
+            std::thread::sleep(REST);
         }
         let took = started.elapsed();
         done.store(true, Ordering::Release);
