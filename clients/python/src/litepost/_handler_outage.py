@@ -12,6 +12,7 @@ import errno
 import linecache
 import re
 import socket
+import sys
 from types import TracebackType
 from typing import Any
 
@@ -78,6 +79,9 @@ def _wrapped(error: BaseException) -> list[BaseException]:
 def _translates(error: BaseException, context: BaseException) -> bool:
     """Whether ``error`` was raised in place of ``context``, and not by a bug or a fallback in the ``except`` block."""
     if "Connect" in type(error).__name__ and not isinstance(error, OSError):
+        return True
+    # Before Python 3.11, a cancelled task raises a new exception, with the original as its context.
+    if sys.version_info < (3, 11) and type(error) is type(context) is asyncio.CancelledError:
         return True
     origin, caught = _origin(error), context.__traceback__
     if origin is None or caught is None or origin.tb_frame is not caught.tb_frame:
