@@ -15,15 +15,6 @@ use crate::support::Place;
 /// Nothing here takes longer, however busy the machine is.
 const PATIENCE: Duration = Duration::from_secs(3_600);
 
-/// How long it took, from the start of the process.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Start {
-    /// Until the relay said that it is delivering (READY=1).
-    pub(super) ready: Duration,
-    /// Until the first event left it.
-    pub(super) first_event: Duration,
-}
-
 /// Killed when it is dropped.
 pub(super) struct Relay {
     child: Child,
@@ -52,17 +43,20 @@ impl Relay {
         Self { child, stdout, said: Some(said), began }
     }
 
-    /// Waits for the first event, and kills the relay.
-    pub(super) fn first_event(mut self) -> Start {
+    /// The time from the start to the first event. The relay is then killed, so that the backlog remains.
+    pub(super) fn first_event(mut self) -> Duration {
         let mut line = Vec::new();
         self.stdout.as_mut().unwrap().read_until(b'\n', &mut line).unwrap();
         let first_event = self.began.elapsed();
         assert!(line.starts_with(b"{"), "{}", String::from_utf8_lossy(&line));
-        // A full pipe would keep the other files from getting their turns.
-        self.swallow();
+        first_event
+    }
+
+    /// The time from the start to READY=1. With many files, that includes a turn for each.
+    pub(super) fn ready(&mut self) -> Duration {
         let (ready, said) = self.said.take().unwrap().join().unwrap();
         assert!(said.starts_with("READY=1"), "{said}");
-        Start { ready, first_event }
+        ready
     }
 
     /// Reads what it prints, to throw it away.

@@ -10,7 +10,7 @@ use std::path::Path;
 use litepost::connection::{Access, Options};
 use rusqlite::Connection;
 
-use super::relay::{Relay, Start};
+use super::relay::Relay;
 use crate::support::{Place, column};
 
 const MIB: u64 = 1 << 20;
@@ -87,12 +87,13 @@ impl Shape {
     /// used with the bound.
     fn holds(&self, place: &Place, config: &dyn Fn(&str) -> String, outboxes: &[String], drain_into: &str) {
         place.write("litepost.toml", config("stdout"));
-        let mut starts: Vec<Start> = (0..STARTS).map(|_| Relay::start(place).first_event()).collect();
-        starts.sort_by_key(|start| start.first_event);
-        let Start { ready, first_event } = starts[STARTS / 2];
+        let mut starts: Vec<_> = (0..STARTS).map(|_| Relay::start(place).first_event()).collect();
+        starts.sort();
+        let first_event = starts[STARTS / 2];
         place.write("litepost.toml", config(drain_into));
         let mut relay = Relay::start(place);
         relay.swallow();
+        let ready = relay.ready();
         let took = relay.until(|| outboxes.iter().all(|outbox| behind(&place.path(outbox)) <= 0));
         let most = relay.most_memory();
         relay.stop();
