@@ -58,8 +58,7 @@ pub fn lex(sql: &str, dialect: Dialect) -> Result<Vec<Token<'_>>, DialectError> 
         return Err(DialectError::Nul);
     }
     let mut lexer = Lexer { sql, bytes: sql.as_bytes(), dialect, escape_continues: false };
-    // Enough for most statements, so that the vector rarely grows.
-    let mut tokens = Vec::with_capacity(sql.len().min(64));
+    let mut tokens = Vec::new();
     let mut at = 0;
     while at < sql.len() {
         let (kind, end) = lexer.next(at)?;
