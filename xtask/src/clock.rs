@@ -5,17 +5,33 @@
 use std::time::Instant;
 
 /// Started once; tells how long ago.
-pub struct Watch(Instant);
+pub struct Watch {
+    started: Instant,
+    cpu_seconds: Option<f64>,
+}
 
 impl Watch {
     #[expect(clippy::disallowed_methods, reason = "this is the clock module")]
     pub fn start() -> Self {
-        Self(Instant::now())
+        Self { started: Instant::now(), cpu_seconds: cpu_seconds() }
     }
 
     pub fn seconds(&self) -> f64 {
-        self.0.elapsed().as_secs_f64()
+        self.started.elapsed().as_secs_f64()
     }
+
+    /// The CPU time since the start, of this process and the descendants that were reaped meanwhile. Only Linux reports it.
+    pub fn cpu_seconds(&self) -> Option<f64> {
+        Some(cpu_seconds()? - self.cpu_seconds?)
+    }
+}
+
+fn cpu_seconds() -> Option<f64> {
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // The fields utime, stime, cutime and cstime.
+    let ticks = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+    ticks.map(|ticks| Some(ticks.parse::<f64>().ok()? / TICKS_PER_SECOND)).sum()
 }
 
 /// Seconds since the Unix epoch.

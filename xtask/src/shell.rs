@@ -4,9 +4,9 @@
 //! success, is an error that names the whole command line.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{BufRead, BufReader, IsTerminal, Write};
+use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 
@@ -55,6 +55,42 @@ pub fn command(program: impl AsRef<OsStr>, args: &[&str]) -> Command {
 /// cargo, the one that runs this program.
 pub fn cargo(args: &[&str]) -> Command {
     command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()), args)
+}
+
+/// `inner` as the arguments of another program, such as `nice`.
+pub fn under(outer: &[&str], inner: &Command) -> Command {
+    let mut command = command(outer[0], &outer[1..]);
+    command.arg(inner.get_program()).args(inner.get_args());
+    command.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    command
+}
+
+/// A command that has closed its output, but has not been reaped.
+///
+/// The system adds a child's CPU time to its parent's when it is reaped. So a command that ran beside other steps can be
+/// counted in a step of its own.
+pub struct Ended {
+    child: Child,
+    output: Vec<u8>,
+}
+
+impl Ended {
+    /// Runs a command quietly.
+    pub fn run(command: &mut Command) -> Result<Self> {
+        let (mut reader, writer) = std::io::pipe()?;
+        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
+        let child = command.spawn().with_context(|| format!("cannot start `{}`", shown(command)))?;
+        // Closes the command's copies of the pipe.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        let mut output = format!("$ {}\n", shown(command)).into_bytes();
+        reader.read_to_end(&mut output)?;
+        Ok(Self { child, output })
+    }
+
+    /// Whether it succeeded, and its command line and output.
+    pub fn reap(mut self) -> Result<(bool, String)> {
+        Ok((self.child.wait()?.success(), String::from_utf8_lossy(&self.output).into_owned()))
+    }
 }
 
 /// The command line as a person would type it.

@@ -3,13 +3,13 @@
 //! Called by every command that has steps. Invariant: a step that failed, or a test step that ran no test, makes the whole
 //! run fail, whatever else went well.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Result, anyhow};
 
 use crate::Finding;
 use crate::clock::Watch;
-use crate::shell::shown;
+use crate::shell::Ended;
 use crate::slowest::Slowest;
 
 /// How many tests a runner reported.
@@ -94,6 +94,7 @@ pub fn without_colours(line: &str) -> String {
 struct Step {
     name: String,
     seconds: f64,
+    cpu_seconds: Option<f64>,
     /// What went wrong, if anything did.
     error: Option<String>,
     /// For steps that run tests.
@@ -129,17 +130,15 @@ impl Summary {
         let tests = tests();
         let run = move || {
             let (mut tests, watch) = (tests?, Watch::start());
-            let output = tests.stdin(Stdio::null()).output()?;
-            let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-            anyhow::Ok((output.status.success(), format!("$ {}\n{text}", shown(&tests)), watch.seconds()))
+            anyhow::Ok((Ended::run(&mut tests)?, watch.seconds()))
         };
         let ended = std::thread::scope(|scope| {
             let running = scope.spawn(run);
             steps(self);
             running.join().unwrap_or_else(|_| Err(anyhow!("its thread has panicked")))
         });
-        let seconds = ended.as_ref().map_or(0.0, |(_, _, seconds)| *seconds);
-        self.tests(name, || ended.map(|(fine, output, _)| (fine, output)).inspect(|(_, output)| print!("{output}")));
+        let seconds = ended.as_ref().map_or(0.0, |(_, seconds)| *seconds);
+        self.tests(name, || ended?.0.reap().inspect(|(_, output)| print!("{output}")));
         if let Some(step) = self.steps.last_mut() {
             step.seconds = seconds;
         }
@@ -160,7 +159,8 @@ impl Summary {
         if let Some(error) = &error {
             println!("FAILED: {error}");
         }
-        self.steps.push(Step { name: name.to_owned(), seconds: watch.seconds(), error, tally });
+        let (seconds, cpu_seconds) = (watch.seconds(), watch.cpu_seconds());
+        self.steps.push(Step { name: name.to_owned(), seconds, cpu_seconds, error, tally });
     }
 
     /// Whether a step has failed so far.
@@ -171,15 +171,17 @@ impl Summary {
     /// Prints the slowest tests and the table of steps; an error when any step failed.
     pub fn close(self) -> Result<()> {
         print!("{}", self.slowest.table());
-        println!("\n{:<36}{:>8}{:>8}{:>9}{:>9}", "", "passed", "failed", "skipped", "seconds");
+        let cpu = |seconds: Option<f64>| seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds:.1}"));
+        println!("\n{:<36}{:>8}{:>8}{:>9}{:>13}{:>9}", "", "passed", "failed", "skipped", "CPU seconds", "seconds");
         for step in &self.steps {
             let counts = step.tally.map_or_else(
                 || format!("{:>25}", if step.error.is_none() { "fine" } else { "FAILED" }),
                 |t| format!("{:>8}{:>8}{:>9}", t.passed, t.failed, t.skipped),
             );
-            println!("{:<36}{counts}{:>9.1}", step.name, step.seconds);
+            println!("{:<36}{counts}{:>13}{:>9.1}", step.name, cpu(step.cpu_seconds), step.seconds);
         }
-        println!("{:<61}{:>9.1}", "the whole run (some steps overlap)", self.watch.seconds());
+        let (whole, watch) = ("the whole run (some steps overlap)", &self.watch);
+        println!("{whole:<61}{:>13}{:>9.1}", cpu(watch.cpu_seconds()), watch.seconds());
         let failed: Vec<&Step> = self.steps.iter().filter(|step| step.error.is_some()).collect();
         for step in &failed {
             println!("{}: {}", step.name, step.error.as_deref().unwrap_or_default());
@@ -209,6 +211,26 @@ fn verdict(fine: bool, tally: Tally) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_command_beside_a_step_keeps_its_own_cpu_time() {
+        let ended = std::env::temp_dir().join(format!("xtask-ended-{}", std::process::id()));
+        let shell = |script: &str| crate::shell::command("sh", &["-c", script, &ended.display().to_string()]);
+        // Computes until it has used half a second. The step ends after that.
+        let busy = r#"until read -r _ _ _ _ _ _ _ _ _ _ _ _ _ user system _ </proc/$$/stat; [ $((user + system)) -ge 50 ]
+            do :; done; echo '# pass 1'; : >"$0""#;
+        let idle = r#"until [ -e "$0" ]; do sleep 0.5; done; sleep 0.5; rm "$0""#;
+        let mut summary = Summary::default();
+        summary.beside(
+            |summary| summary.step("idle", || crate::shell::run(&mut shell(idle))),
+            "busy",
+            || Ok(shell(busy)),
+        );
+        let [idle, busy] = [0, 1].map(|step| summary.steps[step].cpu_seconds.unwrap());
+        assert!(idle < 0.4 && busy > 0.4, "{idle} and {busy}");
+        assert!(summary.close().is_ok());
+    }
 
     #[test]
     fn closing_lines_of_the_runners_are_understood() {
