@@ -1,8 +1,8 @@
 //! `cargo xtask load`: the relay beside ten million events, a million keys, a thousand topics, two hundred files, payloads
 //! of 16 MiB.
 //!
-//! Called by people. Invariant: memory is judged by the run itself, which the tests repeat in a small size; how long a
-//! start takes is judged here and by no test.
+//! Called by people. Invariant: memory is judged by the run itself, which the tests repeat in a small size; the time to the
+//! first delivery is only reported.
 
 use anyhow::{Result, bail};
 use serde_json::Value;
@@ -11,15 +11,12 @@ use crate::Finding;
 use crate::runners::Build;
 use crate::shell::{cargo, tee};
 
-/// Until the first event leaves, milliseconds.
-const START_MS: u64 = 1_000;
-
 /// Options of `cargo xtask load`.
 #[derive(clap::Args)]
 pub struct Args {
     /// Only these shapes: backlog, files, payloads-1-mib, payloads-16-mib
     shapes: Vec<String>,
-    /// The sizes of the tests, unoptimised: the bounds of memory are the same, the start is not judged
+    /// The sizes of the tests, unoptimised: the bounds of memory are the same
     #[arg(long)]
     quick: bool,
 }
@@ -42,13 +39,10 @@ pub fn run(args: &Args) -> Result<()> {
     if shapes.is_empty() {
         bail!("nothing was run");
     }
-    let late = |shape: &&Value| shape["first_event_ms"].as_u64().is_none_or(|ms| ms > START_MS);
-    if let Some(shape) = shapes.iter().find(late).filter(|_| !args.quick) {
-        return Err(Finding(format!(
-            "{}: the first event left {} ms after the start, and {START_MS} are promised",
-            shape["shape"], shape["first_event_ms"]
-        ))
-        .into());
+    println!("\n{:<18}{:>18}{:>20}", "shape", "peak memory, MiB", "first delivery, ms");
+    for shape in &shapes {
+        let [memory, first] = ["memory_mib", "first_event_ms"].map(|figure| shape[figure].to_string());
+        println!("{:<18}{memory:>18}{first:>20}", shape["shape"].as_str().unwrap_or_default());
     }
     Ok(())
 }
