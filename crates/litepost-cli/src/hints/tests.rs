@@ -63,23 +63,6 @@ fn examples(command: &Command) -> Vec<String> {
 }
 
 #[test]
-fn every_suggested_command_parses() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let crates = std::fs::read_dir(root.join("crates")).unwrap().map(|entry| entry.unwrap().path().join("src"));
-    let directories = crates.chain([root.join("clients/python/src")]).filter(|path| path.is_dir());
-    let (mut count, mut wrong) = (0, Vec::new());
-    for path in directories.flat_map(|directory| sources(&directory)) {
-        // A command whose name is a placeholder cannot be checked.
-        for line in suggestions(&std::fs::read_to_string(&path).unwrap()).iter().filter(|line| !line.starts_with('{')) {
-            count += 1;
-            wrong.extend(parse_error(line).map(|error| format!("{}: {error}", path.display())));
-        }
-    }
-    assert!(count > 50, "only {count} suggestions were found");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
 fn every_help_example_parses() {
     let all = examples(&Cli::command());
     assert!(all.len() > 50, "{all:?}");
@@ -105,4 +88,27 @@ fn the_flag_is_added_only_where_it_is_accepted() {
     assert_eq!(with_flag("`litepost run`", "--config", "a.toml", Cli::command), "`litepost run --config a.toml`");
     let unchanged = "`litepost init` `litepost adopt --help` `litepost migrate --database b.db` `litepost sinks` `ls`";
     assert_eq!(with_flag(unchanged, "--database", "a.db", Cli::command), unchanged);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn every_suggested_command_parses() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let crates = std::fs::read_dir(root.join("crates")).unwrap().map(|entry| entry.unwrap().path().join("src"));
+        let directories = crates.chain([root.join("clients/python/src")]).filter(|path| path.is_dir());
+        let (mut count, mut wrong) = (0, Vec::new());
+        for path in directories.flat_map(|directory| sources(&directory)) {
+            // A command whose name is a placeholder cannot be checked.
+            for line in
+                suggestions(&std::fs::read_to_string(&path).unwrap()).iter().filter(|line| !line.starts_with('{'))
+            {
+                count += 1;
+                wrong.extend(parse_error(line).map(|error| format!("{}: {error}", path.display())));
+            }
+        }
+        assert!(count > 50, "only {count} suggestions were found");
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    }
 }

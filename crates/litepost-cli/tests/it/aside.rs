@@ -145,80 +145,6 @@ fn verify_finds_a_lost_event_that_was_set_aside() {
     assert!(found.code == 1 && text.contains("event 2 is missing") && text.contains("key \"k\""), "{found:?}");
 }
 
-#[test]
-fn unrouted_events_arrive_once_and_before_later_events_of_their_key() {
-    for keys in ["", "lanes = 3", "ordering = 'strict'", "retain = '1h'"] {
-        let place = routed(keys, &["a"]);
-        write(&place, &[("b", "k", 1), ("a", "k", 2), ("b", "k", 3), ("a", "k", 4), ("b", "k", 5)]);
-        settle(&place);
-        assert_eq!((applied(&place), unrouted(&place)), ("2 4".into(), vec![("b".into(), 3)]), "{keys}");
-        write(&place, &[("b", "k", 6)]);
-        for tables in [&["a", "b"][..], &["a"], &["a", "b"]] {
-            route(&place, keys, tables);
-            settle(&place);
-            assert_eq!((applied(&place), unrouted(&place)), ("2 4 1 3 5 6".into(), vec![]), "{keys} {tables:?}");
-        }
-    }
-}
-
-#[test]
-fn narrowing_keeps_blocked_events_and_the_counters() {
-    let place = routed(WAITS, &["a", "b"]);
-    target(&place, "INSERT INTO bad VALUES (2)");
-    write(&place, &[("b", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
-    settle(&place);
-    route(&place, WAITS, &["a"]);
-    settle(&place);
-    assert_eq!((applied(&place), unrouted(&place)), ("1 5 3".into(), vec![("b".into(), 2)]));
-    repair(&place);
-    route(&place, &format!("{WAITS}\nlanes = 2"), &["a", "b"]);
-    settle(&place);
-    assert_eq!((applied(&place), unrouted(&place)), ("1 5 3 2 4".into(), vec![]));
-}
-
-#[test]
-fn unrouted_events_are_dropped_only_by_their_retention() {
-    for (keys, left) in [("", vec![]), ("retain_unrouted = 'never'", vec![1])] {
-        let place = routed(keys, &["a"]);
-        write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-        settle(&place);
-        assert_eq!(seqs(&place, "aside"), [1]);
-        outbox(&place).execute("UPDATE litepost_unrouted SET since = since - 7 * 86400000", []).unwrap();
-        settle(&place);
-        assert_eq!(seqs(&place, "aside"), left);
-        assert_eq!(place.good(&["audit"]).contains("drop unrouted"), left.is_empty());
-    }
-    let place = routed("retain_unrouted = '0s'", &["a"]);
-    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
-    settle(&place);
-    assert_eq!((seqs(&place, "aside"), seqs(&place, "outbox"), unrouted(&place)), (vec![], vec![2], vec![]));
-}
-
-#[test]
-fn a_running_relay_shows_unrouted_events_and_gives_them_to_every_new_destination() {
-    let place = routed("", &["a"]);
-    write(&place, &[("<b>", "k", 1), ("<b>", "k", 2), ("a", "k", 3)]);
-    let relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    until("they are set aside", || seqs(&place, "aside") == [1, 2]);
-    assert!(
-        relay.get("/metrics").lines().any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2"))
-    );
-    assert!(relay.get("/").contains("&lt;b&gt;"));
-    assert!(place.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
-    let sink = |name: &str, start: &str| {
-        format!(
-            "[app.shop.sink.{name}]\ntype = 'file'\ntopics = ['<b>']\nstart = '{start}'\nconnection.path = '{name}'\n"
-        )
-    };
-    let before = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-    place.write("litepost.toml", before + &sink("one", "earliest") + &sink("two", "earliest") + &sink("new", "now"));
-    place.good(&["reload"]);
-    let lines = |name: &str| std::fs::read_to_string(place.path(name)).unwrap_or_default().lines().count();
-    until("both get them", || (lines("one"), lines("two")) == (2, 2));
-    assert_eq!((lines("new"), unrouted(&place)), (0, vec![]));
-    place.good(&["verify"]);
-}
-
 /// The second destination passed the events while the first one still took them.
 #[test]
 fn blocked_events_follow_their_topic_to_another_destination() {
@@ -243,19 +169,6 @@ fn blocked_events_follow_their_topic_to_another_destination() {
     });
     assert_eq!(applied(&place), "1 4");
     place.good(&["verify"]);
-}
-
-#[test]
-fn a_held_key_is_replayed_in_order_after_pruning() {
-    for place in [routed(HOLDS, &["a"]), routed_format_1(HOLDS, &["a"])] {
-        target(&place, "INSERT INTO bad VALUES (1)");
-        write(&place, &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)]);
-        settle(&place);
-        repair(&place);
-        place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
-        settle(&place);
-        assert_eq!(applied(&place), "2 5 1 3 4");
-    }
 }
 
 #[test]
@@ -303,4 +216,99 @@ fn a_renamed_destination_keeps_its_routing_history() {
     place.good(&["rename", "shop.copy", "shop.renamed"]);
     settle(&place);
     assert_eq!((applied(&place), unrouted(&place)), ("2 1".into(), vec![]));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn unrouted_events_arrive_once_and_before_later_events_of_their_key() {
+        for keys in ["", "lanes = 3", "ordering = 'strict'", "retain = '1h'"] {
+            let place = routed(keys, &["a"]);
+            write(&place, &[("b", "k", 1), ("a", "k", 2), ("b", "k", 3), ("a", "k", 4), ("b", "k", 5)]);
+            settle(&place);
+            assert_eq!((applied(&place), unrouted(&place)), ("2 4".into(), vec![("b".into(), 3)]), "{keys}");
+            write(&place, &[("b", "k", 6)]);
+            for tables in [&["a", "b"][..], &["a"], &["a", "b"]] {
+                route(&place, keys, tables);
+                settle(&place);
+                assert_eq!((applied(&place), unrouted(&place)), ("2 4 1 3 5 6".into(), vec![]), "{keys} {tables:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn narrowing_keeps_blocked_events_and_the_counters() {
+        let place = routed(WAITS, &["a", "b"]);
+        target(&place, "INSERT INTO bad VALUES (2)");
+        write(&place, &[("b", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
+        settle(&place);
+        route(&place, WAITS, &["a"]);
+        settle(&place);
+        assert_eq!((applied(&place), unrouted(&place)), ("1 5 3".into(), vec![("b".into(), 2)]));
+        repair(&place);
+        route(&place, &format!("{WAITS}\nlanes = 2"), &["a", "b"]);
+        settle(&place);
+        assert_eq!((applied(&place), unrouted(&place)), ("1 5 3 2 4".into(), vec![]));
+    }
+
+    #[test]
+    fn unrouted_events_are_dropped_only_by_their_retention() {
+        for (keys, left) in [("", vec![]), ("retain_unrouted = 'never'", vec![1])] {
+            let place = routed(keys, &["a"]);
+            write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+            settle(&place);
+            assert_eq!(seqs(&place, "aside"), [1]);
+            outbox(&place).execute("UPDATE litepost_unrouted SET since = since - 7 * 86400000", []).unwrap();
+            settle(&place);
+            assert_eq!(seqs(&place, "aside"), left);
+            assert_eq!(place.good(&["audit"]).contains("drop unrouted"), left.is_empty());
+        }
+        let place = routed("retain_unrouted = '0s'", &["a"]);
+        write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+        settle(&place);
+        assert_eq!((seqs(&place, "aside"), seqs(&place, "outbox"), unrouted(&place)), (vec![], vec![2], vec![]));
+    }
+
+    #[test]
+    fn a_running_relay_shows_unrouted_events_and_gives_them_to_every_new_destination() {
+        let place = routed("", &["a"]);
+        write(&place, &[("<b>", "k", 1), ("<b>", "k", 2), ("a", "k", 3)]);
+        let relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+        until("they are set aside", || seqs(&place, "aside") == [1, 2]);
+        assert!(
+            relay
+                .get("/metrics")
+                .lines()
+                .any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2"))
+        );
+        assert!(relay.get("/").contains("&lt;b&gt;"));
+        assert!(place.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
+        let sink = |name: &str, start: &str| {
+            format!(
+                "[app.shop.sink.{name}]\ntype = 'file'\ntopics = ['<b>']\nstart = '{start}'\nconnection.path = '{name}'\n"
+            )
+        };
+        let before = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+        place
+            .write("litepost.toml", before + &sink("one", "earliest") + &sink("two", "earliest") + &sink("new", "now"));
+        place.good(&["reload"]);
+        let lines = |name: &str| std::fs::read_to_string(place.path(name)).unwrap_or_default().lines().count();
+        until("both get them", || (lines("one"), lines("two")) == (2, 2));
+        assert_eq!((lines("new"), unrouted(&place)), (0, vec![]));
+        place.good(&["verify"]);
+    }
+
+    #[test]
+    fn a_held_key_is_replayed_in_order_after_pruning() {
+        for place in [routed(HOLDS, &["a"]), routed_format_1(HOLDS, &["a"])] {
+            target(&place, "INSERT INTO bad VALUES (1)");
+            write(&place, &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)]);
+            settle(&place);
+            repair(&place);
+            place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
+            settle(&place);
+            assert_eq!(applied(&place), "2 5 1 3 4");
+        }
+    }
 }

@@ -30,31 +30,6 @@ fn number(place: &Place, file: &str, sql: &str) -> i64 {
     Connection::open(place.path(file)).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
-#[test]
-fn a_backup_takes_the_place_of_an_older_one_with_all_that_this_has_left() {
-    let place = shop();
-    (0..50).for_each(|n| enqueue(&place, &n.to_string()));
-    place.good(&["backup", "--database", "shop.db", "kept.db"]);
-    // Somebody looked at it, wrote to it, and was killed.
-    let tried = Connection::open(place.path("kept.db")).unwrap();
-    tried
-        .execute_batch(
-            "PRAGMA journal_mode = WAL; CREATE TABLE tried (filler); INSERT INTO tried VALUES (zeroblob(90000))",
-        )
-        .unwrap();
-    let left: Vec<_> = ["kept.db", "kept.db-wal"].map(|name| std::fs::read(place.path(name)).unwrap()).into();
-    drop(tried);
-    for (name, bytes) in ["kept.db", "kept.db-wal"].into_iter().zip(left) {
-        std::fs::write(place.path(name), bytes).unwrap();
-    }
-    (0..50).for_each(|n| enqueue(&place, &n.to_string()));
-    place.good(&["backup", "--database", "shop.db", "kept.db", "--replace"]);
-    assert_eq!(number(&place, "kept.db", "SELECT count(*) FROM litepost_outbox"), 100);
-    place.good(&["verify", "--database", "kept.db"]);
-    let stderr = place.bad(1, &["backup", "--database", "shop.db", "./shop.db", "--replace"]);
-    assert!(stderr.contains("is the database itself"), "{stderr}");
-}
-
 /// Where there is no WAL, whoever has the file open and does nothing cannot be noticed.
 #[test]
 fn who_has_the_file_open_unnoticed_goes_on_with_what_was_restored() {
@@ -213,5 +188,30 @@ mod system {
             place.good(&["restore", "kept.db", "--database", "shop.db", "--replace"]);
             assert_eq!(number(&place, "shop.db", "SELECT count(*) FROM litepost_outbox"), 1);
         }
+    }
+
+    #[test]
+    fn a_backup_takes_the_place_of_an_older_one_with_all_that_this_has_left() {
+        let place = shop();
+        (0..50).for_each(|n| enqueue(&place, &n.to_string()));
+        place.good(&["backup", "--database", "shop.db", "kept.db"]);
+        // Somebody looked at it, wrote to it, and was killed.
+        let tried = Connection::open(place.path("kept.db")).unwrap();
+        tried
+            .execute_batch(
+                "PRAGMA journal_mode = WAL; CREATE TABLE tried (filler); INSERT INTO tried VALUES (zeroblob(90000))",
+            )
+            .unwrap();
+        let left: Vec<_> = ["kept.db", "kept.db-wal"].map(|name| std::fs::read(place.path(name)).unwrap()).into();
+        drop(tried);
+        for (name, bytes) in ["kept.db", "kept.db-wal"].into_iter().zip(left) {
+            std::fs::write(place.path(name), bytes).unwrap();
+        }
+        (0..50).for_each(|n| enqueue(&place, &n.to_string()));
+        place.good(&["backup", "--database", "shop.db", "kept.db", "--replace"]);
+        assert_eq!(number(&place, "kept.db", "SELECT count(*) FROM litepost_outbox"), 100);
+        place.good(&["verify", "--database", "kept.db"]);
+        let stderr = place.bad(1, &["backup", "--database", "shop.db", "./shop.db", "--replace"]);
+        assert!(stderr.contains("is the database itself"), "{stderr}");
     }
 }

@@ -79,37 +79,6 @@ fn a_log_that_ends_before_its_cursor() {
 }
 
 #[test]
-fn a_ledger_that_disagrees_with_the_file() {
-    for (change, why) in [
-        ("UPDATE litepost_ledger SET seq = 9", "has applied event 9"),
-        ("UPDATE litepost_ledger SET last_hash = 'other'", "a different event"),
-        ("DELETE FROM litepost_ledger", "its ledger is at 0"),
-        ("UPDATE litepost_ledger SET lanes = 4", "written with lanes = 4"),
-        ("INSERT INTO litepost_ledger SELECT * FROM later", "a newer lane assignment"),
-    ] {
-        let place = delivering();
-        target(&place, "CREATE TABLE later AS SELECT * FROM litepost_ledger; UPDATE later SET generation = 5");
-        target(&place, change);
-        assert_both_fail(&place, why);
-    }
-}
-
-#[test]
-fn a_change_of_lanes_is_no_obstacle_and_one_of_ordering_is_while_keys_are_blocked() {
-    let place = delivering();
-    for keys in ["lanes = 3", "priority = ['urgent']", ""] {
-        configure(&place, keys);
-        assert_both_pass(&place);
-    }
-    place.good(&["pause", "shop.copy", "--key", "d"]);
-    write(&place, &[("d", 4)]);
-    run(&place);
-    write(&place, &[("e", 5)]);
-    configure(&place, "ordering = 'strict'");
-    assert_both_fail(&place, "are blocked by a failed or paused event");
-}
-
-#[test]
 fn a_target_may_be_created_unless_it_has_confirmed_events() {
     for (place, code) in [(shop(""), 0), (delivering(), 1)] {
         let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
@@ -165,5 +134,36 @@ mod system {
         assert!(check.code == 1 && check.stdout.contains("the server has lost data"), "{check:#?}");
         place.bad(1, &["run", "--until-idle", "--timeout", "3"]);
         assert_eq!(server.cli(&["EXISTS", "orders"]), "0");
+    }
+
+    #[test]
+    fn a_ledger_that_disagrees_with_the_file() {
+        for (change, why) in [
+            ("UPDATE litepost_ledger SET seq = 9", "has applied event 9"),
+            ("UPDATE litepost_ledger SET last_hash = 'other'", "a different event"),
+            ("DELETE FROM litepost_ledger", "its ledger is at 0"),
+            ("UPDATE litepost_ledger SET lanes = 4", "written with lanes = 4"),
+            ("INSERT INTO litepost_ledger SELECT * FROM later", "a newer lane assignment"),
+        ] {
+            let place = delivering();
+            target(&place, "CREATE TABLE later AS SELECT * FROM litepost_ledger; UPDATE later SET generation = 5");
+            target(&place, change);
+            assert_both_fail(&place, why);
+        }
+    }
+
+    #[test]
+    fn a_change_of_lanes_is_no_obstacle_and_one_of_ordering_is_while_keys_are_blocked() {
+        let place = delivering();
+        for keys in ["lanes = 3", "priority = ['urgent']", ""] {
+            configure(&place, keys);
+            assert_both_pass(&place);
+        }
+        place.good(&["pause", "shop.copy", "--key", "d"]);
+        write(&place, &[("d", 4)]);
+        run(&place);
+        write(&place, &[("e", 5)]);
+        configure(&place, "ordering = 'strict'");
+        assert_both_fail(&place, "are blocked by a failed or paused event");
     }
 }

@@ -95,38 +95,6 @@ fn a_copy_that_replaces_the_database_is_refused_until_it_is_adopted() {
 }
 
 #[test]
-fn many_tenants_are_closed_while_idle_and_opened_for_new_and_due_events() {
-    const TENANTS: usize = 24;
-    let place = shop("tenants/*", AUDIT);
-    place.write("tenants/broken", "not a database ".repeat(100));
-    let relay = start(&place);
-    let files: Vec<String> = (0..TENANTS).map(|n| format!("tenants/{n}.db")).collect();
-    for file in &files {
-        create(&place, "new.db", "WAL");
-        enqueue(&place, "new.db", "first");
-        std::fs::rename(place.path("new.db"), place.path(file)).unwrap();
-    }
-    until("every tenant is delivered", || delivered(&place, "source").iter().collect::<BTreeSet<_>>().len() == TENANTS);
-    let closed = "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL";
-    until("every file is closed", || files.iter().all(|file| column(&place.path(file), closed) == [1]));
-
-    let status = place.litepost(&["status", "--json"]);
-    assert!(status.code == 1 && status.stderr.contains("broken"), "{status:?}");
-    let row = &serde_json::from_str::<Value>(&status.stdout).unwrap()["destinations"][0];
-    assert_eq!((&row["condition"], &row["delivered"]), (&"delivering".into(), &TENANTS.into()));
-    let total = format!("litepost_events_total{{destination=\"shop.audit\",outcome=\"delivered\"}} {TENANTS}\n");
-    assert!(relay.get("/metrics").contains(&total));
-
-    let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) \
-                 VALUES ('due', '1', (unixepoch() + 6) * 1000)";
-    execute(&place, &files[0], later);
-    std::fs::remove_file(place.path(&files[1])).unwrap();
-    enqueue(&place, &files[2], "second");
-    until("both events arrive", || delivered(&place, "topic").len() == TENANTS + 2);
-    assert!(!place.path(&files[1]).exists());
-}
-
-#[test]
 fn tenants_copied_from_one_template_have_separate_ledgers() {
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\ninject_outbox_seq = false\n\
                 connection = { path = 'copy.sqlite' }\n";
@@ -221,5 +189,39 @@ mod system {
         assert!(!place.path("data/shop.db-shm").exists());
         chmod("data/shop.db", 0o664);
         assert_eq!(status().code, 0);
+    }
+
+    #[test]
+    fn many_tenants_are_closed_while_idle_and_opened_for_new_and_due_events() {
+        const TENANTS: usize = 24;
+        let place = shop("tenants/*", AUDIT);
+        place.write("tenants/broken", "not a database ".repeat(100));
+        let relay = start(&place);
+        let files: Vec<String> = (0..TENANTS).map(|n| format!("tenants/{n}.db")).collect();
+        for file in &files {
+            create(&place, "new.db", "WAL");
+            enqueue(&place, "new.db", "first");
+            std::fs::rename(place.path("new.db"), place.path(file)).unwrap();
+        }
+        until("every tenant is delivered", || {
+            delivered(&place, "source").iter().collect::<BTreeSet<_>>().len() == TENANTS
+        });
+        let closed = "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL";
+        until("every file is closed", || files.iter().all(|file| column(&place.path(file), closed) == [1]));
+
+        let status = place.litepost(&["status", "--json"]);
+        assert!(status.code == 1 && status.stderr.contains("broken"), "{status:?}");
+        let row = &serde_json::from_str::<Value>(&status.stdout).unwrap()["destinations"][0];
+        assert_eq!((&row["condition"], &row["delivered"]), (&"delivering".into(), &TENANTS.into()));
+        let total = format!("litepost_events_total{{destination=\"shop.audit\",outcome=\"delivered\"}} {TENANTS}\n");
+        assert!(relay.get("/metrics").contains(&total));
+
+        let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) \
+                 VALUES ('due', '1', (unixepoch() + 6) * 1000)";
+        execute(&place, &files[0], later);
+        std::fs::remove_file(place.path(&files[1])).unwrap();
+        enqueue(&place, &files[2], "second");
+        until("both events arrive", || delivered(&place, "topic").len() == TENANTS + 2);
+        assert!(!place.path(&files[1]).exists());
     }
 }

@@ -61,19 +61,6 @@ fn every_weakness_is_found() {
     assert!(code == 1 && ill.iter().any(|line| line.starts_with("database: ")), "{ill:?}");
 }
 
-#[cfg(target_os = "linux")]
-#[test]
-fn a_reader_that_pins_the_wal_is_named() {
-    let place = shop();
-    let reader = Connection::open(place.path("shop.db")).unwrap();
-    reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
-    let me = format!("readers: process {} (", std::process::id());
-    let (code, ill) = found(&place);
-    assert!(code == 1 && ill.iter().any(|line| line.starts_with(&me)), "{ill:?}");
-    reader.execute_batch("COMMIT").unwrap();
-    assert_eq!(found(&place).1, Vec::<String>::new());
-}
-
 /// The findings of doctor: what was checked, what was found, what to do.
 fn findings(place: &Place, arguments: &[&str]) -> Vec<[String; 3]> {
     let answer = place.litepost(&[&["doctor", "--json", "--watch", "200"][..], arguments].concat());
@@ -92,95 +79,6 @@ fn finds(place: &Place, arguments: &[&str], wanted: [&str; 3]) {
 const FILE: [&str; 2] = ["--database", "shop.db"];
 const OWNERS: &str =
     "make the application's and relay's user the owner of the database, -wal and -shm files, with mode 0600 or 0660";
-
-#[test]
-fn each_finding_says_what_is_wrong_and_what_to_do() {
-    let place = shop();
-    let open = || Connection::open(place.path("shop.db")).unwrap();
-    std::fs::set_permissions(place.path("shop.db"), std::fs::Permissions::from_mode(0o646)).unwrap();
-    finds(&place, &FILE, ["permissions", "mode 0646: any user can write events", OWNERS]);
-    std::fs::set_permissions(place.path("shop.db"), std::fs::Permissions::from_mode(0o600)).unwrap();
-
-    let reader = open();
-    reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
-    let name = std::fs::read_to_string("/proc/self/comm").unwrap();
-    let pinned = format!("process {} ({}) holds a long read transaction", std::process::id(), name.trim());
-    finds(&place, &FILE, ["readers", &pinned, "end or shorten the read transaction; the WAL grows while it is open"]);
-    drop(reader);
-
-    open().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
-    finds(
-        &place,
-        &FILE,
-        ["journal mode", "delete", "readers and writers block each other; set PRAGMA journal_mode = WAL"],
-    );
-    open().execute_batch("PRAGMA journal_mode = WAL").unwrap();
-
-    // As long as one that no checkpoint has got through; there is nothing in it.
-    std::fs::File::create(place.path("shop.db-wal")).unwrap().set_len(200 << 20).unwrap();
-    let megabytes = std::fs::metadata(place.path("shop.db")).unwrap().len() >> 20;
-    let starved = format!("200 MiB, the database {megabytes} MiB");
-    let hint = "checkpoints are not completing: end long read transactions, and run a relay";
-    finds(&place, &FILE, ["WAL", &starved, hint]);
-    std::fs::remove_file(place.path("shop.db-wal")).unwrap();
-    assert_eq!(found(&place), (0, Vec::new()), "everything is put right");
-
-    place.write(
-        "litepost.toml",
-        "[app.shop]\ndatabase = 'shop.db'\npriority = ['*']\n[app.shop.sink.a]\ntype = 'blackhole'\n",
-    );
-    let [(check, _, hint)] =
-        &findings(&place, &[]).into_iter().map(<(String, String, String)>::from).collect::<Vec<_>>()[..]
-    else {
-        panic!("one weakness: {:#?}", findings(&place, &[]))
-    };
-    assert_eq!((check.as_str(), hint.as_str()), ("configuration", "run `litepost check` to see the location"));
-    finds(
-        &place,
-        &[],
-        [
-            "configuration",
-            "app.shop.priority: matching every topic gives no topic priority",
-            "run `litepost check` to see the location",
-        ],
-    );
-
-    let absent = ["file", "does not exist yet", "run `litepost migrate` to create it"];
-    finds(&place, &["--database", "none.db"], absent);
-}
-
-#[test]
-fn other_versions_on_the_file_are_named() {
-    let place = shop();
-    let sql = |text: &str| Connection::open(place.path("shop.db")).unwrap().execute_batch(text).unwrap();
-    let own = env!("CARGO_PKG_VERSION");
-
-    // Tables that a newer program has made, the Python client for example, and of the same schema.
-    sql("UPDATE litepost_schema SET applied_by = 'litepost python 9.1.0'");
-    let made = format!("litepost python 9.1.0 created or migrated the tables, but this program is {own}");
-    let hint = "upgrade this program; the schema is compatible, but the newer version may behave differently";
-    finds(&place, &FILE, ["versions", &made, hint]);
-    sql("UPDATE litepost_schema SET applied_by = 'litepost python 0.0.1'");
-    assert_eq!(found(&place).1, Vec::<String>::new(), "an older one is what migrating is for");
-
-    // A relay that delivers, and that was not started again after an update.
-    place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.a]\ntype = 'blackhole'\n");
-    let relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    let holds = "SELECT count(*) FROM litepost_cursor WHERE owner IS NOT NULL";
-    litepost_testkit::until("it has its lane", || crate::support::column(&place.path("shop.db"), holds) == [1]);
-    assert_eq!(found(&place).1, Vec::<String>::new(), "the same version is what it must be");
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
-    let process = format!("process {} on {}", relay.child.id(), host.trim());
-    let hint = "restart the relay so that it runs the installed version";
-    sql("UPDATE litepost_cursor SET holder = json_set(holder, '$.version', '0.0.1')");
-    let old = format!("the relay ({process}) runs litepost 0.0.1, but this program is {own}");
-    finds(&place, &FILE, ["versions", &old, hint]);
-    sql("UPDATE litepost_cursor SET holder = json_remove(holder, '$.version')");
-    let silent = format!("the relay ({process}) runs an unknown version, but this program is {own}");
-    finds(&place, &FILE, ["versions", &silent, hint]);
-    drop(relay);
-    assert_eq!(found(&place).1, Vec::<String>::new(), "one that is gone delivers nothing");
-}
 
 #[test]
 fn a_schema_that_is_not_this_programs_is_named() {
@@ -274,5 +172,111 @@ mod system {
         let [level, found, hint] = of("free disk");
         assert!(level == "warning" && matches!(found.as_str(), "2 MiB" | "3 MiB"), "{found}");
         assert_eq!(hint, "free some space: on a full disk nothing can be enqueued");
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_reader_that_pins_the_wal_is_named() {
+        let place = shop();
+        let reader = Connection::open(place.path("shop.db")).unwrap();
+        reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
+        let me = format!("readers: process {} (", std::process::id());
+        let (code, ill) = found(&place);
+        assert!(code == 1 && ill.iter().any(|line| line.starts_with(&me)), "{ill:?}");
+        reader.execute_batch("COMMIT").unwrap();
+        assert_eq!(found(&place).1, Vec::<String>::new());
+    }
+
+    #[test]
+    fn each_finding_says_what_is_wrong_and_what_to_do() {
+        let place = shop();
+        let open = || Connection::open(place.path("shop.db")).unwrap();
+        std::fs::set_permissions(place.path("shop.db"), std::fs::Permissions::from_mode(0o646)).unwrap();
+        finds(&place, &FILE, ["permissions", "mode 0646: any user can write events", OWNERS]);
+        std::fs::set_permissions(place.path("shop.db"), std::fs::Permissions::from_mode(0o600)).unwrap();
+
+        let reader = open();
+        reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
+        let name = std::fs::read_to_string("/proc/self/comm").unwrap();
+        let pinned = format!("process {} ({}) holds a long read transaction", std::process::id(), name.trim());
+        finds(
+            &place,
+            &FILE,
+            ["readers", &pinned, "end or shorten the read transaction; the WAL grows while it is open"],
+        );
+        drop(reader);
+
+        open().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
+        finds(
+            &place,
+            &FILE,
+            ["journal mode", "delete", "readers and writers block each other; set PRAGMA journal_mode = WAL"],
+        );
+        open().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+
+        // As long as one that no checkpoint has got through; there is nothing in it.
+        std::fs::File::create(place.path("shop.db-wal")).unwrap().set_len(200 << 20).unwrap();
+        let megabytes = std::fs::metadata(place.path("shop.db")).unwrap().len() >> 20;
+        let starved = format!("200 MiB, the database {megabytes} MiB");
+        let hint = "checkpoints are not completing: end long read transactions, and run a relay";
+        finds(&place, &FILE, ["WAL", &starved, hint]);
+        std::fs::remove_file(place.path("shop.db-wal")).unwrap();
+        assert_eq!(found(&place), (0, Vec::new()), "everything is put right");
+
+        place.write(
+            "litepost.toml",
+            "[app.shop]\ndatabase = 'shop.db'\npriority = ['*']\n[app.shop.sink.a]\ntype = 'blackhole'\n",
+        );
+        let [(check, _, hint)] =
+            &findings(&place, &[]).into_iter().map(<(String, String, String)>::from).collect::<Vec<_>>()[..]
+        else {
+            panic!("one weakness: {:#?}", findings(&place, &[]))
+        };
+        assert_eq!((check.as_str(), hint.as_str()), ("configuration", "run `litepost check` to see the location"));
+        finds(
+            &place,
+            &[],
+            [
+                "configuration",
+                "app.shop.priority: matching every topic gives no topic priority",
+                "run `litepost check` to see the location",
+            ],
+        );
+
+        let absent = ["file", "does not exist yet", "run `litepost migrate` to create it"];
+        finds(&place, &["--database", "none.db"], absent);
+    }
+
+    #[test]
+    fn other_versions_on_the_file_are_named() {
+        let place = shop();
+        let sql = |text: &str| Connection::open(place.path("shop.db")).unwrap().execute_batch(text).unwrap();
+        let own = env!("CARGO_PKG_VERSION");
+
+        // Tables that a newer program has made, the Python client for example, and of the same schema.
+        sql("UPDATE litepost_schema SET applied_by = 'litepost python 9.1.0'");
+        let made = format!("litepost python 9.1.0 created or migrated the tables, but this program is {own}");
+        let hint = "upgrade this program; the schema is compatible, but the newer version may behave differently";
+        finds(&place, &FILE, ["versions", &made, hint]);
+        sql("UPDATE litepost_schema SET applied_by = 'litepost python 0.0.1'");
+        assert_eq!(found(&place).1, Vec::<String>::new(), "an older one is what migrating is for");
+
+        // A relay that delivers, and that was not started again after an update.
+        place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.a]\ntype = 'blackhole'\n");
+        let relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+        let holds = "SELECT count(*) FROM litepost_cursor WHERE owner IS NOT NULL";
+        litepost_testkit::until("it has its lane", || crate::support::column(&place.path("shop.db"), holds) == [1]);
+        assert_eq!(found(&place).1, Vec::<String>::new(), "the same version is what it must be");
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        let process = format!("process {} on {}", relay.child.id(), host.trim());
+        let hint = "restart the relay so that it runs the installed version";
+        sql("UPDATE litepost_cursor SET holder = json_set(holder, '$.version', '0.0.1')");
+        let old = format!("the relay ({process}) runs litepost 0.0.1, but this program is {own}");
+        finds(&place, &FILE, ["versions", &old, hint]);
+        sql("UPDATE litepost_cursor SET holder = json_remove(holder, '$.version')");
+        let silent = format!("the relay ({process}) runs an unknown version, but this program is {own}");
+        finds(&place, &FILE, ["versions", &silent, hint]);
+        drop(relay);
+        assert_eq!(found(&place).1, Vec::<String>::new(), "one that is gone delivers nothing");
     }
 }

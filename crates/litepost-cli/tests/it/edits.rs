@@ -67,37 +67,6 @@ fn has_lanes(place: &Place, name: &str) -> bool {
 }
 
 #[test]
-fn renames_splits_and_rollbacks_repeat_nothing_in_an_open_or_a_closed_file() {
-    let edits = [
-        "jobs:out:t.*",
-        "tasks:out:t.*",
-        "tasks:out:t.a mail:out:t.b",
-        "tasks:out:t.*",
-        "one:out:t.a two:out:t.b",
-        "three:out:t.a two:out:t.b",
-        "tasks:out:t.*",
-    ];
-    for variables in [&[][..], &[("LITEPOST_CLOSE_IDLE", "1")]] {
-        let place = shop("tasks:out:t.*");
-        write(&place, &["t.a", "t.b"]);
-        let _relay = Daemon::start(&place, &ADMIN, variables, None);
-        until("the first events arrive", || received(&place, "out").len() == 2);
-        for (round, sinks) in (2..).zip(edits) {
-            place.write("litepost.toml", config(sinks));
-            let (checked, reloaded) = (place.litepost(&["check"]), place.litepost(&["reload"]));
-            assert!(
-                reloaded.code == 0 && !reloaded.says("older") && !checked.says("older"),
-                "{checked:#?} {reloaded:#?}"
-            );
-            write(&place, &["t.a", "t.b"]);
-            until("the new events arrive", || received(&place, "out").ends_with(&[round * 2 - 1, round * 2]));
-            assert_eq!(received(&place, "out"), (1..=round * 2).collect::<Vec<_>>(), "{sinks}");
-        }
-        assert!(!has_lanes(&place, "jobs") && !has_lanes(&place, "one"));
-    }
-}
-
-#[test]
 fn a_renamed_sink_keeps_its_scheduled_events_and_dead_letters() {
     let place = shop("old:out:*");
     run(&place, "old:out:*");
@@ -259,5 +228,40 @@ mod receivers {
         let indirect = hook("example.com/${HOOK_PATH}", "");
         assert_eq!(receiver(&indirect, "a"), receiver(&indirect, "b"));
         assert_ne!(receiver(&indirect, "a"), plain);
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn renames_splits_and_rollbacks_repeat_nothing_in_an_open_or_a_closed_file() {
+        let edits = [
+            "jobs:out:t.*",
+            "tasks:out:t.*",
+            "tasks:out:t.a mail:out:t.b",
+            "tasks:out:t.*",
+            "one:out:t.a two:out:t.b",
+            "three:out:t.a two:out:t.b",
+            "tasks:out:t.*",
+        ];
+        for variables in [&[][..], &[("LITEPOST_CLOSE_IDLE", "1")]] {
+            let place = shop("tasks:out:t.*");
+            write(&place, &["t.a", "t.b"]);
+            let _relay = Daemon::start(&place, &ADMIN, variables, None);
+            until("the first events arrive", || received(&place, "out").len() == 2);
+            for (round, sinks) in (2..).zip(edits) {
+                place.write("litepost.toml", config(sinks));
+                let (checked, reloaded) = (place.litepost(&["check"]), place.litepost(&["reload"]));
+                assert!(
+                    reloaded.code == 0 && !reloaded.says("older") && !checked.says("older"),
+                    "{checked:#?} {reloaded:#?}"
+                );
+                write(&place, &["t.a", "t.b"]);
+                until("the new events arrive", || received(&place, "out").ends_with(&[round * 2 - 1, round * 2]));
+                assert_eq!(received(&place, "out"), (1..=round * 2).collect::<Vec<_>>(), "{sinks}");
+            }
+            assert!(!has_lanes(&place, "jobs") && !has_lanes(&place, "one"));
+        }
     }
 }

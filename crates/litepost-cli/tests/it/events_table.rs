@@ -219,16 +219,6 @@ fn stores_events(start: fn(&Path) -> Target) {
 }
 
 #[test]
-fn sqlite() {
-    stores_events(Target::sqlite);
-}
-
-#[test]
-fn libsql() {
-    stores_events(Target::libsql);
-}
-
-#[test]
 fn a_statement_is_executed_by_one_destination_and_stored_by_the_other() {
     let site = Site::new(Target::sqlite);
     let connection = site.target.config();
@@ -290,5 +280,15 @@ mod system {
             let output = site.refused(&["check", "--connect"]);
             assert!(output.contains(expected), "{output}");
         }
+    }
+
+    #[test]
+    fn sqlite() {
+        stores_events(Target::sqlite);
+    }
+
+    #[test]
+    fn libsql() {
+        stores_events(Target::libsql);
     }
 }

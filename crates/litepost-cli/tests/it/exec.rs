@@ -46,49 +46,6 @@ fn a_program_gets_every_event_once_and_in_order() {
 }
 
 #[test]
-fn a_program_that_breaks_the_protocol_is_unavailable_with_the_exact_reason() {
-    let cases = [
-        ("    say('garbage')", "replied to batch 1 with \"garbage\""),
-        (
-            "    say({'batch': n, 'outcomes': [{'ok': True} for e in events[1:]]})",
-            "returned 4 outcomes for the 5 events of batch 1",
-        ),
-        ("    say({'batch': n + 1, 'outcomes': []})", "replied to batch 2 instead of batch 1"),
-        (
-            "    print('no disk', file=sys.stderr, flush=True)\n    sys.exit(3)",
-            "exited with status 3 without replying; last output on stderr: no disk",
-        ),
-        ("    os.kill(os.getpid(), 9)", "was terminated (signal: 9 (SIGKILL)) without replying"),
-        ("    time.sleep(60)", "no answer within 2s"),
-        ("    say({'batch': n, 'unavailable': 'closed on Sundays'})", "closed on Sundays"),
-    ];
-    let check = |(answer, why): (&str, &str)| {
-        let place = program(answer);
-        let answer = place.litepost(&["run", "--until-idle"]);
-        assert_eq!(answer.code, 1, "{why}: {answer:#?}");
-        assert!(answer.stderr.contains(why) || answer.stderr.contains(&why.replace('"', "\\\"")), "{why}: {answer:#?}");
-        // Nothing is lost and no event has paid for it.
-        let status: serde_json::Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
-        let row = &status["destinations"][0];
-        assert_eq!((row["pending"].as_i64(), row["dead"].as_i64()), (Some(5), Some(0)), "{status}");
-        let good = program(GOOD);
-        std::fs::copy(good.path("program.py"), place.path("program.py")).unwrap();
-        place.good(&["run", "--until-idle"]);
-        // Each has a key of its own, and the first may have been set aside.
-        let seen = std::fs::read_to_string(place.path("seen")).unwrap();
-        let mut seen: Vec<&str> = seen.lines().collect();
-        seen.sort_unstable();
-        assert_eq!(seen, ["1", "2", "3", "4", "5"], "{why}");
-    };
-    // Each case mostly waits for the relay to give up.
-    std::thread::scope(|scope| {
-        for case in cases {
-            scope.spawn(move || check(case));
-        }
-    });
-}
-
-#[test]
 fn a_rejected_event_is_a_dead_letter_and_stops_no_other() {
     let place = program(
         "    say({'batch': n, 'outcomes': [{'rejected': 'odd', 'code': 'E1', 'permanent': True} if e['key'] == '2' else {'ok': True} for e in events]})",
@@ -157,4 +114,54 @@ fn an_outbox_toml_of_sqloutbox_runs_unchanged_with_its_writer_class() {
 fn program_with_class(place: &Place, class: &str) -> String {
     let text = std::fs::read_to_string(place.path("outbox.toml")).unwrap();
     text.replace("myapp.writers:SqliteWriter", class)
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_program_that_breaks_the_protocol_is_unavailable_with_the_exact_reason() {
+        let cases = [
+            ("    say('garbage')", "replied to batch 1 with \"garbage\""),
+            (
+                "    say({'batch': n, 'outcomes': [{'ok': True} for e in events[1:]]})",
+                "returned 4 outcomes for the 5 events of batch 1",
+            ),
+            ("    say({'batch': n + 1, 'outcomes': []})", "replied to batch 2 instead of batch 1"),
+            (
+                "    print('no disk', file=sys.stderr, flush=True)\n    sys.exit(3)",
+                "exited with status 3 without replying; last output on stderr: no disk",
+            ),
+            ("    os.kill(os.getpid(), 9)", "was terminated (signal: 9 (SIGKILL)) without replying"),
+            ("    time.sleep(60)", "no answer within 2s"),
+            ("    say({'batch': n, 'unavailable': 'closed on Sundays'})", "closed on Sundays"),
+        ];
+        let check = |(answer, why): (&str, &str)| {
+            let place = program(answer);
+            let answer = place.litepost(&["run", "--until-idle"]);
+            assert_eq!(answer.code, 1, "{why}: {answer:#?}");
+            assert!(
+                answer.stderr.contains(why) || answer.stderr.contains(&why.replace('"', "\\\"")),
+                "{why}: {answer:#?}"
+            );
+            // Nothing is lost and no event has paid for it.
+            let status: serde_json::Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+            let row = &status["destinations"][0];
+            assert_eq!((row["pending"].as_i64(), row["dead"].as_i64()), (Some(5), Some(0)), "{status}");
+            let good = program(GOOD);
+            std::fs::copy(good.path("program.py"), place.path("program.py")).unwrap();
+            place.good(&["run", "--until-idle"]);
+            // Each has a key of its own, and the first may have been set aside.
+            let seen = std::fs::read_to_string(place.path("seen")).unwrap();
+            let mut seen: Vec<&str> = seen.lines().collect();
+            seen.sort_unstable();
+            assert_eq!(seen, ["1", "2", "3", "4", "5"], "{why}");
+        };
+        // Each case mostly waits for the relay to give up.
+        std::thread::scope(|scope| {
+            for case in cases {
+                scope.spawn(move || check(case));
+            }
+        });
+    }
 }

@@ -71,50 +71,6 @@ fn accepting() -> Receiver {
 }
 
 #[test]
-fn a_sink_gets_what_the_same_query_selects_in_each_keys_order() {
-    for batch in [None, Some(""), Some("connection.batch = 'array'"), Some("connection.batch = 'ndjson'")] {
-        let receiver = accepting();
-        let sink = batch.map_or(FILE.to_owned(), |batch| format!("{}\n{batch}", hook(&receiver, "/")));
-        let place = shop(&[&sink, LARGE, "body = 'iif(seq % 41, seq, json(topic))'", "lanes = 2", "batch_size = 30"]);
-        insert_series(&place, 200, "iif(n % 37, n * n % 211, NULL)");
-        place.litepost(&["run", "--until-idle"]);
-
-        let bodies = receiver.requests().iter().map(|request| body(request)).collect::<Vec<_>>().join(" ");
-        let text = if batch.is_some() { bodies } else { written(&place).to_string() };
-        let mut got: Vec<i64> =
-            text.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse().ok()).collect();
-        got.sort_by_key(|seq| seq % 7);
-        let select = |rest: &str| numbers(&place, &format!("SELECT seq FROM litepost_outbox WHERE {rest}"));
-        assert_eq!(got, select("payload ->> 'total' > 100 AND seq % 41 ORDER BY key, seq"), "{sink}");
-        let dead = numbers(&place, "SELECT seq FROM litepost_dead WHERE error_code = 'expression' ORDER BY seq");
-        assert_eq!(dead, select("seq % 37 = 0 OR (payload ->> 'total' > 100 AND seq % 41 = 0)"));
-        assert_eq!(numbers(&place, "SELECT sum(delivered) FROM litepost_cursor"), [i64::try_from(got.len()).unwrap()]);
-        place.good(&["verify"]);
-    }
-}
-
-#[test]
-fn a_changed_where_applies_from_then_on_and_the_history_stays_true() {
-    let place = shop(&[FILE, LARGE, "body = 'seq'"]);
-    insert_series(&place, 3, "n * 50");
-    assert!(place.litepost(&["run", "--until-idle"]).says("1 delivered, 0 dead"));
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-    configure(&place, &[FILE, "body = 'seq'"]);
-    place.good(&["reload"]);
-    insert_series(&place, 1, "0");
-    place.good(&["drain", "shop.out"]);
-    assert_eq!(written(&place), json!([3, 4]));
-    let left_out = || ["1", "2", "3", "4"].map(|seq| place.good(&["where", seq]).contains("left out"));
-    assert_eq!(left_out(), [true, true, false, false]);
-    assert!(!place.good(&["where", "1", "--json"]).contains("delivered"));
-    assert!(!place.good(&["status"]).contains("no destination takes"));
-
-    place.good(&["rewind", "shop.out", "--to", "2"]);
-    place.good(&["drain", "shop.out"]);
-    assert_eq!((left_out(), &written(&place)[2]), ([true, false, false, false], &json!(2)));
-}
-
-#[test]
 fn left_out_events_need_no_connection_and_are_pruned_with_their_record() {
     let receiver = Receiver::start(|_| (503, String::new()));
     let place = shop(&[&hook(&receiver, "/"), LARGE, "rate_limit = 1"]);
@@ -243,83 +199,140 @@ fn the_preview_is_the_request_without_its_secrets() {
     }
 }
 
-/// The relay dies after the sink has taken a batch, and starts again with other expressions.
-#[cfg(feature = "failpoints")]
-mod edited_after_a_crash {
+mod system {
     use super::*;
 
-    const BEFORE: [&str; 2] = ["", "where = 'seq % 2'\nbody = 'seq'"];
-    const AFTER: [&str; 3] = ["", "where = 'seq > 1'\nbody = 'random()'", "body = \"payload ->> 'totl'\""];
-
-    /// `received` lists the positions at the destination.
-    fn check(sink: &str, received: impl Fn(&Place) -> Vec<i64>) {
-        for (before, after) in BEFORE.into_iter().flat_map(|before| AFTER.map(|after| (before, after))) {
-            let place = shop(&[sink, before]);
-            insert(&place, "SELECT 'one key', '', '{}' FROM json_each('[1, 2, 3, 4]')");
-            let mut relay = place.command(&["run", "--until-idle"]);
-            assert_eq!(relay.env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap().status.code(), None);
-            configure(&place, &[sink, after]);
+    #[test]
+    fn a_sink_gets_what_the_same_query_selects_in_each_keys_order() {
+        for batch in [None, Some(""), Some("connection.batch = 'array'"), Some("connection.batch = 'ndjson'")] {
+            let receiver = accepting();
+            let sink = batch.map_or(FILE.to_owned(), |batch| format!("{}\n{batch}", hook(&receiver, "/")));
+            let place =
+                shop(&[&sink, LARGE, "body = 'iif(seq % 41, seq, json(topic))'", "lanes = 2", "batch_size = 30"]);
+            insert_series(&place, 200, "iif(n % 37, n * n % 211, NULL)");
             place.litepost(&["run", "--until-idle"]);
 
-            let received = received(&place);
-            assert!(received.is_sorted(), "{before}, then {after}: {received:?}");
-            let dead = numbers(&place, "SELECT seq FROM litepost_dead");
-            assert_eq!(numbers(&place, "SELECT acked FROM litepost_cursor"), [4]);
-            for seq in 1..=4 {
-                let copies = received.iter().chain(&dead).filter(|found| **found == seq).count();
-                let is_left_out = || place.good(&["where", &seq.to_string()]).contains("left out");
-                assert!(copies == 1 || (copies == 0 && is_left_out()), "{before}, then {after}: {received:?} {dead:?}");
-            }
+            let bodies = receiver.requests().iter().map(|request| body(request)).collect::<Vec<_>>().join(" ");
+            let text = if batch.is_some() { bodies } else { written(&place).to_string() };
+            let mut got: Vec<i64> =
+                text.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse().ok()).collect();
+            got.sort_by_key(|seq| seq % 7);
+            let select = |rest: &str| numbers(&place, &format!("SELECT seq FROM litepost_outbox WHERE {rest}"));
+            assert_eq!(got, select("payload ->> 'total' > 100 AND seq % 41 ORDER BY key, seq"), "{sink}");
+            let dead = numbers(&place, "SELECT seq FROM litepost_dead WHERE error_code = 'expression' ORDER BY seq");
+            assert_eq!(dead, select("seq % 37 = 0 OR (payload ->> 'total' > 100 AND seq % 41 = 0)"));
+            assert_eq!(
+                numbers(&place, "SELECT sum(delivered) FROM litepost_cursor"),
+                [i64::try_from(got.len()).unwrap()]
+            );
+            place.good(&["verify"]);
         }
     }
 
     #[test]
-    fn a_file_gets_no_event_twice_or_out_of_order() {
-        check(FILE, |place| {
-            let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
-            lines(&text).iter().map(|line| line["seq"].as_i64().unwrap()).collect()
-        });
+    fn a_changed_where_applies_from_then_on_and_the_history_stays_true() {
+        let place = shop(&[FILE, LARGE, "body = 'seq'"]);
+        insert_series(&place, 3, "n * 50");
+        assert!(place.litepost(&["run", "--until-idle"]).says("1 delivered, 0 dead"));
+        let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+        configure(&place, &[FILE, "body = 'seq'"]);
+        place.good(&["reload"]);
+        insert_series(&place, 1, "0");
+        place.good(&["drain", "shop.out"]);
+        assert_eq!(written(&place), json!([3, 4]));
+        let left_out = || ["1", "2", "3", "4"].map(|seq| place.good(&["where", seq]).contains("left out"));
+        assert_eq!(left_out(), [true, true, false, false]);
+        assert!(!place.good(&["where", "1", "--json"]).contains("delivered"));
+        assert!(!place.good(&["status"]).contains("no destination takes"));
+
+        place.good(&["rewind", "shop.out", "--to", "2"]);
+        place.good(&["drain", "shop.out"]);
+        assert_eq!((left_out(), &written(&place)[2]), ([true, false, false, false], &json!(2)));
     }
 
-    /// The positions cross a page of the record. Repeats are allowed, so only each event's first request counts.
-    #[test]
-    fn a_webhook_first_gets_each_keys_events_in_order() {
-        let body_is_seq = "body = 'seq'";
-        for (batch, crash_at) in [("", 20), ("lanes = 2", 30), ("connection.batch = 'ndjson'", 1)] {
-            for after in ["", "where = 'seq > 2030'"] {
-                let receiver = accepting();
-                let sink = format!("{}\n{batch}", hook(&receiver, "/"));
-                let place = shop(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
-                insert_series(&place, 2_030, "0");
-                place.good(&["run", "--until-idle"]);
-                insert_series(&place, 70, "0");
+    /// The relay dies after the sink has taken a batch, and starts again with other expressions.
+    #[cfg(feature = "failpoints")]
+    mod edited_after_a_crash {
+        use super::*;
+
+        const BEFORE: [&str; 2] = ["", "where = 'seq % 2'\nbody = 'seq'"];
+        const AFTER: [&str; 3] = ["", "where = 'seq > 1'\nbody = 'random()'", "body = \"payload ->> 'totl'\""];
+
+        /// `received` lists the positions at the destination.
+        fn check(sink: &str, received: impl Fn(&Place) -> Vec<i64>) {
+            for (before, after) in BEFORE.into_iter().flat_map(|before| AFTER.map(|after| (before, after))) {
+                let place = shop(&[sink, before]);
+                insert(&place, "SELECT 'one key', '', '{}' FROM json_each('[1, 2, 3, 4]')");
                 let mut relay = place.command(&["run", "--until-idle"]);
-                relay.env("LITEPOST_FAILPOINT", format!("deliver.after:{crash_at}=abort"));
-                assert_eq!(relay.output().unwrap().status.code(), None);
-                insert_series(&place, 3, "0");
-                configure(&place, &[&sink, body_is_seq, after]);
-                place.good(&["run", "--until-idle"]);
+                assert_eq!(
+                    relay.env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap().status.code(),
+                    None
+                );
+                configure(&place, &[sink, after]);
+                place.litepost(&["run", "--until-idle"]);
 
-                // The crash can cut a request off.
-                let requests = receiver.requests();
-                let bodies = requests.iter().filter_map(|request| Some(request.split_once("\r\n\r\n")?.1));
-                let mut firsts: Vec<i64> = bodies.flat_map(str::lines).filter_map(|line| line.parse().ok()).collect();
-                let mut seen = std::collections::BTreeSet::new();
-                firsts.retain(|seq| seen.insert(*seq));
-                firsts.sort_by_key(|seq| seq % 7);
-                assert!(firsts.is_sorted_by_key(|seq| (seq % 7, *seq)), "{batch}, then {after}: {firsts:?}");
-                let missing: Vec<_> = (2_031..=2_103).filter(|seq| !seen.contains(seq)).collect();
-                assert!(missing.iter().all(|seq| seq % 3 == 0 && *seq <= 2_100), "{missing:?}");
-                assert!(place.good(&["where", &missing[0].to_string()]).contains("left out"));
+                let received = received(&place);
+                assert!(received.is_sorted(), "{before}, then {after}: {received:?}");
+                let dead = numbers(&place, "SELECT seq FROM litepost_dead");
+                assert_eq!(numbers(&place, "SELECT acked FROM litepost_cursor"), [4]);
+                for seq in 1..=4 {
+                    let copies = received.iter().chain(&dead).filter(|found| **found == seq).count();
+                    let is_left_out = || place.good(&["where", &seq.to_string()]).contains("left out");
+                    assert!(
+                        copies == 1 || (copies == 0 && is_left_out()),
+                        "{before}, then {after}: {received:?} {dead:?}"
+                    );
+                }
             }
         }
-    }
 
-    mod system {
+        #[test]
+        fn a_file_gets_no_event_twice_or_out_of_order() {
+            check(FILE, |place| {
+                let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
+                lines(&text).iter().map(|line| line["seq"].as_i64().unwrap()).collect()
+            });
+        }
+
+        /// The positions cross a page of the record. Repeats are allowed, so only each event's first request counts.
+        #[test]
+        fn a_webhook_first_gets_each_keys_events_in_order() {
+            let body_is_seq = "body = 'seq'";
+            for (batch, crash_at) in [("", 20), ("lanes = 2", 30), ("connection.batch = 'ndjson'", 1)] {
+                for after in ["", "where = 'seq > 2030'"] {
+                    let receiver = accepting();
+                    let sink = format!("{}\n{batch}", hook(&receiver, "/"));
+                    let place = shop(&[&sink, body_is_seq, "where = 'seq > 2030 AND seq % 3'"]);
+                    insert_series(&place, 2_030, "0");
+                    place.good(&["run", "--until-idle"]);
+                    insert_series(&place, 70, "0");
+                    let mut relay = place.command(&["run", "--until-idle"]);
+                    relay.env("LITEPOST_FAILPOINT", format!("deliver.after:{crash_at}=abort"));
+                    assert_eq!(relay.output().unwrap().status.code(), None);
+                    insert_series(&place, 3, "0");
+                    configure(&place, &[&sink, body_is_seq, after]);
+                    place.good(&["run", "--until-idle"]);
+
+                    // The crash can cut a request off.
+                    let requests = receiver.requests();
+                    let bodies = requests.iter().filter_map(|request| Some(request.split_once("\r\n\r\n")?.1));
+                    let mut firsts: Vec<i64> =
+                        bodies.flat_map(str::lines).filter_map(|line| line.parse().ok()).collect();
+                    let mut seen = std::collections::BTreeSet::new();
+                    firsts.retain(|seq| seen.insert(*seq));
+                    firsts.sort_by_key(|seq| seq % 7);
+                    assert!(firsts.is_sorted_by_key(|seq| (seq % 7, *seq)), "{batch}, then {after}: {firsts:?}");
+                    let missing: Vec<_> = (2_031..=2_103).filter(|seq| !seen.contains(seq)).collect();
+                    assert!(missing.iter().all(|seq| seq % 3 == 0 && *seq <= 2_100), "{missing:?}");
+                    assert!(place.good(&["where", &missing[0].to_string()]).contains("left out"));
+                }
+            }
+        }
+
         #[test]
         fn redis_has_every_event_that_is_called_delivered() {
             let server = litepost_testkit::servers::Redis::start();
-            super::check(&format!("type = 'redis'\nconnection.url = '{}'", server.url()), |_| {
+            check(&format!("type = 'redis'\nconnection.url = '{}'", server.url()), |_| {
                 let entries = server.cli(&["XRANGE", "orders", "-", "+"]);
                 server.cli(&["FLUSHALL"]);
                 entries.lines().filter_map(|line| line.strip_suffix("-0")?.parse().ok()).collect()

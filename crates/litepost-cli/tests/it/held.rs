@@ -172,22 +172,26 @@ fn what_a_target_lacks_is_applied_and_what_is_held_behind_it_stays_held() {
     assert_eq!(applied(&place), "1 2 3");
 }
 
-#[test]
-fn the_books_balance_when_an_event_that_waited_is_accepted_as_lost() {
-    for (lost, rest) in [(2, "1 4 3"), (3, "1 4 2")] {
-        let place = shop("");
-        write(&place, &[("a", 1)]);
-        run(&place);
-        place.good(&["pause", "shop.copy", "--key", "k"]);
-        write(&place, &[("k", 2), ("k", 3), ("b", 4)]);
-        run(&place);
-        lose(&place, lost);
-        place.good(&["skip", "shop.copy", "--hole"]);
-        run(&place);
-        place.good(&["verify"]);
-        place.good(&["resume", "shop.copy", "--key", "k"]);
-        run(&place);
-        assert_eq!(applied(&place), rest);
-        place.good(&["verify"]);
+mod system {
+    use super::*;
+
+    #[test]
+    fn the_books_balance_when_an_event_that_waited_is_accepted_as_lost() {
+        for (lost, rest) in [(2, "1 4 3"), (3, "1 4 2")] {
+            let place = shop("");
+            write(&place, &[("a", 1)]);
+            run(&place);
+            place.good(&["pause", "shop.copy", "--key", "k"]);
+            write(&place, &[("k", 2), ("k", 3), ("b", 4)]);
+            run(&place);
+            lose(&place, lost);
+            place.good(&["skip", "shop.copy", "--hole"]);
+            run(&place);
+            place.good(&["verify"]);
+            place.good(&["resume", "shop.copy", "--key", "k"]);
+            run(&place);
+            assert_eq!(applied(&place), rest);
+            place.good(&["verify"]);
+        }
     }
 }

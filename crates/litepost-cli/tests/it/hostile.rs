@@ -12,30 +12,6 @@ fn shop() -> Place {
 }
 
 #[test]
-fn a_damaged_database_is_told_and_not_made_worse() {
-    let place = shop();
-    for n in 0..50 {
-        place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", &"x".repeat(2_000 + n)]);
-    }
-    rusqlite::Connection::open(place.path("shop.db"))
-        .unwrap()
-        .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
-        .unwrap();
-    let mut bytes = std::fs::read(place.path("shop.db")).unwrap();
-    // The last pages hold events, however large the schema is.
-    for byte in bytes.iter_mut().rev().take(40 * 1_024) {
-        *byte = 0xa5;
-    }
-    std::fs::write(place.path("shop.db"), &bytes).unwrap();
-    let stderr = place.bad(1, &["tail", "--database", "shop.db", "-n", "all"]);
-    assert!(
-        stderr.contains("the database is damaged (SQLite code 11)")
-            && stderr.contains("hint: run `PRAGMA integrity_check`"),
-        "{stderr}"
-    );
-}
-
-#[test]
 fn a_full_disk_is_told_and_nothing_is_half_written() {
     let place = shop();
     let line = format!("{{\"topic\":\"t\",\"payload\":\"{}\"}}\n", "x".repeat(100_000));
@@ -75,21 +51,6 @@ fn a_full_stdout_is_reported() {
 }
 
 #[test]
-fn a_lock_that_is_held_for_long_is_told_and_nothing_is_dropped() {
-    let place = shop();
-    let holder = rusqlite::Connection::open(place.path("shop.db")).unwrap();
-    holder.execute_batch("BEGIN IMMEDIATE").unwrap();
-    let stderr = place.bad(2, &["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
-    assert_eq!(
-        stderr,
-        "error: shop.db: the database is locked by another connection; the event was not written\n  \
-         hint: keep write transactions short, or raise busy_timeout; then retry the whole transaction\n"
-    );
-    holder.execute_batch("ROLLBACK").unwrap();
-    place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
-}
-
-#[test]
 fn a_folder_that_cannot_be_written_is_told() {
     let place = shop();
     let folder = place.path("closed");
@@ -116,4 +77,47 @@ fn a_configuration_that_is_no_configuration() {
     assert_eq!(place.litepost(&["check", "--config", "bomb.toml"]).code, 1);
     place.write("keys.toml", format!("{} = 1", "a.".repeat(50_000) + "a"));
     assert_eq!(place.litepost(&["check", "--config", "keys.toml"]).code, 1);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_damaged_database_is_told_and_not_made_worse() {
+        let place = shop();
+        for n in 0..50 {
+            place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", &"x".repeat(2_000 + n)]);
+        }
+        rusqlite::Connection::open(place.path("shop.db"))
+            .unwrap()
+            .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
+            .unwrap();
+        let mut bytes = std::fs::read(place.path("shop.db")).unwrap();
+        // The last pages hold events, however large the schema is.
+        for byte in bytes.iter_mut().rev().take(40 * 1_024) {
+            *byte = 0xa5;
+        }
+        std::fs::write(place.path("shop.db"), &bytes).unwrap();
+        let stderr = place.bad(1, &["tail", "--database", "shop.db", "-n", "all"]);
+        assert!(
+            stderr.contains("the database is damaged (SQLite code 11)")
+                && stderr.contains("hint: run `PRAGMA integrity_check`"),
+            "{stderr}"
+        );
+    }
+
+    #[test]
+    fn a_lock_that_is_held_for_long_is_told_and_nothing_is_dropped() {
+        let place = shop();
+        let holder = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+        holder.execute_batch("BEGIN IMMEDIATE").unwrap();
+        let stderr = place.bad(2, &["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
+        assert_eq!(
+            stderr,
+            "error: shop.db: the database is locked by another connection; the event was not written\n  \
+         hint: keep write transactions short, or raise busy_timeout; then retry the whole transaction\n"
+        );
+        holder.execute_batch("ROLLBACK").unwrap();
+        place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
+    }
 }

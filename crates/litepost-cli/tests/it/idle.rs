@@ -17,47 +17,6 @@ fn start(place: &Place) -> Daemon {
 }
 
 #[test]
-fn sleep_closes_an_idle_file_until_it_has_work() {
-    const SINK: &str = "[app.shop.sink.none]\ntype = 'blackhole'\nconnection = {}";
-    for journal_mode in ["WAL", "DELETE"] {
-        let place = Place::new();
-        configure(&place, "sleep = '1s'", SINK);
-        let application = Connection::open(place.path("shop.db")).unwrap();
-        application.pragma_update(None, "journal_mode", journal_mode).unwrap();
-        place.good(&["migrate"]);
-        let relay = start(&place);
-        let number = |sql: &str| application.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
-        let sleeps_after = |events: i64| {
-            let sql = format!(
-                "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL AND delivered = {events}"
-            );
-            until("the relay delivers and closes the file", || number(&sql) == 1);
-        };
-        application.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', '1')").unwrap();
-        sleeps_after(1);
-        until("the event has its receipt", || number("SELECT count(*) FROM litepost_receipt") == 1);
-
-        let version = number("PRAGMA data_version");
-        application.execute_batch("CREATE TABLE orders (id)").unwrap();
-        // Only gives a relay that writes the time to do so.
-        std::thread::sleep(Duration::from_secs(2));
-        assert!(relay.get("/ready").contains("200 OK") && place.good(&["status"]).contains("delivering"));
-        assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", log_of(&place));
-
-        let later =
-            "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '2', (unixepoch() + 4) * 1000)";
-        application.execute_batch(later).unwrap();
-        sleeps_after(2);
-
-        configure(&place, "", SINK);
-        place.good(&["reload"]);
-        let beat = || column(&place.path("shop.db"), "SELECT beat FROM litepost_cursor")[0];
-        let before = beat();
-        until("the relay stays awake without the key", || beat() > before + 6);
-    }
-}
-
-#[test]
 fn a_db_dir_cannot_sleep() {
     let place = Place::new();
     let copy = "[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nconnection = { path = 'copy.db' }";
@@ -102,5 +61,45 @@ mod system {
         assert!(place.litepost(&["verify", "--remote"]).code == 1);
         enqueue();
         until("the destination stops", || log_of(&place).contains("has lost data"));
+    }
+
+    #[test]
+    fn sleep_closes_an_idle_file_until_it_has_work() {
+        const SINK: &str = "[app.shop.sink.none]\ntype = 'blackhole'\nconnection = {}";
+        for journal_mode in ["WAL", "DELETE"] {
+            let place = Place::new();
+            configure(&place, "sleep = '1s'", SINK);
+            let application = Connection::open(place.path("shop.db")).unwrap();
+            application.pragma_update(None, "journal_mode", journal_mode).unwrap();
+            place.good(&["migrate"]);
+            let relay = start(&place);
+            let number = |sql: &str| application.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
+            let sleeps_after = |events: i64| {
+                let sql = format!(
+                    "SELECT count(*) FROM litepost_cursor WHERE owner IS NULL AND holder IS NOT NULL AND delivered = {events}"
+                );
+                until("the relay delivers and closes the file", || number(&sql) == 1);
+            };
+            application.execute_batch("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', '1')").unwrap();
+            sleeps_after(1);
+            until("the event has its receipt", || number("SELECT count(*) FROM litepost_receipt") == 1);
+
+            let version = number("PRAGMA data_version");
+            application.execute_batch("CREATE TABLE orders (id)").unwrap();
+            // Only gives a relay that writes the time to do so.
+            std::thread::sleep(Duration::from_secs(2));
+            assert!(relay.get("/ready").contains("200 OK") && place.good(&["status"]).contains("delivering"));
+            assert_eq!(number("PRAGMA data_version"), version, "{journal_mode}: {}", log_of(&place));
+
+            let later = "INSERT INTO litepost_outbox (topic, payload, deliver_after) VALUES ('t', '2', (unixepoch() + 4) * 1000)";
+            application.execute_batch(later).unwrap();
+            sleeps_after(2);
+
+            configure(&place, "", SINK);
+            place.good(&["reload"]);
+            let beat = || column(&place.path("shop.db"), "SELECT beat FROM litepost_cursor")[0];
+            let before = beat();
+            until("the relay stays awake without the key", || beat() > before + 6);
+        }
     }
 }

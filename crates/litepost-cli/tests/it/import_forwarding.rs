@@ -36,34 +36,6 @@ fn repair(place: &Place, words: &str, flags: &[&str]) {
 }
 
 #[test]
-fn no_value_fails_a_write_and_each_row_is_forwarded_or_reported() {
-    let values = "NULL | 0 | 1 | -1 | 2.5 | 1e999 | 9223372036854775806 | 9223372036854775807 | '' | 'text' | 'null' | '[]' \
-        | '[1]' | '{}' | '{a: 1}' | '{\"a\":}' | '{\"a\":[1]}' | '$litepost.rows' | '1' || char(0) || '\"' | x'' | x'ff00' \
-        | CAST(x'7b2280223a317d' AS TEXT) | zeroblob(2000) | '{\"a\":\"' || hex(zeroblob(1000)) || '\"}'";
-    let (place, app) = taken_over(TABLE);
-    set_limit(&place, "max_payload_bytes = '1KiB'\nmax_header_bytes = '1KiB'");
-    app.execute_batch("BEGIN").unwrap();
-    for column in ["event_id", "topic", "key", "payload", "headers", "aggregate_version", "deliver_after", "status"] {
-        for value in values.split(" | ") {
-            for sql in [
-                format!("INSERT INTO outbox ({column}) VALUES ({value})"),
-                format!("INSERT OR REPLACE INTO outbox ({column}, event_id) VALUES ({value}, 7)"),
-                "INSERT INTO outbox (status, headers) VALUES ('draft', '{\"a\":1}')".to_owned(),
-                format!("UPDATE outbox SET status = 'pending', {column} = {value} WHERE n = last_insert_rowid()"),
-            ] {
-                assert_eq!(app.execute(&sql, []), Ok(1), "{sql}");
-            }
-        }
-    }
-    app.execute_batch("COMMIT").unwrap();
-    let events = number(&app, "SELECT count(*) FROM litepost_outbox");
-    assert_eq!(events, number(&app, "SELECT count(*) FROM outbox WHERE status = 'published'"));
-    let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
-    assert_eq!(status["unimported"][0]["rows"], number(&app, "SELECT count(*) FROM outbox") - events);
-    assert!(events > 300, "{events}");
-}
-
-#[test]
 fn version_0_and_empty_headers_are_delivered_from_the_backlog_and_from_new_rows() {
     let rows = |key: &str| {
         format!(
@@ -105,26 +77,6 @@ fn an_orm_can_save_a_row_again_and_the_old_publisher_cannot_claim_it() {
             place.good(&IMPORT);
         }
         assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
-    }
-}
-
-#[test]
-fn rows_wait_in_order_while_the_outbox_is_full() {
-    for limit in ["max_pending = 2", "max_pending_bytes = '2KiB'"] {
-        let (place, app) = taken_over(TABLE);
-        set_limit(&place, limit);
-        let write = |id: &str, bytes: i64| {
-            app.execute("INSERT INTO outbox (event_id, payload) VALUES (?, zeroblob(?))", (id, bytes)).unwrap();
-        };
-        for (id, bytes) in [("a", 1024), ("b", 1024), ("c", 1)] {
-            write(id, bytes);
-        }
-        place.good(&["run", "--until-idle"]);
-        write("d", 1);
-        repair(&place, "outbox has 2 rows that are not imported", &[]);
-        place.good(&["run", "--until-idle"]);
-        write("e", 1);
-        assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"], ["c"], ["d"], ["e"]]), "{limit}");
     }
 }
 
@@ -173,43 +125,12 @@ fn a_status_that_is_listed_as_published_can_still_become_pending() {
 }
 
 #[test]
-fn a_migration_that_drops_the_triggers_is_reported() {
-    for migration in [
-        format!("{}; DROP TABLE outbox; ALTER TABLE new RENAME TO outbox", TABLE.replace("outbox", "new")),
-        format!("ALTER TABLE outbox RENAME TO old; {TABLE}"),
-        "DROP TRIGGER litepost_import_outbox_forward".to_owned(),
-    ] {
-        let (place, app) = taken_over(TABLE);
-        app.execute_batch(&migration).unwrap();
-        assert!(place.good(&["status"]).contains("outbox has lost the triggers"));
-        place.good(&["verify"]);
-        app.execute_batch("INSERT INTO outbox (event_id) VALUES ('a')").unwrap();
-        repair(&place, "outbox has lost the triggers of its import and has 1 row", &[]);
-        app.execute_batch("INSERT INTO outbox (event_id) VALUES ('b'); DROP TABLE outbox").unwrap();
-        assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"]]));
-    }
-}
-
-#[test]
 fn a_renamed_table_is_checked_and_imported_under_its_new_name() {
     let (place, app) = taken_over(TABLE);
     app.execute_batch("ALTER TABLE outbox RENAME TO events; INSERT INTO events (status) VALUES ('cancelled')").unwrap();
     repair(&place, "events has 1 row", &["--published", "published,cancelled"]);
     app.execute_batch("INSERT INTO events (event_id) VALUES ('a')").unwrap();
     assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
-}
-
-#[test]
-fn the_events_of_a_replica_do_not_push_a_write_over_the_limit() {
-    for limit in 6..9 {
-        let (place, app) = taken_over(TABLE);
-        place.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
-        set_limit(&place, &format!("max_pending = {limit}"));
-        for _ in 0..limit {
-            app.execute_batch("INSERT INTO outbox DEFAULT VALUES").unwrap();
-        }
-        assert!(place.good(&["status"]).contains("not imported"));
-    }
 }
 
 #[test]
@@ -255,4 +176,88 @@ fn a_guessed_due_time_that_is_unreadable_or_the_creation_time_delays_nothing() {
          ('b', 't', '', 'pending', datetime('now', '2 hours'), datetime('now', '2 hours'))",
     );
     assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"]]));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn no_value_fails_a_write_and_each_row_is_forwarded_or_reported() {
+        let values = "NULL | 0 | 1 | -1 | 2.5 | 1e999 | 9223372036854775806 | 9223372036854775807 | '' | 'text' | 'null' | '[]' \
+        | '[1]' | '{}' | '{a: 1}' | '{\"a\":}' | '{\"a\":[1]}' | '$litepost.rows' | '1' || char(0) || '\"' | x'' | x'ff00' \
+        | CAST(x'7b2280223a317d' AS TEXT) | zeroblob(2000) | '{\"a\":\"' || hex(zeroblob(1000)) || '\"}'";
+        let (place, app) = taken_over(TABLE);
+        set_limit(&place, "max_payload_bytes = '1KiB'\nmax_header_bytes = '1KiB'");
+        app.execute_batch("BEGIN").unwrap();
+        for column in ["event_id", "topic", "key", "payload", "headers", "aggregate_version", "deliver_after", "status"]
+        {
+            for value in values.split(" | ") {
+                for sql in [
+                    format!("INSERT INTO outbox ({column}) VALUES ({value})"),
+                    format!("INSERT OR REPLACE INTO outbox ({column}, event_id) VALUES ({value}, 7)"),
+                    "INSERT INTO outbox (status, headers) VALUES ('draft', '{\"a\":1}')".to_owned(),
+                    format!("UPDATE outbox SET status = 'pending', {column} = {value} WHERE n = last_insert_rowid()"),
+                ] {
+                    assert_eq!(app.execute(&sql, []), Ok(1), "{sql}");
+                }
+            }
+        }
+        app.execute_batch("COMMIT").unwrap();
+        let events = number(&app, "SELECT count(*) FROM litepost_outbox");
+        assert_eq!(events, number(&app, "SELECT count(*) FROM outbox WHERE status = 'published'"));
+        let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+        assert_eq!(status["unimported"][0]["rows"], number(&app, "SELECT count(*) FROM outbox") - events);
+        assert!(events > 300, "{events}");
+    }
+
+    #[test]
+    fn rows_wait_in_order_while_the_outbox_is_full() {
+        for limit in ["max_pending = 2", "max_pending_bytes = '2KiB'"] {
+            let (place, app) = taken_over(TABLE);
+            set_limit(&place, limit);
+            let write = |id: &str, bytes: i64| {
+                app.execute("INSERT INTO outbox (event_id, payload) VALUES (?, zeroblob(?))", (id, bytes)).unwrap();
+            };
+            for (id, bytes) in [("a", 1024), ("b", 1024), ("c", 1)] {
+                write(id, bytes);
+            }
+            place.good(&["run", "--until-idle"]);
+            write("d", 1);
+            repair(&place, "outbox has 2 rows that are not imported", &[]);
+            place.good(&["run", "--until-idle"]);
+            write("e", 1);
+            assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"], ["c"], ["d"], ["e"]]), "{limit}");
+        }
+    }
+
+    #[test]
+    fn a_migration_that_drops_the_triggers_is_reported() {
+        for migration in [
+            format!("{}; DROP TABLE outbox; ALTER TABLE new RENAME TO outbox", TABLE.replace("outbox", "new")),
+            format!("ALTER TABLE outbox RENAME TO old; {TABLE}"),
+            "DROP TRIGGER litepost_import_outbox_forward".to_owned(),
+        ] {
+            let (place, app) = taken_over(TABLE);
+            app.execute_batch(&migration).unwrap();
+            assert!(place.good(&["status"]).contains("outbox has lost the triggers"));
+            place.good(&["verify"]);
+            app.execute_batch("INSERT INTO outbox (event_id) VALUES ('a')").unwrap();
+            repair(&place, "outbox has lost the triggers of its import and has 1 row", &[]);
+            app.execute_batch("INSERT INTO outbox (event_id) VALUES ('b'); DROP TABLE outbox").unwrap();
+            assert_eq!(delivered(&place, &["id"]), json!([["a"], ["b"]]));
+        }
+    }
+
+    #[test]
+    fn the_events_of_a_replica_do_not_push_a_write_over_the_limit() {
+        for limit in 6..9 {
+            let (place, app) = taken_over(TABLE);
+            place.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
+            set_limit(&place, &format!("max_pending = {limit}"));
+            for _ in 0..limit {
+                app.execute_batch("INSERT INTO outbox DEFAULT VALUES").unwrap();
+            }
+            assert!(place.good(&["status"]).contains("not imported"));
+        }
+    }
 }

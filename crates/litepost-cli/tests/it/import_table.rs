@@ -196,57 +196,6 @@ fn a_batch_that_reached_another_file_but_was_not_marked_is_not_copied_again() {
     assert_eq!(number(&outbox, "SELECT count(*) FROM litepost_dead"), 1);
 }
 
-#[test]
-fn killed_imports_beside_a_writer_and_a_relay_deliver_every_row_once_and_in_order() {
-    const BACKLOG: i64 = 2_000;
-    for outbox in ["app.db", "other.db"] {
-        let (place, app) = application(outbox, TABLE);
-        let rows = format!(
-            "WITH RECURSIVE s(n) AS (SELECT ?1 UNION ALL SELECT n + 1 FROM s WHERE n < ?2) \
-             {INSERT} SELECT 'Order', hex(randomblob(8)), n % 7, 1 + n / 7, 'pending' FROM s"
-        );
-        app.execute(&rows, [0, BACKLOG - 1]).unwrap();
-        place.good(&["migrate"]);
-        let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-        let stop = AtomicBool::new(false);
-        let written = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| {
-                let app = Connection::open(place.path("app.db")).unwrap();
-                app.execute_batch("PRAGMA busy_timeout = 60000").unwrap();
-                let mut n = BACKLOG;
-                // The limit ends the thread if the test has failed.
-                while !stop.load(Ordering::Relaxed) && n < 20 * BACKLOG {
-                    app.execute(&rows, [n, n]).unwrap();
-                    n += 1;
-                    std::thread::sleep(std::time::Duration::from_millis(2));
-                }
-                n
-            });
-            for goal in [1, 500, 1_000, BACKLOG] {
-                let mut import = place.command(&IMPORT).stdout(Stdio::null()).spawn().unwrap();
-                until("rows are imported", || number(&app, "SELECT count(PublishedAt) FROM OutboxEvents") >= goal);
-                import.kill().unwrap();
-                import.wait().unwrap();
-            }
-            place.good(&IMPORT);
-            stop.store(true, Ordering::Relaxed);
-            writer.join().unwrap()
-        });
-        if outbox != "app.db" {
-            place.good(&IMPORT);
-        }
-        crate::daemon::terminate(&relay.child);
-        assert!(relay.child.wait().unwrap().success());
-        let (events, mut versions) = (delivered(&place, &["key", "version"]), BTreeMap::new());
-        for event in events.as_array().unwrap() {
-            let version = versions.entry(event[0].to_string()).or_insert(0);
-            *version += 1;
-            assert_eq!(event[1], *version, "{outbox}");
-        }
-        assert_eq!(versions.values().sum::<i64>(), written, "{outbox}");
-    }
-}
-
 const JOBS: &str = "CREATE TABLE jobs (id INTEGER PRIMARY KEY, topic DEFAULT 't', payload, headers, published_at TEXT)";
 const IMPORT_JOBS: [&str; 5] = ["import", "--from", "app.db", "--table", "jobs"];
 
@@ -297,28 +246,6 @@ fn an_interrupted_import_is_reported_and_its_repeat_keeps_the_ids() {
 }
 
 #[test]
-fn rows_beyond_a_limit_are_refused_before_anything_changes() {
-    for (limit, value) in [("max_pending", "2"), ("max_pending_bytes", "'2KiB'"), ("max_payload_bytes", "'1KiB'")] {
-        let (place, app) = application("app.db", JOBS);
-        let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-        let set = |value: &str| {
-            place.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{limit} = {value}")));
-            place.good(&["migrate"]);
-        };
-        set(value);
-        app.execute_batch("INSERT INTO jobs (payload) VALUES (zeroblob(3000)), ('b'), ('c')").unwrap();
-        let before = number(&app, "PRAGMA data_version");
-        for flags in [&["--dry-run"][..], &[]] {
-            let error = place.bad(1, &[&IMPORT_JOBS[..], flags].concat());
-            assert!(error.contains(&format!("{limit} is")), "{error}");
-        }
-        assert_eq!(number(&app, "PRAGMA data_version"), before);
-        set(if limit == "max_pending" { "3" } else { "'4KiB'" });
-        place.good(&IMPORT_JOBS);
-    }
-}
-
-#[test]
 fn published_at_keeps_the_format_of_its_column() {
     for (declared, example, expected) in [
         ("TEXT", "NULL", "published_at GLOB '2*-*-* *:*:*'"),
@@ -346,4 +273,81 @@ fn a_draft_is_forwarded_when_it_becomes_pending_and_a_new_failed_row_is_reported
     assert_eq!(delivered(&place, &["id"]), json!([["a"]]));
     insert(&app, &[("b", "2", 1, "failed")]);
     assert!(place.litepost(&["verify"]).says("1 row that is not imported"));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn killed_imports_beside_a_writer_and_a_relay_deliver_every_row_once_and_in_order() {
+        const BACKLOG: i64 = 2_000;
+        for outbox in ["app.db", "other.db"] {
+            let (place, app) = application(outbox, TABLE);
+            let rows = format!(
+                "WITH RECURSIVE s(n) AS (SELECT ?1 UNION ALL SELECT n + 1 FROM s WHERE n < ?2) \
+             {INSERT} SELECT 'Order', hex(randomblob(8)), n % 7, 1 + n / 7, 'pending' FROM s"
+            );
+            app.execute(&rows, [0, BACKLOG - 1]).unwrap();
+            place.good(&["migrate"]);
+            let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+            let stop = AtomicBool::new(false);
+            let written = std::thread::scope(|scope| {
+                let writer = scope.spawn(|| {
+                    let app = Connection::open(place.path("app.db")).unwrap();
+                    app.execute_batch("PRAGMA busy_timeout = 60000").unwrap();
+                    let mut n = BACKLOG;
+                    // The limit ends the thread if the test has failed.
+                    while !stop.load(Ordering::Relaxed) && n < 20 * BACKLOG {
+                        app.execute(&rows, [n, n]).unwrap();
+                        n += 1;
+                        std::thread::sleep(std::time::Duration::from_millis(2));
+                    }
+                    n
+                });
+                for goal in [1, 500, 1_000, BACKLOG] {
+                    let mut import = place.command(&IMPORT).stdout(Stdio::null()).spawn().unwrap();
+                    until("rows are imported", || number(&app, "SELECT count(PublishedAt) FROM OutboxEvents") >= goal);
+                    import.kill().unwrap();
+                    import.wait().unwrap();
+                }
+                place.good(&IMPORT);
+                stop.store(true, Ordering::Relaxed);
+                writer.join().unwrap()
+            });
+            if outbox != "app.db" {
+                place.good(&IMPORT);
+            }
+            crate::daemon::terminate(&relay.child);
+            assert!(relay.child.wait().unwrap().success());
+            let (events, mut versions) = (delivered(&place, &["key", "version"]), BTreeMap::new());
+            for event in events.as_array().unwrap() {
+                let version = versions.entry(event[0].to_string()).or_insert(0);
+                *version += 1;
+                assert_eq!(event[1], *version, "{outbox}");
+            }
+            assert_eq!(versions.values().sum::<i64>(), written, "{outbox}");
+        }
+    }
+
+    #[test]
+    fn rows_beyond_a_limit_are_refused_before_anything_changes() {
+        for (limit, value) in [("max_pending", "2"), ("max_pending_bytes", "'2KiB'"), ("max_payload_bytes", "'1KiB'")] {
+            let (place, app) = application("app.db", JOBS);
+            let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+            let set = |value: &str| {
+                place.write("litepost.toml", config.replace("[app.shop]", &format!("[app.shop]\n{limit} = {value}")));
+                place.good(&["migrate"]);
+            };
+            set(value);
+            app.execute_batch("INSERT INTO jobs (payload) VALUES (zeroblob(3000)), ('b'), ('c')").unwrap();
+            let before = number(&app, "PRAGMA data_version");
+            for flags in [&["--dry-run"][..], &[]] {
+                let error = place.bad(1, &[&IMPORT_JOBS[..], flags].concat());
+                assert!(error.contains(&format!("{limit} is")), "{error}");
+            }
+            assert_eq!(number(&app, "PRAGMA data_version"), before);
+            set(if limit == "max_pending" { "3" } else { "'4KiB'" });
+            place.good(&IMPORT_JOBS);
+        }
+    }
 }

@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::aside::{outbox, route, routed_format_1, settle, write};
-use crate::moved::{before, move_b};
 use crate::recovery::{HOLD, applied, run, shop, target};
 use crate::support::Place;
+use crate::system::moved::{before, move_b};
 
 const REPLAY: [&str; 7] = ["dead", "replay", "--in-order", "--destination", "shop.copy", "--key", "k"];
 
@@ -63,16 +63,6 @@ fn a_replay_in_order_drops_the_expiry() {
 }
 
 #[test]
-fn a_scheduled_dead_letter_is_replayed_in_order_after_pruning() {
-    let place = holding();
-    write_with_time(&place, "deliver_after");
-    run(&place);
-    write(&place, &[("a", "k", 2), ("a", "k", 3), ("a", "j", 4)]);
-    settle(&place);
-    assert_eq!(repair_and_replay(&place), "4 1 2 3");
-}
-
-#[test]
 fn status_recommends_a_replay_in_order_only_if_it_would_work() {
     let place = holding();
     write(&place, &[("a", "k", 1), ("a", "k", 3)]);
@@ -81,24 +71,6 @@ fn status_recommends_a_replay_in_order_only_if_it_would_work() {
     place.good(&["dead", "replay", "1"]);
     let status = place.good(&["status"]);
     assert!(!status.contains("--in-order") && status.contains("`litepost resume shop.copy --key=k`"), "{status}");
-}
-
-#[test]
-fn a_malformed_dead_letter_stays_open_until_it_is_edited() {
-    let place = holding();
-    let sql = "INSERT INTO litepost_outbox (topic, key, type, payload, headers) \
-        VALUES ('a', 'k', 'sql', ?, '{\"a\":\"' || CAST(x'ff' AS TEXT) || '\"}')";
-    outbox(&place).execute(sql, [statement(1)]).unwrap();
-    write(&place, &[("a", "k", 2), ("a", "k", 3)]);
-    run(&place);
-    target(&place, "DELETE FROM bad");
-    assert!(place.bad(1, &REPLAY).contains("dead letter 1 is malformed"));
-    assert!(!place.good(&["status"]).contains("--in-order"));
-    let edit = ["dead", "edit", "1", "--in-order"];
-    assert!(place.bad(1, &[&edit[..], &["--payload", &statement(7)]].concat()).contains("is malformed"));
-    place.good(&[&edit[..], &["--headers", "none"]].concat());
-    settle(&place);
-    assert_eq!(applied(&place), "1 2 3");
 }
 
 #[test]
@@ -141,22 +113,6 @@ fn too_many_held_events_refuse_an_edit_in_order_but_not_a_replay() {
 }
 
 #[test]
-fn a_gained_table_waits_for_an_edit_in_order_of_the_same_key() {
-    let place = holding();
-    write(&place, &[("a", "k", 1), ("a", "k", 3), ("b", "k", 4), ("a", "k", 5)]);
-    settle(&place);
-    place.good(&["dead", "edit", "1", "--in-order", "--payload", &statement(7)]);
-    route(&place, HOLD, &["a", "b"]);
-    let ended = place.litepost(&["run", "--until-idle"]);
-    assert!(format!("{ended:?}").contains("event 5 is a replay") && applied(&place).is_empty(), "{ended:?}");
-    for tables in [&["a"][..], &["a", "b"]] {
-        route(&place, HOLD, tables);
-        settle(&place);
-    }
-    assert_eq!(applied(&place), "7 3 5 4");
-}
-
-#[test]
 fn a_successor_has_not_delivered_a_held_event_that_became_a_dead_letter() {
     let keys = format!("{HOLD}\nretain = '1h'");
     let place = before(&keys);
@@ -171,4 +127,52 @@ fn a_successor_has_not_delivered_a_held_event_that_became_a_dead_letter() {
     let found = place.good(&["where", "2", "--json"]);
     assert!(!found.contains("\"delivered\"") && found.contains("\"purged\""), "{found}");
     assert_eq!(applied(&place), "7");
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_scheduled_dead_letter_is_replayed_in_order_after_pruning() {
+        let place = holding();
+        write_with_time(&place, "deliver_after");
+        run(&place);
+        write(&place, &[("a", "k", 2), ("a", "k", 3), ("a", "j", 4)]);
+        settle(&place);
+        assert_eq!(repair_and_replay(&place), "4 1 2 3");
+    }
+
+    #[test]
+    fn a_malformed_dead_letter_stays_open_until_it_is_edited() {
+        let place = holding();
+        let sql = "INSERT INTO litepost_outbox (topic, key, type, payload, headers) \
+        VALUES ('a', 'k', 'sql', ?, '{\"a\":\"' || CAST(x'ff' AS TEXT) || '\"}')";
+        outbox(&place).execute(sql, [statement(1)]).unwrap();
+        write(&place, &[("a", "k", 2), ("a", "k", 3)]);
+        run(&place);
+        target(&place, "DELETE FROM bad");
+        assert!(place.bad(1, &REPLAY).contains("dead letter 1 is malformed"));
+        assert!(!place.good(&["status"]).contains("--in-order"));
+        let edit = ["dead", "edit", "1", "--in-order"];
+        assert!(place.bad(1, &[&edit[..], &["--payload", &statement(7)]].concat()).contains("is malformed"));
+        place.good(&[&edit[..], &["--headers", "none"]].concat());
+        settle(&place);
+        assert_eq!(applied(&place), "1 2 3");
+    }
+
+    #[test]
+    fn a_gained_table_waits_for_an_edit_in_order_of_the_same_key() {
+        let place = holding();
+        write(&place, &[("a", "k", 1), ("a", "k", 3), ("b", "k", 4), ("a", "k", 5)]);
+        settle(&place);
+        place.good(&["dead", "edit", "1", "--in-order", "--payload", &statement(7)]);
+        route(&place, HOLD, &["a", "b"]);
+        let ended = place.litepost(&["run", "--until-idle"]);
+        assert!(format!("{ended:?}").contains("event 5 is a replay") && applied(&place).is_empty(), "{ended:?}");
+        for tables in [&["a"][..], &["a", "b"]] {
+            route(&place, HOLD, tables);
+            settle(&place);
+        }
+        assert_eq!(applied(&place), "7 3 5 4");
+    }
 }

@@ -37,36 +37,6 @@ fn lines(place: &Place, message: &str) -> Vec<Value> {
 }
 
 #[test]
-fn each_failure_is_logged_or_counted_once() {
-    const EVENTS: usize = 50;
-    let place = shop("type = 'handler'\nmax_attempts = 2\nconnection.python = 'mails:refuse'", EVENTS);
-    place.write("mails.py", PROGRAM);
-    let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
-    let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[("PYTHONPATH", client)], None);
-    let dead = || column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead");
-    until("all are dead letters", || dead() == [i64::try_from(EVENTS).unwrap()]);
-    terminate(&relay.child);
-    relay.child.wait().unwrap();
-
-    for (level, each, rest) in [
-        ("WARN", "event rejected", "more events were rejected"),
-        ("ERROR", "became a dead letter", "more events became dead letters"),
-    ] {
-        let (each, rest) = (lines(&place, each), lines(&place, rest));
-        for line in &each {
-            assert_eq!([&line["level"], &line["destination"]], [level, "shop.out"], "{line}");
-            assert_eq!(line["event_id"], format!("id-{}", line["seq"].as_i64().unwrap() - 1), "{line}");
-            assert!(line["error"].as_str().unwrap().contains("cannot mail"), "{line}");
-            assert!(line["traceback"].as_str().unwrap().contains("in refuse"), "{line}");
-        }
-        let counted: u64 = rest.iter().map(|line| line["count"].as_u64().unwrap()).sum();
-        assert!(!each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS, "{}", log_of(&place));
-        assert!(level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS, "{}", log_of(&place));
-    }
-    assert!(!log_of(&place).contains("private-"), "{}", log_of(&place));
-}
-
-#[test]
 fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     // The destination's directory cannot be created while a file has its name.
     let place = shop("type = 'file'\nconnection.path = 'out/events.jsonl'", 3);
@@ -157,5 +127,35 @@ mod system {
             let payloads = VALUES.map(|value| json!({ "sql": sql, "args": [format!("<{value}>")] }));
             assert_values_are_not_logged(&Place::new(), &destination, payloads, message);
         }
+    }
+
+    #[test]
+    fn each_failure_is_logged_or_counted_once() {
+        const EVENTS: usize = 50;
+        let place = shop("type = 'handler'\nmax_attempts = 2\nconnection.python = 'mails:refuse'", EVENTS);
+        place.write("mails.py", PROGRAM);
+        let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
+        let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[("PYTHONPATH", client)], None);
+        let dead = || column(&place.path("shop.db"), "SELECT count(*) FROM litepost_dead");
+        until("all are dead letters", || dead() == [i64::try_from(EVENTS).unwrap()]);
+        terminate(&relay.child);
+        relay.child.wait().unwrap();
+
+        for (level, each, rest) in [
+            ("WARN", "event rejected", "more events were rejected"),
+            ("ERROR", "became a dead letter", "more events became dead letters"),
+        ] {
+            let (each, rest) = (lines(&place, each), lines(&place, rest));
+            for line in &each {
+                assert_eq!([&line["level"], &line["destination"]], [level, "shop.out"], "{line}");
+                assert_eq!(line["event_id"], format!("id-{}", line["seq"].as_i64().unwrap() - 1), "{line}");
+                assert!(line["error"].as_str().unwrap().contains("cannot mail"), "{line}");
+                assert!(line["traceback"].as_str().unwrap().contains("in refuse"), "{line}");
+            }
+            let counted: u64 = rest.iter().map(|line| line["count"].as_u64().unwrap()).sum();
+            assert!(!each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS, "{}", log_of(&place));
+            assert!(level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS, "{}", log_of(&place));
+        }
+        assert!(!log_of(&place).contains("private-"), "{}", log_of(&place));
     }
 }

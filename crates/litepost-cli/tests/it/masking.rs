@@ -28,25 +28,6 @@ fn output(place: &Place) -> String {
 }
 
 #[test]
-fn a_webhook_shows_no_part_of_its_url_that_came_from_a_variable_and_no_password() {
-    for status in [400, 401] {
-        let server = Receiver::start(move |head| {
-            let lines = head.lines().filter(|line| line.starts_with("POST") || line.starts_with("authorization"));
-            (status, format!("debug page: {} token=Zq", lines.collect::<Vec<_>>().join(" ")))
-        });
-        let address = &server.address;
-        for url in [format!("http://u:pw@{address}/bot${{TOKEN}}/x"), "${URL}".to_owned()] {
-            let place = webhook(&url);
-            place.write(".env", format!("TOKEN=Zq\nURL=http://u:pw@{address}/Zq/x?a=b\n"));
-            let shown = output(&place);
-            assert!(shown.contains("debug page"), "{shown}");
-            // The second is `u:pw` in base64.
-            assert!(!shown.contains("Zq") && !shown.contains("dTpwdw"), "{url}: {shown}");
-        }
-    }
-}
-
-#[test]
 fn a_secret_that_a_program_prints_is_masked() {
     let connection = "{ command = ['sh', '-c', 'echo denied for $KEY >&2; exit 3'], env = { KEY = '${TOKEN}' } }";
     let place = shop(&format!("[app.shop.sink.out]\ntype = 'exec'\nconnection = {connection}"));
@@ -95,5 +76,28 @@ fn a_malformed_database_url_is_refused_without_its_password() {
         let place = shop(&format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.url = '{url}'"));
         let answer = place.litepost(&["check"]);
         assert!(answer.code == 1 && !answer.says("Zq7X"), "{answer:?}");
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_webhook_shows_no_part_of_its_url_that_came_from_a_variable_and_no_password() {
+        for status in [400, 401] {
+            let server = Receiver::start(move |head| {
+                let lines = head.lines().filter(|line| line.starts_with("POST") || line.starts_with("authorization"));
+                (status, format!("debug page: {} token=Zq", lines.collect::<Vec<_>>().join(" ")))
+            });
+            let address = &server.address;
+            for url in [format!("http://u:pw@{address}/bot${{TOKEN}}/x"), "${URL}".to_owned()] {
+                let place = webhook(&url);
+                place.write(".env", format!("TOKEN=Zq\nURL=http://u:pw@{address}/Zq/x?a=b\n"));
+                let shown = output(&place);
+                assert!(shown.contains("debug page"), "{shown}");
+                // The second is `u:pw` in base64.
+                assert!(!shown.contains("Zq") && !shown.contains("dTpwdw"), "{url}: {shown}");
+            }
+        }
     }
 }

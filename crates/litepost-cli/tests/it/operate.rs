@@ -232,36 +232,6 @@ fn a_copied_file_is_told_wherever_somebody_looks() {
     assert!(read.copied && !litepost::status::read(place.path("shop.db"), litepost_core::Millis(0)).unwrap().copied);
 }
 
-/// A dead letter that was replayed, or is replayed afterwards, is one statement and not two.
-#[test]
-fn a_rewound_target_applies_a_replayed_letter_once() {
-    for replayed_before in [true, false] {
-        let place = shop();
-        let target = rusqlite::Connection::open(place.path("copy.db")).unwrap();
-        let refuse =
-            "CREATE TRIGGER t BEFORE INSERT ON stock WHEN new.id = 2 BEGIN SELECT raise(ABORT, 'not yet'); END";
-        target.execute_batch(refuse).unwrap();
-        for id in 1..=3 {
-            statement(&place, "a", id, 1);
-        }
-        let run = || assert_eq!(place.litepost(&["run", "--until-idle"]).code, 0);
-        run();
-        target.execute_batch("DROP TRIGGER t").unwrap();
-        if replayed_before {
-            place.good(&["dead", "replay", "1"]);
-            run();
-        }
-        target.execute_batch("CREATE TABLE log (id); CREATE TRIGGER l AFTER INSERT ON stock BEGIN INSERT INTO log VALUES (new.id); END; DELETE FROM stock").unwrap();
-        place.good(&["rewind", "shop.copy", "--to", "1", "--reapply"]);
-        run();
-        place.good(&["dead", "replay", "--all"]);
-        run();
-        let applied: String = target.query_row("SELECT group_concat(id) FROM log", [], |row| row.get(0)).unwrap();
-        assert_eq!(applied, if replayed_before { "1,3,2" } else { "1,2,3" });
-        place.good(&["verify"]);
-    }
-}
-
 /// Its rows and its ledger are those of an hour ago.
 #[test]
 fn a_target_that_was_put_back_applies_what_it_lacks() {
@@ -308,4 +278,38 @@ fn dead_letters_are_selected_by_error_and_edited_as_bytes() {
     let edited = place.good(&["dead", "edit", "2", "--payload-base64", "/wA="]);
     assert!(edited.ends_with("+ payload: (2 bytes)\nreplayed dead letter 2 to shop.copy as event 4\n"), "{edited}");
     assert_eq!(number(&place, "shop.db", "SELECT payload = x'ff00' FROM litepost_outbox WHERE seq = 4"), 1);
+}
+
+mod system {
+    use super::*;
+
+    /// A dead letter that was replayed, or is replayed afterwards, is one statement and not two.
+    #[test]
+    fn a_rewound_target_applies_a_replayed_letter_once() {
+        for replayed_before in [true, false] {
+            let place = shop();
+            let target = rusqlite::Connection::open(place.path("copy.db")).unwrap();
+            let refuse =
+                "CREATE TRIGGER t BEFORE INSERT ON stock WHEN new.id = 2 BEGIN SELECT raise(ABORT, 'not yet'); END";
+            target.execute_batch(refuse).unwrap();
+            for id in 1..=3 {
+                statement(&place, "a", id, 1);
+            }
+            let run = || assert_eq!(place.litepost(&["run", "--until-idle"]).code, 0);
+            run();
+            target.execute_batch("DROP TRIGGER t").unwrap();
+            if replayed_before {
+                place.good(&["dead", "replay", "1"]);
+                run();
+            }
+            target.execute_batch("CREATE TABLE log (id); CREATE TRIGGER l AFTER INSERT ON stock BEGIN INSERT INTO log VALUES (new.id); END; DELETE FROM stock").unwrap();
+            place.good(&["rewind", "shop.copy", "--to", "1", "--reapply"]);
+            run();
+            place.good(&["dead", "replay", "--all"]);
+            run();
+            let applied: String = target.query_row("SELECT group_concat(id) FROM log", [], |row| row.get(0)).unwrap();
+            assert_eq!(applied, if replayed_before { "1,3,2" } else { "1,2,3" });
+            place.good(&["verify"]);
+        }
+    }
 }

@@ -76,17 +76,6 @@ fn every_configuration_of_the_readme_is_taken_as_it_is() {
 }
 
 #[test]
-fn every_configuration_of_the_readme_fits_the_schema() {
-    let validator = jsonschema::validator_for(&json_schema()).unwrap();
-    for block in &blocks("0.5")[..2] {
-        let document: Value = toml::from_str(block).unwrap();
-        let faults: Vec<String> =
-            validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path)).collect();
-        assert!(faults.is_empty(), "{block}: {faults:#?}");
-    }
-}
-
-#[test]
 fn a_variable_that_the_readme_names_and_nobody_sets_stops_the_start() {
     let place = Place::new();
     place.write("outbox.toml", &blocks("0.5")[0]);
@@ -98,4 +87,19 @@ fn a_variable_that_the_readme_names_and_nobody_sets_stops_the_start() {
     assert!(stderr.contains("[outbox.toml:14:11]"), "{stderr}");
     // With sqloutbox too, a look at its files needs no secret.
     assert!(place.litepost(&["status"]).code < 2);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn every_configuration_of_the_readme_fits_the_schema() {
+        let validator = jsonschema::validator_for(&json_schema()).unwrap();
+        for block in &blocks("0.5")[..2] {
+            let document: Value = toml::from_str(block).unwrap();
+            let faults: Vec<String> =
+                validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path)).collect();
+            assert!(faults.is_empty(), "{block}: {faults:#?}");
+        }
+    }
 }

@@ -67,33 +67,6 @@ fn letters(place: &Place) -> i64 {
 }
 
 #[test]
-fn what_waits_when_its_target_is_put_back_goes_on_waiting_and_is_applied_once() {
-    let waits = "retry = { first = '1h', cap = '1h' }";
-    let place = shop(waits);
-    target(&place, "INSERT INTO bad VALUES (2)");
-    write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
-    run(&place);
-    copy(&place, "copy.db", "backup.db");
-    configure(&place, &format!("{waits}\nlanes = 2"));
-    write(&place, &[("a", 4), ("c", 5), ("b", 6)]);
-    run(&place);
-    assert_eq!(applied(&place), "1 3 4 5");
-    copy(&place, "backup.db", "copy.db");
-    target(&place, "DELETE FROM bad");
-    place.good(&["rewind", "shop.copy", "--lost"]);
-    run(&place);
-    place.good(&["verify", "--remote"]);
-    assert_eq!(applied(&place), "1 3 4 5");
-    Connection::open(place.path("shop.db"))
-        .unwrap()
-        .execute("UPDATE litepost_blocked SET next_attempt = 0", [])
-        .unwrap();
-    run(&place);
-    assert_eq!(applied(&place), "1 3 4 5 2 6");
-    place.good(&["verify", "--remote"]);
-}
-
-#[test]
 fn what_an_operator_took_out_and_what_is_held_stays_so_when_a_target_is_put_back() {
     let place = shop(HOLD);
     write(&place, &[("k", 1)]);
@@ -116,23 +89,6 @@ fn what_an_operator_took_out_and_what_is_held_stays_so_when_a_target_is_put_back
     run(&place);
     assert_eq!(applied(&place), "1 4 3 5");
     place.good(&["verify", "--remote"]);
-}
-
-#[test]
-fn an_older_backup_is_noticed_behind_another_one() {
-    let place = shop(ONCE);
-    for (n, backup) in [(1, "old.db"), (2, "new.db"), (3, "now.db")] {
-        write(&place, &[("a", n)]);
-        run(&place);
-        copy(&place, "copy.db", backup);
-    }
-    copy(&place, "new.db", "copy.db");
-    place.good(&["rewind", "shop.copy", "--lost"]);
-    copy(&place, "old.db", "copy.db");
-    assert!(place.litepost(&["run", "--until-idle"]).stderr.contains("has lost data"));
-    place.good(&["rewind", "shop.copy", "--lost"]);
-    run(&place);
-    assert_eq!(applied(&place), "1 2 3");
 }
 
 #[test]
@@ -385,29 +341,6 @@ fn a_target_that_remembers_nothing_but_a_forgotten_split_is_not_guessed_at() {
 }
 
 #[test]
-fn several_that_are_applied_again_and_refused_keep_their_order_before_a_resumed_line() {
-    let place = shop("retry = { first = '1h', cap = '1h' }");
-    run(&place);
-    copy(&place, "copy.db", "backup.db");
-    write(&place, &[("k", 1), ("k", 2), ("k", 3)]);
-    run(&place);
-    place.good(&["pause", "shop.copy", "--key", "k"]);
-    write(&place, &[("k", 4)]);
-    run(&place);
-    copy(&place, "backup.db", "copy.db");
-    target(&place, "INSERT INTO bad VALUES (1)");
-    place.good(&["rewind", "shop.copy", "--lost"]);
-    place.good(&["resume", "shop.copy", "--key", "k"]);
-    run(&place);
-    assert_eq!(applied(&place), "");
-    target(&place, "DELETE FROM bad");
-    try_now(&place);
-    run(&place);
-    assert_eq!(applied(&place), "1 2 3 4");
-    place.good(&["verify", "--remote"]);
-}
-
-#[test]
 fn a_letter_that_was_discarded_is_delivered_by_a_rewind_and_not_lost_on_the_way() {
     let place = shop(ONCE);
     target(&place, "INSERT INTO bad VALUES (2)");
@@ -465,4 +398,75 @@ fn a_restore_delivers_the_events_of_a_table_that_was_dropped_from_the_filter_aft
     place.write("litepost.toml", both);
     run(&place);
     assert_eq!(applied(&place), "1 3 2");
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn what_waits_when_its_target_is_put_back_goes_on_waiting_and_is_applied_once() {
+        let waits = "retry = { first = '1h', cap = '1h' }";
+        let place = shop(waits);
+        target(&place, "INSERT INTO bad VALUES (2)");
+        write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
+        run(&place);
+        copy(&place, "copy.db", "backup.db");
+        configure(&place, &format!("{waits}\nlanes = 2"));
+        write(&place, &[("a", 4), ("c", 5), ("b", 6)]);
+        run(&place);
+        assert_eq!(applied(&place), "1 3 4 5");
+        copy(&place, "backup.db", "copy.db");
+        target(&place, "DELETE FROM bad");
+        place.good(&["rewind", "shop.copy", "--lost"]);
+        run(&place);
+        place.good(&["verify", "--remote"]);
+        assert_eq!(applied(&place), "1 3 4 5");
+        Connection::open(place.path("shop.db"))
+            .unwrap()
+            .execute("UPDATE litepost_blocked SET next_attempt = 0", [])
+            .unwrap();
+        run(&place);
+        assert_eq!(applied(&place), "1 3 4 5 2 6");
+        place.good(&["verify", "--remote"]);
+    }
+
+    #[test]
+    fn an_older_backup_is_noticed_behind_another_one() {
+        let place = shop(ONCE);
+        for (n, backup) in [(1, "old.db"), (2, "new.db"), (3, "now.db")] {
+            write(&place, &[("a", n)]);
+            run(&place);
+            copy(&place, "copy.db", backup);
+        }
+        copy(&place, "new.db", "copy.db");
+        place.good(&["rewind", "shop.copy", "--lost"]);
+        copy(&place, "old.db", "copy.db");
+        assert!(place.litepost(&["run", "--until-idle"]).stderr.contains("has lost data"));
+        place.good(&["rewind", "shop.copy", "--lost"]);
+        run(&place);
+        assert_eq!(applied(&place), "1 2 3");
+    }
+
+    #[test]
+    fn several_that_are_applied_again_and_refused_keep_their_order_before_a_resumed_line() {
+        let place = shop("retry = { first = '1h', cap = '1h' }");
+        run(&place);
+        copy(&place, "copy.db", "backup.db");
+        write(&place, &[("k", 1), ("k", 2), ("k", 3)]);
+        run(&place);
+        place.good(&["pause", "shop.copy", "--key", "k"]);
+        write(&place, &[("k", 4)]);
+        run(&place);
+        copy(&place, "backup.db", "copy.db");
+        target(&place, "INSERT INTO bad VALUES (1)");
+        place.good(&["rewind", "shop.copy", "--lost"]);
+        place.good(&["resume", "shop.copy", "--key", "k"]);
+        run(&place);
+        assert_eq!(applied(&place), "");
+        target(&place, "DELETE FROM bad");
+        try_now(&place);
+        run(&place);
+        assert_eq!(applied(&place), "1 2 3 4");
+        place.good(&["verify", "--remote"]);
+    }
 }

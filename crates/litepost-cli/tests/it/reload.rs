@@ -96,54 +96,6 @@ fn numbers(place: &Place, file: &str) -> Vec<i64> {
 }
 
 #[test]
-fn twenty_reloads_under_load_lose_double_and_reorder_nothing() {
-    let place = shop();
-    let stop = AtomicBool::new(false);
-    let mut relay = start(&place);
-    let written = std::thread::scope(|scope| {
-        let producer = scope.spawn(|| produce(&place, &stop));
-        let stop = Stop(&stop);
-        for round in 0..20_u32 {
-            // Every fifth time the file's own keys change, and all its destinations begin anew.
-            let retain = if round / 5 % 2 == 0 { "1h" } else { "2h" };
-            config(&place, 6 + round % 3, round % 2 == 0, retain);
-            let answer: Json = serde_json::from_str(&place.good(&["reload", "--json"])).unwrap();
-            let names =
-                |key: &str| answer[0][key].as_array().unwrap().iter().map(|n| n.as_str().unwrap()).collect::<Vec<_>>();
-            assert_eq!(answer[0]["settled"], true, "{answer:#}");
-            assert!(names("restarted").contains(&"shop.copy"), "{answer:#}");
-            assert_eq!(names("kept").contains(&"shop.audit"), round % 5 != 0 || round == 0, "{answer:#}");
-            let extra = if round % 2 == 0 { "started" } else { "stopped" };
-            assert_eq!(names(extra), ["shop.extra"], "{answer:#}");
-            std::thread::sleep(Duration::from_millis(30));
-        }
-        drop(stop);
-        producer.join().unwrap()
-    });
-    // What the last round took out has a cursor that nobody moves: the others must be through.
-    let settled = "SELECT min(acked) FROM litepost_cursor WHERE destination <> 'shop.extra'";
-    until("all is settled", || look::<i64>(&place, settled) == written);
-    assert!(relay.0.try_wait().unwrap().is_none(), "the relay is the same process");
-    assert!(token(&place, "shop.copy") > 20, "each time anew");
-    assert!(token(&place, "shop.audit") <= 4, "only with its file");
-    config(&place, 5, true, "1h");
-    place.good(&["reload"]);
-    until("extra catches up", || look::<i64>(&place, "SELECT min(acked) FROM litepost_cursor") == written);
-    drop(relay);
-    check(written, &numbers(&place, "audit.jsonl"));
-    check(written, &numbers(&place, "extra.jsonl"));
-    let copied: Vec<i64> = Connection::open(place.path("copy.db"))
-        .unwrap()
-        .prepare("SELECT n FROM stock ORDER BY at")
-        .and_then(|mut s| s.query_map([], |row| row.get(0))?.collect())
-        .unwrap();
-    check(written, &copied);
-    let outbox = Connection::open(place.path("shop.db")).unwrap();
-    assert!(litepost::verify(&outbox).unwrap().problems.is_empty());
-    assert_eq!(look::<i64>(&place, "SELECT count(*) FROM litepost_dead"), 0);
-}
-
-#[test]
 fn a_file_with_a_mistake_changes_nothing_and_says_so() {
     let place = shop();
     let relay = start(&place);
@@ -178,37 +130,90 @@ fn only_a_litepost_is_sent_a_signal() {
     assert!(said.contains("is not litepost"), "{said}");
 }
 
-/// The relay goes on, and this destination cannot: whoever asked must hear of it.
-#[test]
-fn a_destination_that_stands_still_with_its_new_settings_is_told() {
-    let place = shop();
-    let with = |keys: &str| {
-        let text = format!(
-            "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['stock']\non_dead = 'hold'\n\
+mod system {
+    use super::*;
+
+    #[test]
+    fn twenty_reloads_under_load_lose_double_and_reorder_nothing() {
+        let place = shop();
+        let stop = AtomicBool::new(false);
+        let mut relay = start(&place);
+        let written = std::thread::scope(|scope| {
+            let producer = scope.spawn(|| produce(&place, &stop));
+            let stop = Stop(&stop);
+            for round in 0..20_u32 {
+                // Every fifth time the file's own keys change, and all its destinations begin anew.
+                let retain = if round / 5 % 2 == 0 { "1h" } else { "2h" };
+                config(&place, 6 + round % 3, round % 2 == 0, retain);
+                let answer: Json = serde_json::from_str(&place.good(&["reload", "--json"])).unwrap();
+                let names = |key: &str| {
+                    answer[0][key].as_array().unwrap().iter().map(|n| n.as_str().unwrap()).collect::<Vec<_>>()
+                };
+                assert_eq!(answer[0]["settled"], true, "{answer:#}");
+                assert!(names("restarted").contains(&"shop.copy"), "{answer:#}");
+                assert_eq!(names("kept").contains(&"shop.audit"), round % 5 != 0 || round == 0, "{answer:#}");
+                let extra = if round % 2 == 0 { "started" } else { "stopped" };
+                assert_eq!(names(extra), ["shop.extra"], "{answer:#}");
+                std::thread::sleep(Duration::from_millis(30));
+            }
+            drop(stop);
+            producer.join().unwrap()
+        });
+        // What the last round took out has a cursor that nobody moves: the others must be through.
+        let settled = "SELECT min(acked) FROM litepost_cursor WHERE destination <> 'shop.extra'";
+        until("all is settled", || look::<i64>(&place, settled) == written);
+        assert!(relay.0.try_wait().unwrap().is_none(), "the relay is the same process");
+        assert!(token(&place, "shop.copy") > 20, "each time anew");
+        assert!(token(&place, "shop.audit") <= 4, "only with its file");
+        config(&place, 5, true, "1h");
+        place.good(&["reload"]);
+        until("extra catches up", || look::<i64>(&place, "SELECT min(acked) FROM litepost_cursor") == written);
+        drop(relay);
+        check(written, &numbers(&place, "audit.jsonl"));
+        check(written, &numbers(&place, "extra.jsonl"));
+        let copied: Vec<i64> = Connection::open(place.path("copy.db"))
+            .unwrap()
+            .prepare("SELECT n FROM stock ORDER BY at")
+            .and_then(|mut s| s.query_map([], |row| row.get(0))?.collect())
+            .unwrap();
+        check(written, &copied);
+        let outbox = Connection::open(place.path("shop.db")).unwrap();
+        assert!(litepost::verify(&outbox).unwrap().problems.is_empty());
+        assert_eq!(look::<i64>(&place, "SELECT count(*) FROM litepost_dead"), 0);
+    }
+
+    /// The relay goes on, and this destination cannot: whoever asked must hear of it.
+    #[test]
+    fn a_destination_that_stands_still_with_its_new_settings_is_told() {
+        let place = shop();
+        let with = |keys: &str| {
+            let text = format!(
+                "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'sqlite'\ntables = ['stock']\non_dead = 'hold'\n\
              retry = {{ max_attempts = 1 }}\n{keys}\nconnection = {{ path = 'copy.db' }}\n\
              [app.shop.sink.audit]\ntype = 'file'\nconnection = {{ path = 'audit.jsonl' }}\n"
-        );
-        place.write("litepost.toml", text);
-    };
-    with("");
-    let relay = start(&place);
-    let mut outbox = Connection::open(place.path("shop.db")).unwrap();
-    let tx = outbox.transaction().unwrap();
-    enqueue(&tx, &NewEvent::statement("stock", "INSERT INTO nowhere VALUES (?)", [Value::Integer(1)]).key("k"))
-        .unwrap();
-    tx.commit().unwrap();
-    until("its key is held", || look::<i64>(&place, "SELECT count(*) FROM litepost_blocked") == 1);
-    with("batch_size = 7");
-    place.good(&["reload"]);
-    with("ordering = 'strict'");
-    let said = place.bad(1, &["reload"]);
-    assert!(
+            );
+            place.write("litepost.toml", text);
+        };
+        with("");
+        let relay = start(&place);
+        let mut outbox = Connection::open(place.path("shop.db")).unwrap();
+        let tx = outbox.transaction().unwrap();
+        enqueue(&tx, &NewEvent::statement("stock", "INSERT INTO nowhere VALUES (?)", [Value::Integer(1)]).key("k"))
+            .unwrap();
+        tx.commit().unwrap();
+        until("its key is held", || look::<i64>(&place, "SELECT count(*) FROM litepost_blocked") == 1);
+        with("batch_size = 7");
+        place.good(&["reload"]);
+        with("ordering = 'strict'");
+        let said = place.bad(1, &["reload"]);
+        assert!(
         said.contains(
             "shop.copy has stopped: cannot reassign lanes: events of shop.copy are blocked by a failed or paused event"
         ),
         "{said}"
     );
-    with("");
-    place.good(&["reload"]);
-    drop(relay);
+        with("");
+        place.good(&["reload"]);
+        drop(relay);
+    }
 }

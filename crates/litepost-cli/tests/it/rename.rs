@@ -21,54 +21,6 @@ fn with_config<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[test]
-fn the_printed_command_moves_everything_and_can_be_repeated() {
-    let place = Place::new();
-    let good = |arguments: &[&str]| place.good(&with_config(arguments));
-    let bad = |arguments: &[&str]| place.bad(1, &with_config(arguments));
-    let target = Connection::open(place.path("wh.db")).unwrap();
-    target.execute_batch("CREATE TABLE t (n CHECK (n < 50)); INSERT INTO t VALUES (0)").unwrap();
-    let balance = || column(&place.path("wh.db"), "SELECT n FROM t")[0];
-    configure(&place, "shop", "wh");
-    place.good(&["migrate", "--database", "shop.db"]);
-    let outbox = Connection::open(place.path("shop.db")).unwrap();
-    for amount in [1, 100, 1_000] {
-        let sql = "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('t', 'sql', ?1)";
-        outbox.execute(sql, [format!(r#"{{"sql": "UPDATE t SET n = n + {amount}"}}"#)]).unwrap();
-    }
-    place.litepost(&with_config(&["run", "--until-idle"]));
-    // A replay is pending under the old name, and one dead letter is open.
-    good(&["dead", "replay", "1"]);
-    target.execute_batch("DROP TABLE t; CREATE TABLE t (n); INSERT INTO t VALUES (1)").unwrap();
-    assert!(bad(&["rename", "shop.wh", "shop.warehouse"]).contains("has no destination shop.warehouse"));
-
-    configure(&place, "shop", "warehouse");
-    let stopped = place.litepost(&with_config(&["run", "--until-idle"]));
-    let said = format!("{}{}", stopped.stdout, stopped.stderr);
-    let hint = said.split('`').find(|part| part.starts_with("litepost rename")).expect(&said);
-    let checked = place.litepost(&with_config(&["check", "--connect"]));
-    assert!(checked.code == 1 && checked.stdout.contains(hint), "{checked:#?}");
-    assert!(good(&["rename", "shop.wh", "shop.warehouse", "--dry-run"]).starts_with("would rename"));
-    assert!(bad(&["rename", "shop.typo", "shop.warehouse"]).contains("knows shop.typo"));
-    assert_eq!((stopped.code, balance()), (1, 1));
-    for expected in ["renamed shop.wh to", "already renamed shop.wh to"] {
-        let command = hint.replacen("litepost", env!("CARGO_BIN_EXE_litepost"), 1);
-        let output = std::process::Command::new("sh").args(["-c", &command]).current_dir("/").output().unwrap();
-        assert!(output.stdout.starts_with(expected.as_bytes()), "{output:?}");
-    }
-
-    configure(&place, "store", "warehouse");
-    good(&["rename", "shop", "store"]);
-    good(&["run", "--until-idle"]);
-    assert_eq!(balance(), 101, "the replay has followed both renames");
-    good(&["dead", "replay", "2"]);
-    good(&["run", "--until-idle"]);
-    assert_eq!(balance(), 1_101);
-    good(&["verify", "--remote"]);
-    assert!(!good(&["status"]).contains("shop.w"));
-    assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"), [2]);
-}
-
-#[test]
 fn reload_finds_the_relay_that_lost_its_lanes_to_a_rename() {
     let place = crate::recovery::shop("");
     crate::recovery::write(&place, &[("k", 1)]);
@@ -82,4 +34,56 @@ fn reload_finds_the_relay_that_lost_its_lanes_to_a_rename() {
     crate::recovery::write(&place, &[("k", 2)]);
     litepost_testkit::until("the second is delivered", || delivered() == 2);
     assert_eq!(crate::recovery::applied(&place), "1 2");
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn the_printed_command_moves_everything_and_can_be_repeated() {
+        let place = Place::new();
+        let good = |arguments: &[&str]| place.good(&with_config(arguments));
+        let bad = |arguments: &[&str]| place.bad(1, &with_config(arguments));
+        let target = Connection::open(place.path("wh.db")).unwrap();
+        target.execute_batch("CREATE TABLE t (n CHECK (n < 50)); INSERT INTO t VALUES (0)").unwrap();
+        let balance = || column(&place.path("wh.db"), "SELECT n FROM t")[0];
+        configure(&place, "shop", "wh");
+        place.good(&["migrate", "--database", "shop.db"]);
+        let outbox = Connection::open(place.path("shop.db")).unwrap();
+        for amount in [1, 100, 1_000] {
+            let sql = "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('t', 'sql', ?1)";
+            outbox.execute(sql, [format!(r#"{{"sql": "UPDATE t SET n = n + {amount}"}}"#)]).unwrap();
+        }
+        place.litepost(&with_config(&["run", "--until-idle"]));
+        // A replay is pending under the old name, and one dead letter is open.
+        good(&["dead", "replay", "1"]);
+        target.execute_batch("DROP TABLE t; CREATE TABLE t (n); INSERT INTO t VALUES (1)").unwrap();
+        assert!(bad(&["rename", "shop.wh", "shop.warehouse"]).contains("has no destination shop.warehouse"));
+
+        configure(&place, "shop", "warehouse");
+        let stopped = place.litepost(&with_config(&["run", "--until-idle"]));
+        let said = format!("{}{}", stopped.stdout, stopped.stderr);
+        let hint = said.split('`').find(|part| part.starts_with("litepost rename")).expect(&said);
+        let checked = place.litepost(&with_config(&["check", "--connect"]));
+        assert!(checked.code == 1 && checked.stdout.contains(hint), "{checked:#?}");
+        assert!(good(&["rename", "shop.wh", "shop.warehouse", "--dry-run"]).starts_with("would rename"));
+        assert!(bad(&["rename", "shop.typo", "shop.warehouse"]).contains("knows shop.typo"));
+        assert_eq!((stopped.code, balance()), (1, 1));
+        for expected in ["renamed shop.wh to", "already renamed shop.wh to"] {
+            let command = hint.replacen("litepost", env!("CARGO_BIN_EXE_litepost"), 1);
+            let output = std::process::Command::new("sh").args(["-c", &command]).current_dir("/").output().unwrap();
+            assert!(output.stdout.starts_with(expected.as_bytes()), "{output:?}");
+        }
+
+        configure(&place, "store", "warehouse");
+        good(&["rename", "shop", "store"]);
+        good(&["run", "--until-idle"]);
+        assert_eq!(balance(), 101, "the replay has followed both renames");
+        good(&["dead", "replay", "2"]);
+        good(&["run", "--until-idle"]);
+        assert_eq!(balance(), 1_101);
+        good(&["verify", "--remote"]);
+        assert!(!good(&["status"]).contains("shop.w"));
+        assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"), [2]);
+    }
 }

@@ -82,11 +82,6 @@ fn damage(place: &Place, seed: u64, odds: u64) -> Vec<String> {
     damaged
 }
 
-#[test]
-fn random_damage_is_repaired_without_skipping_or_silently_repeating_events() {
-    repair_random_damage(0..8);
-}
-
 mod extended {
     #[test]
     fn more_random_damage_is_repaired() {
@@ -271,31 +266,40 @@ fn a_new_origin_applies_no_held_statement_twice() {
     assert_eq!(column(&place.path("shop.db"), "SELECT seq FROM litepost_dead ORDER BY seq"), [1, 2]);
 }
 
-#[test]
-#[cfg(feature = "failpoints")]
-fn a_lost_lane_assignment_applies_no_statement_twice() {
-    use crate::recovery::{applied, configure, run, shop, write};
-    for changes in [&["lanes = 2"][..], &["ordering = 'strict'"], &["lanes = 2", "lanes = 3"]] {
-        let place = shop("");
-        write(&place, &[("a", 1)]);
-        run(&place);
-        write(&place, &[("a", 2), ("b", 3), ("c", 4)]);
-        crate::moved::crash(&place);
-        place.good(&["pause", "shop.copy"]);
-        configure(&place, changes[0]);
-        run(&place);
-        write(&place, &[("a", 5)]);
-        outbox(&place).execute_batch("DROP TABLE litepost_split").unwrap();
-        let report = repair(&place).to_string();
-        configure(&place, changes[changes.len() - 1]);
-        place.good(&["resume", "shop.copy"]);
-        run(&place);
-        assert_eq!(applied(&place), "1 2 3 4", "{changes:?}");
-        let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
-        assert_eq!(column(&place.path("shop.db"), doubtful), [2, 3], "the ledger has the hash of 4");
-        assert!(report.contains("become dead letters"), "{report}");
-        place.good(&["dead", "discard", "--destination", "shop.copy"]);
-        run(&place);
-        assert_eq!(applied(&place), "1 2 3 4 5", "{changes:?}");
+mod system {
+    use super::*;
+
+    #[test]
+    fn random_damage_is_repaired_without_skipping_or_silently_repeating_events() {
+        repair_random_damage(0..8);
+    }
+
+    #[test]
+    #[cfg(feature = "failpoints")]
+    fn a_lost_lane_assignment_applies_no_statement_twice() {
+        use crate::recovery::{applied, configure, run, shop, write};
+        for changes in [&["lanes = 2"][..], &["ordering = 'strict'"], &["lanes = 2", "lanes = 3"]] {
+            let place = shop("");
+            write(&place, &[("a", 1)]);
+            run(&place);
+            write(&place, &[("a", 2), ("b", 3), ("c", 4)]);
+            crate::system::moved::crash(&place);
+            place.good(&["pause", "shop.copy"]);
+            configure(&place, changes[0]);
+            run(&place);
+            write(&place, &[("a", 5)]);
+            outbox(&place).execute_batch("DROP TABLE litepost_split").unwrap();
+            let report = repair(&place).to_string();
+            configure(&place, changes[changes.len() - 1]);
+            place.good(&["resume", "shop.copy"]);
+            run(&place);
+            assert_eq!(applied(&place), "1 2 3 4", "{changes:?}");
+            let doubtful = "SELECT seq FROM litepost_dead WHERE error_code = 'may_be_applied' ORDER BY seq";
+            assert_eq!(column(&place.path("shop.db"), doubtful), [2, 3], "the ledger has the hash of 4");
+            assert!(report.contains("become dead letters"), "{report}");
+            place.good(&["dead", "discard", "--destination", "shop.copy"]);
+            run(&place);
+            assert_eq!(applied(&place), "1 2 3 4 5", "{changes:?}");
+        }
     }
 }

@@ -80,111 +80,6 @@ pub(crate) fn compare(place: &Place, version: &str) {
     }
 }
 
-#[test]
-fn files_of_every_version_are_drained_completely_row_by_row() {
-    for version in VERSIONS {
-        let place = Place::new();
-        let told = written(&place, version);
-        let answer = place.litepost(&["run", "--config", "litepost.toml", "--until-idle"]);
-        assert_eq!(answer.code, 0, "{version}: {answer:#?}");
-        compare(&place, version);
-        let orders = place.path("data/orders.db");
-        // The receipts are there, those of the leftovers included; delivered rows were not delivered again.
-        let receipts = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 27) SELECT count(*) FROM n \
-                        JOIN litepost_receipt_imported ON i BETWEEN first_seq AND last_seq";
-        assert_eq!(number(&orders, receipts), 27, "{version}");
-        let dead = number(
-            &orders,
-            "SELECT count(*) FROM litepost_dead WHERE destination = 'shop.warehouse' AND reason = 'skipped' \
-             AND error = 'no such table: nowhere' AND attempts = 1",
-        );
-        assert_eq!(dead, told["dead"].as_i64().unwrap(), "{version}");
-        let nan = "SELECT count(*) FROM litepost_dead WHERE payload LIKE '%nan%' AND reason = 'permanent'";
-        assert_eq!(number(&orders, nan), 1, "{version}");
-        assert_eq!(number(&orders, "SELECT count(*) FROM litepost_dead"), dead + 1, "{version}");
-        let checked = litepost::verify(&Connection::open(&orders).unwrap()).unwrap();
-        assert_eq!(checked.problems, [], "{version}");
-        let mark = "SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'sqloutbox_hwm:orders'";
-        assert_eq!(number(&orders, mark), 5_041, "{version}");
-        let created = "SELECT count(*) FROM litepost_outbox WHERE abs(created_at / 1000 - unixepoch()) > 3600";
-        assert_eq!(number(&orders, created), 0, "{version}");
-    }
-}
-
-#[test]
-fn where_only_few_may_wait_the_queue_is_taken_over_in_small_steps() {
-    let place = Place::new();
-    written(&place, "0.6");
-    place.write("litepost.toml", CONFIG.replace("\n[app.shop.db", "\nmax_pending = 7\n[app.shop.db"));
-    let relay = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::null()).spawn().unwrap();
-    let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
-    let expected = number(&place.path("expected.db"), "SELECT count(*) FROM orders");
-    until("all rows of the queue", || arrived() >= expected && rows_of_queue(&place) == 0);
-    terminate(&relay);
-    assert!(relay.wait_with_output().unwrap().status.success());
-    assert_eq!(rows(&place.path("warehouse.db"), "orders"), rows(&place.path("expected.db"), "orders"));
-}
-
-/// "Until idle" is what there was: somebody who writes on does not keep the run from its end, nor make it fail.
-#[test]
-fn a_drain_ends_although_an_old_producer_writes_on() {
-    let place = Place::new();
-    std::fs::create_dir(place.path("data")).unwrap();
-    Connection::open(place.path("warehouse.db")).unwrap().execute_batch(TABLES).unwrap();
-    place.write("litepost.toml", CONFIG.split("[app.pair]").next().unwrap());
-    let mut producer = Command::new(python("0.6"))
-        .arg(script("producer.py"))
-        .args([place.path("data").as_os_str(), "1000000".as_ref()])
-        .spawn()
-        .unwrap();
-    // (The file is there before the table is.)
-    let begun =
-        || number(&place.path("data/orders.db"), "SELECT count(*) FROM sqlite_schema WHERE name = 'outbox_queue'");
-    until("it writes", || place.path("data/orders.db").exists() && begun() == 1 && rows_of_queue(&place) > 100);
-    for _ in 0..5 {
-        let answer = place.litepost(&["run", "--config", "litepost.toml", "--until-idle"]);
-        assert_eq!(answer.code, 0, "{answer:#?}");
-        assert!(producer.try_wait().unwrap().is_none(), "it ended before the run did");
-    }
-    producer.kill().unwrap();
-    producer.wait().unwrap();
-}
-
-#[test]
-fn an_import_that_is_killed_again_and_again_loses_and_doubles_nothing() {
-    for version in ["0.3", "0.6"] {
-        let place = Place::new();
-        let told = written(&place, version);
-        let before = rows_of_queue(&place);
-        let dry = place.litepost(&["import", "--from", "data", "--dry-run", "--json"]);
-        let dry: Value = serde_json::from_str(&dry.stdout).unwrap();
-        assert_eq!(dry["files"][0]["before"][0]["pending"], before);
-        assert_eq!(dry["files"][0]["before"][0]["leftovers"], told["leftovers"]);
-        // The batch behind the jump of the numbers: told, and no obstacle.
-        let findings = dry["files"][0]["before"][0]["findings"].as_array().unwrap();
-        assert_eq!(findings.len(), 39, "{dry}");
-        assert!(findings.iter().all(|finding| finding["kind"] == "mislinked"), "{dry}");
-        assert_eq!(rows_of_queue(&place), before, "a dry run changes nothing");
-        assert_eq!(
-            number(&place.path("data/orders.db"), "SELECT count(*) FROM sqlite_schema WHERE name LIKE 'litepost%'"),
-            0
-        );
-        let import = ["import", "--from", "data", "--config", "litepost.toml"];
-        for wait_ms in [5, 10, 15, 20, 25] {
-            let mut child = place.command(&import).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-            std::thread::sleep(Duration::from_millis(wait_ms));
-            let _ = child.kill();
-            child.wait().unwrap();
-        }
-        let last = place.good(&[&import[..], &["--json"]].concat());
-        let last: Value = serde_json::from_str(&last).unwrap();
-        assert_eq!(last["files"][0]["left"], Value::Array(Vec::new()), "{last}");
-        assert_eq!(number(&place.path("data/orders.db"), "SELECT count(*) FROM litepost_outbox"), before);
-        place.good(&["run", "--config", "litepost.toml", "--until-idle"]);
-        compare(&place, version);
-    }
-}
-
 fn rows_of_queue(place: &Place) -> i64 {
     number(&place.path("data/orders.db"), "SELECT count(*) FROM outbox_queue WHERE synced = 0")
 }
@@ -199,98 +94,6 @@ fn daemon(place: &Place) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap()
-}
-
-#[test]
-fn the_daemons_change_places_under_load_and_nothing_is_lost_or_doubled() {
-    const COUNT: i64 = 2_000;
-    let place = Place::new();
-    std::fs::create_dir(place.path("data")).unwrap();
-    Connection::open(place.path("warehouse.db")).unwrap().execute_batch(TABLES).unwrap();
-    let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
-    place.write("outbox.toml", OLD_CONFIG);
-    place.write("litepost.toml", CONFIG.split("[app.pair]").next().unwrap());
-
-    let mut producer = Command::new(python("0.6"))
-        .arg(script("producer.py"))
-        .args([place.path("data").as_os_str(), COUNT.to_string().as_ref()])
-        .spawn()
-        .unwrap();
-    let old = daemon(&place);
-    until("the old daemon's delivery", || arrived() > COUNT / 5);
-    let import = ["import", "--from", "data", "--config", "litepost.toml"];
-    for refused in [place.bad(1, &["run", "--config", "litepost.toml"]), place.bad(1, &import)] {
-        assert!(refused.contains(&format!("process {}", old.id())), "{refused}");
-    }
-    terminate(&old);
-    let output = old.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-
-    let relay = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::piped()).spawn().unwrap();
-    let handed_over = arrived();
-    assert!(handed_over < COUNT, "the switch happened under load");
-    until("the new relay's delivery", || arrived() > handed_over + COUNT / 10);
-    let late = daemon(&place).wait_with_output().unwrap();
-    assert_eq!(late.status.code(), Some(1), "the old daemon may not run beside the relay");
-    place.bad(1, &import);
-    // A second relay stands by; it is not refused.
-    let standby = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::null()).spawn().unwrap();
-    assert!(producer.wait().unwrap().success());
-    until("the last row", || arrived() >= COUNT);
-    for child in [standby, relay] {
-        terminate(&child);
-        let output = child.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
-    let db = Connection::open(place.path("warehouse.db")).unwrap();
-    let mut statement = db.prepare("SELECT n FROM orders ORDER BY rowid").unwrap();
-    let found: Vec<i64> = statement.query_map([], |row| row.get(0)).unwrap().collect::<Result<_, _>>().unwrap();
-    assert_eq!(found, (1..=COUNT).collect::<Vec<_>>());
-}
-
-#[test]
-fn the_way_back_is_open_and_nothing_is_lost_or_doubled_on_it() {
-    let place = Place::new();
-    std::fs::create_dir(place.path("data")).unwrap();
-    Connection::open(place.path("warehouse.db")).unwrap().execute_batch(TABLES).unwrap();
-    place.write("outbox.toml", OLD_CONFIG);
-    let push = |program: &Path, from: i64| {
-        let script = std::fs::read_to_string(program).unwrap().replace("range(1, ", &format!("range({from}, "));
-        let mut push = Command::new(python("0.6"));
-        push.args(["-c", &script, "data", &(from + 49).to_string()]).current_dir(place.folder());
-        push.env("PYTHONPATH", package());
-        assert!(push.status().unwrap().success());
-    };
-    let relay = || {
-        let mut run = place.command(&["run", "--until-idle"]);
-        let package = std::env::join_paths([package(), script("")]).unwrap();
-        run.env("PYTHONPATH", package).env("LITEPOST_PYTHON", python("0.6"));
-        let output = run.output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    };
-    // There: an old producer's rows, then a new one's, both by the relay.
-    push(&script("producer.py"), 1);
-    relay();
-    push(&new_producer(&place), 51);
-    relay();
-    // And back: sqloutbox's daemon goes on with its own files, its own numbers, its own check.
-    push(&script("producer.py"), 101);
-    let old = daemon(&place);
-    let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
-    until("the old daemon's delivery", || arrived() >= 150);
-    terminate(&old);
-    let output = old.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let db = Connection::open(place.path("warehouse.db")).unwrap();
-    let mut statement = db.prepare("SELECT n FROM orders ORDER BY rowid").unwrap();
-    let found: Vec<i64> = statement.query_map([], |row| row.get(0)).unwrap().collect::<Result<_, _>>().unwrap();
-    assert_eq!(found, (1..=150).collect::<Vec<_>>());
-    for check in ["verify", "preflight"] {
-        let mut old = Command::new(python("0.6"));
-        old.args(["-m", "sqloutbox", check, "--db-dir", "data"]).current_dir(place.folder());
-        let output = old.output().unwrap();
-        assert!(output.status.success(), "{check}: {}", String::from_utf8_lossy(&output.stdout));
-    }
 }
 
 /// The same producer with the one line changed that the guide says.
@@ -401,15 +204,6 @@ fn a_predecessor_older_than_the_sync_log_is_told_and_stops_nothing() {
     assert_eq!(moved, told["expected"]["left"].as_i64().unwrap() - 1);
 }
 
-/// Rows with named values, and one that nobody can read; and numbers that mean a row of sqloutbox's and none of the log's. Taken over
-/// by the relay, or by hand before.
-#[test]
-fn every_row_is_a_statement_and_its_number_is_its_own() {
-    for by_hand in [false, true] {
-        every_row_is_a_statement(by_hand);
-    }
-}
-
 fn every_row_is_a_statement(by_hand: bool) {
     let place = Place::new();
     std::fs::create_dir(place.path("data")).unwrap();
@@ -441,22 +235,233 @@ fn every_row_is_a_statement(by_hand: bool) {
     assert!(applied(&place).ends_with("101 NULL NULL; 102 NULL NULL; 103 NULL NULL"), "{}", applied(&place));
 }
 
-/// A row of sqloutbox has no headers.
-#[test]
-fn who_asks_for_headers_gets_no_dead_letter_of_a_queue() {
-    for first in [&["run", "--until-idle"][..], &["import", "--from", "data", "--config", "litepost.toml"]] {
+mod system {
+    use super::*;
+
+    #[test]
+    fn files_of_every_version_are_drained_completely_row_by_row() {
+        for version in VERSIONS {
+            let place = Place::new();
+            let told = written(&place, version);
+            let answer = place.litepost(&["run", "--config", "litepost.toml", "--until-idle"]);
+            assert_eq!(answer.code, 0, "{version}: {answer:#?}");
+            compare(&place, version);
+            let orders = place.path("data/orders.db");
+            // The receipts are there, those of the leftovers included; delivered rows were not delivered again.
+            let receipts = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 27) SELECT count(*) FROM n \
+                        JOIN litepost_receipt_imported ON i BETWEEN first_seq AND last_seq";
+            assert_eq!(number(&orders, receipts), 27, "{version}");
+            let dead = number(
+                &orders,
+                "SELECT count(*) FROM litepost_dead WHERE destination = 'shop.warehouse' AND reason = 'skipped' \
+             AND error = 'no such table: nowhere' AND attempts = 1",
+            );
+            assert_eq!(dead, told["dead"].as_i64().unwrap(), "{version}");
+            let nan = "SELECT count(*) FROM litepost_dead WHERE payload LIKE '%nan%' AND reason = 'permanent'";
+            assert_eq!(number(&orders, nan), 1, "{version}");
+            assert_eq!(number(&orders, "SELECT count(*) FROM litepost_dead"), dead + 1, "{version}");
+            let checked = litepost::verify(&Connection::open(&orders).unwrap()).unwrap();
+            assert_eq!(checked.problems, [], "{version}");
+            let mark = "SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'sqloutbox_hwm:orders'";
+            assert_eq!(number(&orders, mark), 5_041, "{version}");
+            let created = "SELECT count(*) FROM litepost_outbox WHERE abs(created_at / 1000 - unixepoch()) > 3600";
+            assert_eq!(number(&orders, created), 0, "{version}");
+        }
+    }
+
+    #[test]
+    fn where_only_few_may_wait_the_queue_is_taken_over_in_small_steps() {
         let place = Place::new();
-        let told = written(&place, "0.6");
-        let asks = "[app.shop.sink.vips]\ntype = 'file'\ntopics = ['orders']\nheaders = { tenant = 'acme' }\n\
-            connection = { path = 'vips.jsonl' }\n";
-        place.write("litepost.toml", format!("{CONFIG}{asks}"));
-        place.litepost(first);
-        place.litepost(&["run", "--until-idle"]);
-        let letters = |of: &str| {
-            let sql =
-                format!("SELECT count(*) FROM litepost_dead WHERE destination = 'shop.{of}' AND reason = 'skipped'");
-            number(&place.path("data/orders.db"), &sql)
+        written(&place, "0.6");
+        place.write("litepost.toml", CONFIG.replace("\n[app.shop.db", "\nmax_pending = 7\n[app.shop.db"));
+        let relay = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::null()).spawn().unwrap();
+        let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
+        let expected = number(&place.path("expected.db"), "SELECT count(*) FROM orders");
+        until("all rows of the queue", || arrived() >= expected && rows_of_queue(&place) == 0);
+        terminate(&relay);
+        assert!(relay.wait_with_output().unwrap().status.success());
+        assert_eq!(rows(&place.path("warehouse.db"), "orders"), rows(&place.path("expected.db"), "orders"));
+    }
+
+    /// "Until idle" is what there was: somebody who writes on does not keep the run from its end, nor make it fail.
+    #[test]
+    fn a_drain_ends_although_an_old_producer_writes_on() {
+        let place = Place::new();
+        std::fs::create_dir(place.path("data")).unwrap();
+        Connection::open(place.path("warehouse.db")).unwrap().execute_batch(TABLES).unwrap();
+        place.write("litepost.toml", CONFIG.split("[app.pair]").next().unwrap());
+        let mut producer = Command::new(python("0.6"))
+            .arg(script("producer.py"))
+            .args([place.path("data").as_os_str(), "1000000".as_ref()])
+            .spawn()
+            .unwrap();
+        // (The file is there before the table is.)
+        let begun =
+            || number(&place.path("data/orders.db"), "SELECT count(*) FROM sqlite_schema WHERE name = 'outbox_queue'");
+        until("it writes", || place.path("data/orders.db").exists() && begun() == 1 && rows_of_queue(&place) > 100);
+        for _ in 0..5 {
+            let answer = place.litepost(&["run", "--config", "litepost.toml", "--until-idle"]);
+            assert_eq!(answer.code, 0, "{answer:#?}");
+            assert!(producer.try_wait().unwrap().is_none(), "it ended before the run did");
+        }
+        producer.kill().unwrap();
+        producer.wait().unwrap();
+    }
+
+    #[test]
+    fn an_import_that_is_killed_again_and_again_loses_and_doubles_nothing() {
+        for version in ["0.3", "0.6"] {
+            let place = Place::new();
+            let told = written(&place, version);
+            let before = rows_of_queue(&place);
+            let dry = place.litepost(&["import", "--from", "data", "--dry-run", "--json"]);
+            let dry: Value = serde_json::from_str(&dry.stdout).unwrap();
+            assert_eq!(dry["files"][0]["before"][0]["pending"], before);
+            assert_eq!(dry["files"][0]["before"][0]["leftovers"], told["leftovers"]);
+            // The batch behind the jump of the numbers: told, and no obstacle.
+            let findings = dry["files"][0]["before"][0]["findings"].as_array().unwrap();
+            assert_eq!(findings.len(), 39, "{dry}");
+            assert!(findings.iter().all(|finding| finding["kind"] == "mislinked"), "{dry}");
+            assert_eq!(rows_of_queue(&place), before, "a dry run changes nothing");
+            assert_eq!(
+                number(&place.path("data/orders.db"), "SELECT count(*) FROM sqlite_schema WHERE name LIKE 'litepost%'"),
+                0
+            );
+            let import = ["import", "--from", "data", "--config", "litepost.toml"];
+            for wait_ms in [5, 10, 15, 20, 25] {
+                let mut child = place.command(&import).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+                std::thread::sleep(Duration::from_millis(wait_ms));
+                let _ = child.kill();
+                child.wait().unwrap();
+            }
+            let last = place.good(&[&import[..], &["--json"]].concat());
+            let last: Value = serde_json::from_str(&last).unwrap();
+            assert_eq!(last["files"][0]["left"], Value::Array(Vec::new()), "{last}");
+            assert_eq!(number(&place.path("data/orders.db"), "SELECT count(*) FROM litepost_outbox"), before);
+            place.good(&["run", "--config", "litepost.toml", "--until-idle"]);
+            compare(&place, version);
+        }
+    }
+
+    #[test]
+    fn the_daemons_change_places_under_load_and_nothing_is_lost_or_doubled() {
+        const COUNT: i64 = 2_000;
+        let place = Place::new();
+        std::fs::create_dir(place.path("data")).unwrap();
+        Connection::open(place.path("warehouse.db")).unwrap().execute_batch(TABLES).unwrap();
+        let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
+        place.write("outbox.toml", OLD_CONFIG);
+        place.write("litepost.toml", CONFIG.split("[app.pair]").next().unwrap());
+
+        let mut producer = Command::new(python("0.6"))
+            .arg(script("producer.py"))
+            .args([place.path("data").as_os_str(), COUNT.to_string().as_ref()])
+            .spawn()
+            .unwrap();
+        let old = daemon(&place);
+        until("the old daemon's delivery", || arrived() > COUNT / 5);
+        let import = ["import", "--from", "data", "--config", "litepost.toml"];
+        for refused in [place.bad(1, &["run", "--config", "litepost.toml"]), place.bad(1, &import)] {
+            assert!(refused.contains(&format!("process {}", old.id())), "{refused}");
+        }
+        terminate(&old);
+        let output = old.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+        let relay = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::piped()).spawn().unwrap();
+        let handed_over = arrived();
+        assert!(handed_over < COUNT, "the switch happened under load");
+        until("the new relay's delivery", || arrived() > handed_over + COUNT / 10);
+        let late = daemon(&place).wait_with_output().unwrap();
+        assert_eq!(late.status.code(), Some(1), "the old daemon may not run beside the relay");
+        place.bad(1, &import);
+        // A second relay stands by; it is not refused.
+        let standby = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::null()).spawn().unwrap();
+        assert!(producer.wait().unwrap().success());
+        until("the last row", || arrived() >= COUNT);
+        for child in [standby, relay] {
+            terminate(&child);
+            let output = child.wait_with_output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        }
+        let db = Connection::open(place.path("warehouse.db")).unwrap();
+        let mut statement = db.prepare("SELECT n FROM orders ORDER BY rowid").unwrap();
+        let found: Vec<i64> = statement.query_map([], |row| row.get(0)).unwrap().collect::<Result<_, _>>().unwrap();
+        assert_eq!(found, (1..=COUNT).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn the_way_back_is_open_and_nothing_is_lost_or_doubled_on_it() {
+        let place = Place::new();
+        std::fs::create_dir(place.path("data")).unwrap();
+        Connection::open(place.path("warehouse.db")).unwrap().execute_batch(TABLES).unwrap();
+        place.write("outbox.toml", OLD_CONFIG);
+        let push = |program: &Path, from: i64| {
+            let script = std::fs::read_to_string(program).unwrap().replace("range(1, ", &format!("range({from}, "));
+            let mut push = Command::new(python("0.6"));
+            push.args(["-c", &script, "data", &(from + 49).to_string()]).current_dir(place.folder());
+            push.env("PYTHONPATH", package());
+            assert!(push.status().unwrap().success());
         };
-        assert_eq!((letters("warehouse"), letters("vips")), (told["dead"].as_i64().unwrap(), 0), "{first:?}");
+        let relay = || {
+            let mut run = place.command(&["run", "--until-idle"]);
+            let package = std::env::join_paths([package(), script("")]).unwrap();
+            run.env("PYTHONPATH", package).env("LITEPOST_PYTHON", python("0.6"));
+            let output = run.output().unwrap();
+            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        };
+        // There: an old producer's rows, then a new one's, both by the relay.
+        push(&script("producer.py"), 1);
+        relay();
+        push(&new_producer(&place), 51);
+        relay();
+        // And back: sqloutbox's daemon goes on with its own files, its own numbers, its own check.
+        push(&script("producer.py"), 101);
+        let old = daemon(&place);
+        let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
+        until("the old daemon's delivery", || arrived() >= 150);
+        terminate(&old);
+        let output = old.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let db = Connection::open(place.path("warehouse.db")).unwrap();
+        let mut statement = db.prepare("SELECT n FROM orders ORDER BY rowid").unwrap();
+        let found: Vec<i64> = statement.query_map([], |row| row.get(0)).unwrap().collect::<Result<_, _>>().unwrap();
+        assert_eq!(found, (1..=150).collect::<Vec<_>>());
+        for check in ["verify", "preflight"] {
+            let mut old = Command::new(python("0.6"));
+            old.args(["-m", "sqloutbox", check, "--db-dir", "data"]).current_dir(place.folder());
+            let output = old.output().unwrap();
+            assert!(output.status.success(), "{check}: {}", String::from_utf8_lossy(&output.stdout));
+        }
+    }
+
+    /// Rows with named values, and one that nobody can read; and numbers that mean a row of sqloutbox's and none of the log's. Taken over
+    /// by the relay, or by hand before.
+    #[test]
+    fn every_row_is_a_statement_and_its_number_is_its_own() {
+        for by_hand in [false, true] {
+            every_row_is_a_statement(by_hand);
+        }
+    }
+
+    /// A row of sqloutbox has no headers.
+    #[test]
+    fn who_asks_for_headers_gets_no_dead_letter_of_a_queue() {
+        for first in [&["run", "--until-idle"][..], &["import", "--from", "data", "--config", "litepost.toml"]] {
+            let place = Place::new();
+            let told = written(&place, "0.6");
+            let asks = "[app.shop.sink.vips]\ntype = 'file'\ntopics = ['orders']\nheaders = { tenant = 'acme' }\n\
+            connection = { path = 'vips.jsonl' }\n";
+            place.write("litepost.toml", format!("{CONFIG}{asks}"));
+            place.litepost(first);
+            place.litepost(&["run", "--until-idle"]);
+            let letters = |of: &str| {
+                let sql = format!(
+                    "SELECT count(*) FROM litepost_dead WHERE destination = 'shop.{of}' AND reason = 'skipped'"
+                );
+                number(&place.path("data/orders.db"), &sql)
+            };
+            assert_eq!((letters("warehouse"), letters("vips")), (told["dead"].as_i64().unwrap(), 0), "{first:?}");
+        }
     }
 }

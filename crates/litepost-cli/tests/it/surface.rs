@@ -45,24 +45,6 @@ fn litepost_toml_goes_before_outbox_toml() {
 }
 
 #[test]
-fn the_destination_types() {
-    let place = Place::new();
-    let list = place.good(&["sinks"]);
-    assert!(list.lines().all(|line| line.chars().count() <= 80), "{list}");
-    for kind in litepost_relay::sinks::registry() {
-        assert!(list.contains(kind.name), "{list}");
-        assert!(place.good(&["sinks", kind.name]).contains(kind.acknowledged));
-        let json: serde_json::Value = serde_json::from_str(&place.good(&["sinks", kind.name, "--json"])).unwrap();
-        assert_eq!(json["name"], kind.name);
-        assert!(json["connection"].is_object());
-    }
-    let json: serde_json::Value = serde_json::from_str(&place.good(&["sinks", "--json"])).unwrap();
-    assert_eq!(json["sinks"].as_array().unwrap().len(), litepost_relay::sinks::registry().len());
-    let stderr = place.bad(1, &["sinks", "none"]);
-    assert!(stderr.starts_with("error: there is no type \"none\"\n  hint: known types: "), "{stderr}");
-}
-
-#[test]
 fn check_tells_what_it_found() {
     let place = Place::new();
     place.write(
@@ -177,5 +159,23 @@ mod system {
             place.bad(1, &["man", "nothing"]),
             "error: there is no command \"nothing\"\n  hint: run `litepost --help` to list the commands\n"
         );
+    }
+
+    #[test]
+    fn the_destination_types() {
+        let place = Place::new();
+        let list = place.good(&["sinks"]);
+        assert!(list.lines().all(|line| line.chars().count() <= 80), "{list}");
+        for kind in litepost_relay::sinks::registry() {
+            assert!(list.contains(kind.name), "{list}");
+            assert!(place.good(&["sinks", kind.name]).contains(kind.acknowledged));
+            let json: serde_json::Value = serde_json::from_str(&place.good(&["sinks", kind.name, "--json"])).unwrap();
+            assert_eq!(json["name"], kind.name);
+            assert!(json["connection"].is_object());
+        }
+        let json: serde_json::Value = serde_json::from_str(&place.good(&["sinks", "--json"])).unwrap();
+        assert_eq!(json["sinks"].as_array().unwrap().len(), litepost_relay::sinks::registry().len());
+        let stderr = place.bad(1, &["sinks", "none"]);
+        assert!(stderr.starts_with("error: there is no type \"none\"\n  hint: known types: "), "{stderr}");
     }
 }

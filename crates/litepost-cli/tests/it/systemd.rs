@@ -81,20 +81,6 @@ fn ready_signs_of_life_and_the_end_are_told() {
     assert!(stopping.starts_with("STOPPING=1\n"), "{stopping}");
 }
 
-#[cfg(feature = "failpoints")]
-#[test]
-fn a_stuck_lane_stops_the_watchdog_while_the_process_runs() {
-    let place = shop("type = 'blackhole'\nlease = '1s'");
-    // Each delay is 300 ms: the lane hangs for ten minutes in its first write, as on a disk that does not answer.
-    let mut service = Service::start(&place, &"acquire.before-commit=delay;".repeat(2_000));
-    service.socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    let mut buffer = [0; 1_024];
-    litepost_testkit::until("the watchdog is silent about a stuck lane", || {
-        service.socket.recv(&mut buffer).is_err() && crate::daemon::log_of(&place).contains("a lane is stuck")
-    });
-    assert_eq!(service.child.try_wait().unwrap(), None);
-}
-
 fn pid(service: &Service) -> rustix::process::Pid {
     rustix::process::Pid::from_raw(i32::try_from(service.child.id()).unwrap()).unwrap()
 }
@@ -114,20 +100,39 @@ fn only_a_configured_service_manager_is_notified() {
     assert_eq!(column(&place.path("shop.db"), "SELECT delivered FROM litepost_cursor"), [2]);
 }
 
-#[test]
-fn files_that_wait_for_their_turn_do_not_prevent_readiness() {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let connection = format!("{{ url = 'http://{}', allow_private_addresses = true }}", silent.local_addr().unwrap());
-    let place = shop("type = 'stdout'");
-    place.good(&["enqueue", "--topic", "t", "--payload", "x"]);
-    let template = rusqlite::Connection::open(place.path("shop.db")).unwrap();
-    let app = |n: i32| {
-        template.execute("VACUUM INTO ?", [place.path(&format!("{n}.db")).to_str()]).unwrap();
-        format!(
-            "[app.a{n}]\ndatabase = '{n}.db'\nsink.s = {{ type = 'http', timeout = '1h', connection = {connection} }}\n"
-        )
-    };
-    place.write("litepost.toml", (0..17).map(app).collect::<Vec<_>>().concat());
-    let service = Service::with_variable(&place, "LITEPOST_SHORT_TIMERS", "1");
-    litepost_testkit::until("the relay is ready", || service.told().trim() == "READY=1");
+mod system {
+    use super::*;
+
+    #[cfg(feature = "failpoints")]
+    #[test]
+    fn a_stuck_lane_stops_the_watchdog_while_the_process_runs() {
+        let place = shop("type = 'blackhole'\nlease = '1s'");
+        // Each delay is 300 ms: the lane hangs for ten minutes in its first write, as on a disk that does not answer.
+        let mut service = Service::start(&place, &"acquire.before-commit=delay;".repeat(2_000));
+        service.socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+        let mut buffer = [0; 1_024];
+        litepost_testkit::until("the watchdog is silent about a stuck lane", || {
+            service.socket.recv(&mut buffer).is_err() && crate::daemon::log_of(&place).contains("a lane is stuck")
+        });
+        assert_eq!(service.child.try_wait().unwrap(), None);
+    }
+
+    #[test]
+    fn files_that_wait_for_their_turn_do_not_prevent_readiness() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let connection =
+            format!("{{ url = 'http://{}', allow_private_addresses = true }}", silent.local_addr().unwrap());
+        let place = shop("type = 'stdout'");
+        place.good(&["enqueue", "--topic", "t", "--payload", "x"]);
+        let template = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+        let app = |n: i32| {
+            template.execute("VACUUM INTO ?", [place.path(&format!("{n}.db")).to_str()]).unwrap();
+            format!(
+                "[app.a{n}]\ndatabase = '{n}.db'\nsink.s = {{ type = 'http', timeout = '1h', connection = {connection} }}\n"
+            )
+        };
+        place.write("litepost.toml", (0..17).map(app).collect::<Vec<_>>().concat());
+        let service = Service::with_variable(&place, "LITEPOST_SHORT_TIMERS", "1");
+        litepost_testkit::until("the relay is ready", || service.told().trim() == "READY=1");
+    }
 }

@@ -69,35 +69,6 @@ fn it_watches_pauses_and_resumes_only_after_a_yes_and_leaves_the_terminal_as_it_
 }
 
 #[test]
-fn a_signal_gives_the_terminal_back() {
-    let place = shop();
-    for signal in [2, 15] {
-        let (drawn, code, restored) =
-            drive(&place, &json!([{ "see": "shop.audit" }, { "signal": signal }]), &["--no-color"]);
-        assert_eq!((code, restored), (0, true), "signal {signal}: {drawn:?}");
-        assert!(drawn.contains(LEAVE), "{drawn:?}");
-        assert!(!drawn.contains(YELLOW), "--no-color");
-    }
-}
-
-#[cfg(feature = "failpoints")]
-#[test]
-fn a_panic_gives_the_terminal_back_and_then_tells_whichever_thread_it_was_in() {
-    let place = shop();
-    let pause = json!([{ "see": "shop.audit" }, { "type": "p" }, { "see": "pause shop.audit?" }, { "type": "y" }]);
-    // (The second look may fail before anything is drawn, where there is much to do.)
-    for (part, steps) in [("drawing", json!([])), ("looking", json!([])), ("doing", pause)] {
-        let (drawn, code, restored) = drive_with(&place, &steps, &[], Some(part));
-        assert_eq!((code, restored), (2, true), "{part}: {drawn:?}");
-        let (screen, told) = drawn.rsplit_once(LEAVE).unwrap_or_else(|| panic!("{part}: never left: {drawn:?}"));
-        assert!(screen.contains(ENTER) && !screen.contains(LEAVE), "{part}: left once: {drawn:?}");
-        assert!(told.contains(&format!("{part} fails, as the test wants it")), "{part}: {told:?}");
-        assert!(told.contains("hint: this is a bug in litepost"), "{part}: {told:?}");
-        assert!(!told.contains("shop.audit"), "{part} was drawn on over the message: {told:?}");
-    }
-}
-
-#[test]
 fn without_a_terminal_it_says_what_to_use() {
     let place = shop();
     let told = place.bad(1, &["top"]);
@@ -117,4 +88,37 @@ fn the_test_terminal_shows_a_line_that_is_overwritten() {
     let program = r"printf '%80s\rsecond' first; read -r line";
     let answer = Answer::of(Command::new("python3").args([script, &steps, "/bin/sh", "-c", program]).output().unwrap());
     assert_eq!(answer.code, 0, "{answer:#?}");
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_signal_gives_the_terminal_back() {
+        let place = shop();
+        for signal in [2, 15] {
+            let (drawn, code, restored) =
+                drive(&place, &json!([{ "see": "shop.audit" }, { "signal": signal }]), &["--no-color"]);
+            assert_eq!((code, restored), (0, true), "signal {signal}: {drawn:?}");
+            assert!(drawn.contains(LEAVE), "{drawn:?}");
+            assert!(!drawn.contains(YELLOW), "--no-color");
+        }
+    }
+
+    #[cfg(feature = "failpoints")]
+    #[test]
+    fn a_panic_gives_the_terminal_back_and_then_tells_whichever_thread_it_was_in() {
+        let place = shop();
+        let pause = json!([{ "see": "shop.audit" }, { "type": "p" }, { "see": "pause shop.audit?" }, { "type": "y" }]);
+        // (The second look may fail before anything is drawn, where there is much to do.)
+        for (part, steps) in [("drawing", json!([])), ("looking", json!([])), ("doing", pause)] {
+            let (drawn, code, restored) = drive_with(&place, &steps, &[], Some(part));
+            assert_eq!((code, restored), (2, true), "{part}: {drawn:?}");
+            let (screen, told) = drawn.rsplit_once(LEAVE).unwrap_or_else(|| panic!("{part}: never left: {drawn:?}"));
+            assert!(screen.contains(ENTER) && !screen.contains(LEAVE), "{part}: left once: {drawn:?}");
+            assert!(told.contains(&format!("{part} fails, as the test wants it")), "{part}: {told:?}");
+            assert!(told.contains("hint: this is a bug in litepost"), "{part}: {told:?}");
+            assert!(!told.contains("shop.audit"), "{part} was drawn on over the message: {told:?}");
+        }
+    }
 }

@@ -107,59 +107,6 @@ fn produce(place: &Place, stop: &AtomicBool) -> i64 {
     n
 }
 
-#[test]
-fn frozen_past_its_lease_or_killed_a_relay_changes_nothing_and_the_other_goes_on() {
-    let place = Place::new();
-    place.write("litepost.toml", CONFIG);
-    place.good(&["migrate", "--database", "shop.db"]);
-    Connection::open(place.path("copy.db"))
-        .unwrap()
-        .execute_batch("CREATE TABLE stock (at INTEGER PRIMARY KEY AUTOINCREMENT, n INTEGER UNIQUE)")
-        .unwrap();
-    let stop = AtomicBool::new(false);
-    let mut relays = Relays(Vec::new());
-    let written = std::thread::scope(|scope| {
-        let producer = scope.spawn(|| produce(&place, &stop));
-        relays.start(&place);
-        until("the first delivers", || holder(&place).is_some());
-        relays.start(&place);
-        for _ in 0..2 {
-            until("somebody has the lane", || holder(&place).is_some());
-            let frozen = holder(&place).unwrap();
-            relays.freeze(&place, frozen);
-            until("the other takes over", || holder(&place).is_some_and(|pid| pid != frozen));
-            std::thread::sleep(Duration::from_millis(300));
-            relays.signal(frozen, Signal::CONT);
-            std::thread::sleep(Duration::from_millis(300));
-        }
-        until("somebody has the lane", || holder(&place).is_some());
-        let killed = holder(&place).unwrap();
-        relays.signal(killed, Signal::KILL);
-        until("the other takes over", || holder(&place).is_some_and(|pid| pid != killed));
-        stop.store(true, Ordering::Release);
-        producer.join().unwrap()
-    });
-    until("all is settled", || {
-        look::<i64>(&place, "shop.db", "SELECT min(acked) FROM litepost_cursor") == Some(written)
-    });
-    drop(relays);
-    let copied: Vec<i64> = Connection::open(place.path("copy.db"))
-        .unwrap()
-        .prepare("SELECT n FROM stock ORDER BY at")
-        .and_then(|mut s| s.query_map([], |row| row.get(0))?.collect())
-        .unwrap();
-    check(written, &copied);
-    let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap();
-    let number = |line: &str| -> i64 {
-        let event: serde_json::Value = serde_json::from_str(line).unwrap();
-        event["payload"]["args"][0].as_i64().unwrap()
-    };
-    check(written, &text.lines().map(number).collect::<Vec<_>>());
-    let outbox = Connection::open(place.path("shop.db")).unwrap();
-    assert!(litepost::verify(&outbox).unwrap().problems.is_empty());
-    assert_eq!(look::<i64>(&place, "shop.db", "SELECT count(*) FROM litepost_dead"), Some(0));
-}
-
 /// Each once, those of a key in order.
 pub(crate) fn check(written: i64, got: &[i64]) {
     let mut sorted = got.to_vec();
@@ -168,5 +115,62 @@ pub(crate) fn check(written: i64, got: &[i64]) {
     let mut last: BTreeMap<i64, i64> = BTreeMap::new();
     for &n in got {
         assert!(last.insert(n % KEYS, n).is_none_or(|before| before < n), "{n} came too late");
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn frozen_past_its_lease_or_killed_a_relay_changes_nothing_and_the_other_goes_on() {
+        let place = Place::new();
+        place.write("litepost.toml", CONFIG);
+        place.good(&["migrate", "--database", "shop.db"]);
+        Connection::open(place.path("copy.db"))
+            .unwrap()
+            .execute_batch("CREATE TABLE stock (at INTEGER PRIMARY KEY AUTOINCREMENT, n INTEGER UNIQUE)")
+            .unwrap();
+        let stop = AtomicBool::new(false);
+        let mut relays = Relays(Vec::new());
+        let written = std::thread::scope(|scope| {
+            let producer = scope.spawn(|| produce(&place, &stop));
+            relays.start(&place);
+            until("the first delivers", || holder(&place).is_some());
+            relays.start(&place);
+            for _ in 0..2 {
+                until("somebody has the lane", || holder(&place).is_some());
+                let frozen = holder(&place).unwrap();
+                relays.freeze(&place, frozen);
+                until("the other takes over", || holder(&place).is_some_and(|pid| pid != frozen));
+                std::thread::sleep(Duration::from_millis(300));
+                relays.signal(frozen, Signal::CONT);
+                std::thread::sleep(Duration::from_millis(300));
+            }
+            until("somebody has the lane", || holder(&place).is_some());
+            let killed = holder(&place).unwrap();
+            relays.signal(killed, Signal::KILL);
+            until("the other takes over", || holder(&place).is_some_and(|pid| pid != killed));
+            stop.store(true, Ordering::Release);
+            producer.join().unwrap()
+        });
+        until("all is settled", || {
+            look::<i64>(&place, "shop.db", "SELECT min(acked) FROM litepost_cursor") == Some(written)
+        });
+        drop(relays);
+        let copied: Vec<i64> = Connection::open(place.path("copy.db"))
+            .unwrap()
+            .prepare("SELECT n FROM stock ORDER BY at")
+            .and_then(|mut s| s.query_map([], |row| row.get(0))?.collect())
+            .unwrap();
+        check(written, &copied);
+        let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap();
+        let number = |line: &str| -> i64 {
+            let event: serde_json::Value = serde_json::from_str(line).unwrap();
+            event["payload"]["args"][0].as_i64().unwrap()
+        };
+        check(written, &text.lines().map(number).collect::<Vec<_>>());
+        let outbox = Connection::open(place.path("shop.db")).unwrap();
+        assert!(litepost::verify(&outbox).unwrap().problems.is_empty());
+        assert_eq!(look::<i64>(&place, "shop.db", "SELECT count(*) FROM litepost_dead"), Some(0));
     }
 }

@@ -119,37 +119,6 @@ fn a_fetch_that_fails_stops_the_start() {
 }
 
 #[test]
-fn doppler_is_asked_again_after_429_and_5xx() {
-    let place = Place::new();
-    place.write("litepost.toml", CONFIG);
-    let throttled = |seconds| Reply { headers: vec![("retry-after", seconds)], ..Reply::status(429) };
-    let secrets = Reply { body: "{\"DB\":\"d.db\"}".into(), ..Reply::status(200) };
-    for (replies, code, text) in [
-        (vec![throttled("1"), Reply::status(503), secrets], 0, "retrying in 1s"),
-        (vec![Reply::status(500); 5], 1, "the server returned 500 Internal Server Error (5 attempts)"),
-        (vec![throttled("3600")], 1, "the server returned 429 Too Many Requests; try again in 3600 s"),
-    ] {
-        let (server, count) = (HttpServer::start(), replies.len() as u64);
-        server.answer_next(replies);
-        let url = format!("http://127.0.0.1:{}", server.port());
-        let answer = check_text(&place, &[("DOPPLER_TOKEN", TOKEN), ("DOPPLER_API_HOST", &url)]);
-        assert_eq!((answer.code, server.asked()), (code, count), "{answer:#?}");
-        assert!(answer.stderr.contains(text), "{answer:#?}");
-    }
-}
-
-#[test]
-fn a_doppler_that_does_not_answer_is_given_up() {
-    let (answer, _, url) = with_doppler(None);
-    assert_eq!(answer.code, 1);
-    assert!(
-        answer.stderr.replace(&url, "URL").contains("at URL (token dp.st.pr***): no response within 15 s"),
-        "{}",
-        answer.stderr
-    );
-}
-
-#[test]
 fn a_variable_that_is_missing_names_file_line_key_and_variable() {
     let place = Place::new();
     place.write("litepost.toml", CONFIG);
@@ -186,4 +155,39 @@ fn no_message_shows_what_a_variable_holds() {
     assert_eq!(answer.code, 1);
     assert!(!answer.says("hunter2"), "{}", answer.stderr);
     assert!(answer.stderr.matches("error: ").count() >= 4, "{}", answer.stderr);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn doppler_is_asked_again_after_429_and_5xx() {
+        let place = Place::new();
+        place.write("litepost.toml", CONFIG);
+        let throttled = |seconds| Reply { headers: vec![("retry-after", seconds)], ..Reply::status(429) };
+        let secrets = Reply { body: "{\"DB\":\"d.db\"}".into(), ..Reply::status(200) };
+        for (replies, code, text) in [
+            (vec![throttled("1"), Reply::status(503), secrets], 0, "retrying in 1s"),
+            (vec![Reply::status(500); 5], 1, "the server returned 500 Internal Server Error (5 attempts)"),
+            (vec![throttled("3600")], 1, "the server returned 429 Too Many Requests; try again in 3600 s"),
+        ] {
+            let (server, count) = (HttpServer::start(), replies.len() as u64);
+            server.answer_next(replies);
+            let url = format!("http://127.0.0.1:{}", server.port());
+            let answer = check_text(&place, &[("DOPPLER_TOKEN", TOKEN), ("DOPPLER_API_HOST", &url)]);
+            assert_eq!((answer.code, server.asked()), (code, count), "{answer:#?}");
+            assert!(answer.stderr.contains(text), "{answer:#?}");
+        }
+    }
+
+    #[test]
+    fn a_doppler_that_does_not_answer_is_given_up() {
+        let (answer, _, url) = with_doppler(None);
+        assert_eq!(answer.code, 1);
+        assert!(
+            answer.stderr.replace(&url, "URL").contains("at URL (token dp.st.pr***): no response within 15 s"),
+            "{}",
+            answer.stderr
+        );
+    }
 }

@@ -112,36 +112,6 @@ fn a_file_that_cannot_shrink_in_steps_says_so() {
 }
 
 #[test]
-fn a_copy_is_told_and_goes_on_as_the_operator_says() {
-    let place = delivered(2);
-    assert!(
-        place.bad(1, &["adopt", "--dry-run"]).contains("the original outbox, not a copy"),
-        "the file itself needs no adoption"
-    );
-    std::fs::copy(place.path("shop.db"), place.path("backup.db")).unwrap();
-    place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
-    place.good(&["run", "--until-idle"]);
-    std::fs::remove_file(place.path("shop.db")).unwrap();
-    std::fs::copy(place.path("backup.db"), place.path("shop.db")).unwrap();
-    let told = place.good(&["verify"]);
-    assert!(told.starts_with("shop.db: a copy or backup") && told.contains("shop.db: good: 2 events"), "{told}");
-    let stderr = place.bad(1, &["run", "--until-idle"]);
-    assert!(stderr.contains("is a copy of the outbox (a restored backup"), "{stderr}");
-    assert_eq!(place.good(&["adopt", "--dry-run", "--actor", "ann"]), "shop.db: would be adopted as epoch 2\n");
-    assert_eq!(place.bad(1, &["run", "--until-idle"]), stderr);
-    place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
-    let done = json(&place.good(&["fast-forward", "--actor", "ann", "--reason", "drill", "--json"]));
-    assert_eq!((done["epoch"].as_i64(), done["lanes"][0]["to"].as_i64()), (Some(2), Some(3)));
-    place.good(&["run", "--until-idle"]);
-    assert_eq!(place.good(&["verify"]).lines().count(), 1);
-    let app = Connection::open(place.path("shop.db")).unwrap();
-    let audited: String = app
-        .query_row("SELECT actor || ' ' || action || ' ' || reason FROM litepost_audit", [], |row| row.get(0))
-        .unwrap();
-    assert_eq!(audited, "ann fast-forward drill");
-}
-
-#[test]
 fn where_tells_an_events_life() {
     let place = delivered(3);
     let app = Connection::open(place.path("shop.db")).unwrap();
@@ -181,4 +151,38 @@ fn migrate_makes_the_view_when_asked() {
     let count: i64 =
         app.query_row("SELECT count(*) FROM OutboxEvents WHERE Status = 'published'", [], |row| row.get(0)).unwrap();
     assert_eq!(count, 2);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_told_and_goes_on_as_the_operator_says() {
+        let place = delivered(2);
+        assert!(
+            place.bad(1, &["adopt", "--dry-run"]).contains("the original outbox, not a copy"),
+            "the file itself needs no adoption"
+        );
+        std::fs::copy(place.path("shop.db"), place.path("backup.db")).unwrap();
+        place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
+        place.good(&["run", "--until-idle"]);
+        std::fs::remove_file(place.path("shop.db")).unwrap();
+        std::fs::copy(place.path("backup.db"), place.path("shop.db")).unwrap();
+        let told = place.good(&["verify"]);
+        assert!(told.starts_with("shop.db: a copy or backup") && told.contains("shop.db: good: 2 events"), "{told}");
+        let stderr = place.bad(1, &["run", "--until-idle"]);
+        assert!(stderr.contains("is a copy of the outbox (a restored backup"), "{stderr}");
+        assert_eq!(place.good(&["adopt", "--dry-run", "--actor", "ann"]), "shop.db: would be adopted as epoch 2\n");
+        assert_eq!(place.bad(1, &["run", "--until-idle"]), stderr);
+        place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
+        let done = json(&place.good(&["fast-forward", "--actor", "ann", "--reason", "drill", "--json"]));
+        assert_eq!((done["epoch"].as_i64(), done["lanes"][0]["to"].as_i64()), (Some(2), Some(3)));
+        place.good(&["run", "--until-idle"]);
+        assert_eq!(place.good(&["verify"]).lines().count(), 1);
+        let app = Connection::open(place.path("shop.db")).unwrap();
+        let audited: String = app
+            .query_row("SELECT actor || ' ' || action || ' ' || reason FROM litepost_audit", [], |row| row.get(0))
+            .unwrap();
+        assert_eq!(audited, "ann fast-forward drill");
+    }
 }

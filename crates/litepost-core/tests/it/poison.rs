@@ -108,33 +108,6 @@ impl Webhook {
 }
 
 #[test]
-fn healthy_events_take_seconds_wherever_the_failing_keys_are() {
-    type Placement = (&'static str, i64, fn(i64) -> bool);
-    let placements: [Placement; 9] = [
-        ("1 first", 101, |n| n < 1),
-        ("30 first", 130, |n| n < 30),
-        ("1000 first", 1_100, |n| n < 1_000),
-        ("30 in the middle", 130, |n| (50..80).contains(&n)),
-        ("300 on both sides", 700, |n| !(300..400).contains(&n)),
-        ("every other one", 200, |n| n % 2 == 0),
-        ("runs of 30", 400, |n| n % 40 < 30),
-        ("9 of 10", 1_000, |n| n % 10 != 7),
-        ("1 of 100", 1_000, |n| n % 100 == 50),
-    ];
-    for (name, count, is_bad) in placements {
-        for (sends, concurrency) in [(Requests::Parallel(8), 1), (Requests::Parallel(1), 4), (Requests::Batched, 1)] {
-            let healthy: Vec<i64> = (0..count).filter(|n| !is_bad(*n)).map(|n| n + 1).collect();
-            let mut hook = Webhook::new(log(count, is_bad), sends, concurrency);
-            let took = hook.run(10 * MINUTE, healthy.len());
-            hook.received.sort_unstable();
-            assert_eq!(hook.received, healthy, "{name}, {sends:?}");
-            assert!(took < 10 * SECOND, "{name}, {sends:?}: {took} ms, {} requests", hook.requests);
-            hook.assert_no_attempt_was_spent();
-        }
-    }
-}
-
-#[test]
 fn healthy_keys_are_found_behind_more_failing_events_than_the_window_holds() {
     for (bad_keys, good_keys, concurrency) in [(1, 1, 1), (3, 100, 4), (1_000, 100, 1), (1_000, 2, 4)] {
         let bad = (0..1_000).map(|n| format!("bad{}", n % bad_keys));
@@ -181,19 +154,6 @@ fn scheduled_events_pass_scheduled_ones_that_fail() {
     let took = hook.run(10 * MINUTE, 100);
     assert!(took < 10 * SECOND, "{took} ms");
     hook.assert_no_attempt_was_spent();
-}
-
-#[test]
-fn a_healthy_event_does_not_wait_for_the_pause_that_failing_keys_have_caused() {
-    for bad in [1, 30, 500] {
-        let mut hook = Webhook::new(log(bad, |_| true), Requests::Parallel(8), 1);
-        for n in 1..=5 {
-            hook.run_for(5 * MINUTE);
-            hook.enqueue(&format!("good{n}"));
-            let took = hook.run(MINUTE, n);
-            assert!(took < SECOND, "{bad} failing keys, event {n}: {took} ms");
-        }
-    }
 }
 
 #[test]
@@ -255,4 +215,49 @@ fn keys_that_all_failed_in_an_outage_pass_a_bad_one_afterwards() {
     hook.outage = None;
     hook.run(MINUTE, 19);
     assert_eq!((hook.received.len(), hook.steps.pipeline.blocked_lines()), (19, 1));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn healthy_events_take_seconds_wherever_the_failing_keys_are() {
+        type Placement = (&'static str, i64, fn(i64) -> bool);
+        let placements: [Placement; 9] = [
+            ("1 first", 101, |n| n < 1),
+            ("30 first", 130, |n| n < 30),
+            ("1000 first", 1_100, |n| n < 1_000),
+            ("30 in the middle", 130, |n| (50..80).contains(&n)),
+            ("300 on both sides", 700, |n| !(300..400).contains(&n)),
+            ("every other one", 200, |n| n % 2 == 0),
+            ("runs of 30", 400, |n| n % 40 < 30),
+            ("9 of 10", 1_000, |n| n % 10 != 7),
+            ("1 of 100", 1_000, |n| n % 100 == 50),
+        ];
+        for (name, count, is_bad) in placements {
+            for (sends, concurrency) in [(Requests::Parallel(8), 1), (Requests::Parallel(1), 4), (Requests::Batched, 1)]
+            {
+                let healthy: Vec<i64> = (0..count).filter(|n| !is_bad(*n)).map(|n| n + 1).collect();
+                let mut hook = Webhook::new(log(count, is_bad), sends, concurrency);
+                let took = hook.run(10 * MINUTE, healthy.len());
+                hook.received.sort_unstable();
+                assert_eq!(hook.received, healthy, "{name}, {sends:?}");
+                assert!(took < 10 * SECOND, "{name}, {sends:?}: {took} ms, {} requests", hook.requests);
+                hook.assert_no_attempt_was_spent();
+            }
+        }
+    }
+
+    #[test]
+    fn a_healthy_event_does_not_wait_for_the_pause_that_failing_keys_have_caused() {
+        for bad in [1, 30, 500] {
+            let mut hook = Webhook::new(log(bad, |_| true), Requests::Parallel(8), 1);
+            for n in 1..=5 {
+                hook.run_for(5 * MINUTE);
+                hook.enqueue(&format!("good{n}"));
+                let took = hook.run(MINUTE, n);
+                assert!(took < SECOND, "{bad} failing keys, event {n}: {took} ms");
+            }
+        }
+    }
 }

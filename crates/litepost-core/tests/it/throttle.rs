@@ -160,26 +160,31 @@ fn a_receiver_that_refuses_everyone_gets_one_request_per_pause() {
     }
 }
 
-#[test]
-fn a_rate_limit_for_everyone_gets_few_refused_requests() {
-    for (per_second, is_window) in [1, 20, 100].into_iter().flat_map(|rate| [(rate, true), (rate, false)]) {
-        for parallel in [1, 8] {
-            let mut hook = Webhook::new(0..60 * per_second, Some(parallel), Some(SECOND));
-            // A bucket in thousandths of a request, which is refilled each second or continuously.
-            let (mut tokens, mut filled_at) = (per_second * SECOND, 0);
-            hook.run(30 * SECOND, |at, _| {
-                let at = if is_window { at - at % SECOND } else { at };
-                tokens = (tokens + (at - filled_at) * per_second).min(per_second * SECOND);
-                filled_at = at;
-                let is_allowed = tokens >= SECOND;
-                tokens -= if is_allowed { SECOND } else { 0 };
-                is_allowed
-            });
-            let (received, refused) = (hook.received().len(), hook.refused());
-            let case = format!("{per_second}/s, {is_window}, {parallel} parallel: {received} and {refused} refused");
-            assert!(refused <= 31 * (parallel + 2) + received / 4, "{case}");
-            assert!(i64::try_from(received).unwrap() >= 15 * per_second, "{case}");
-            hook.assert_everything_arrives();
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_rate_limit_for_everyone_gets_few_refused_requests() {
+        for (per_second, is_window) in [1, 20, 100].into_iter().flat_map(|rate| [(rate, true), (rate, false)]) {
+            for parallel in [1, 8] {
+                let mut hook = Webhook::new(0..60 * per_second, Some(parallel), Some(SECOND));
+                // A bucket in thousandths of a request, which is refilled each second or continuously.
+                let (mut tokens, mut filled_at) = (per_second * SECOND, 0);
+                hook.run(30 * SECOND, |at, _| {
+                    let at = if is_window { at - at % SECOND } else { at };
+                    tokens = (tokens + (at - filled_at) * per_second).min(per_second * SECOND);
+                    filled_at = at;
+                    let is_allowed = tokens >= SECOND;
+                    tokens -= if is_allowed { SECOND } else { 0 };
+                    is_allowed
+                });
+                let (received, refused) = (hook.received().len(), hook.refused());
+                let case =
+                    format!("{per_second}/s, {is_window}, {parallel} parallel: {received} and {refused} refused");
+                assert!(refused <= 31 * (parallel + 2) + received / 4, "{case}");
+                assert!(i64::try_from(received).unwrap() >= 15 * per_second, "{case}");
+                hook.assert_everything_arrives();
+            }
         }
     }
 }

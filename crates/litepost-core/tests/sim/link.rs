@@ -133,24 +133,28 @@ impl Link {
     }
 }
 
-#[test]
-fn a_backlog_keeps_its_share_of_every_link_that_carries_one_event() {
-    let first = crate::number("SIM_SEED", 1);
-    let (mut slow, mut slowdown_max) = (Vec::new(), 0);
-    for seed in first..first + crate::number("SIM_SCHEDULES", 20_000).div_ceil(100) {
-        let mut chance = Chance::new(seed);
-        let link = Link::draw(&mut chance);
-        let steady = Link { lifetime_ms: i64::MAX, ..link }.drain(i64::MAX, 10 * BACKLOG_MS, &mut chance);
-        let steady = steady.unwrap_or_else(|| panic!("seed {seed}: {link:?} is slow without any fault"));
-        match link.drain(TIMEOUT_MS, SLOWDOWN_MAX * steady, &mut chance) {
-            Some(ms) => slowdown_max = slowdown_max.max(100 * ms / steady),
-            None => slow.push((seed, link)),
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_backlog_keeps_its_share_of_every_link_that_carries_one_event() {
+        let first = crate::number("SIM_SEED", 1);
+        let (mut slow, mut slowdown_max) = (Vec::new(), 0);
+        for seed in first..first + crate::number("SIM_SCHEDULES", 20_000).div_ceil(100) {
+            let mut chance = Chance::new(seed);
+            let link = Link::draw(&mut chance);
+            let steady = Link { lifetime_ms: i64::MAX, ..link }.drain(i64::MAX, 10 * BACKLOG_MS, &mut chance);
+            let steady = steady.unwrap_or_else(|| panic!("seed {seed}: {link:?} is slow without any fault"));
+            match link.drain(TIMEOUT_MS, SLOWDOWN_MAX * steady, &mut chance) {
+                Some(ms) => slowdown_max = slowdown_max.max(100 * ms / steady),
+                None => slow.push((seed, link)),
+            }
         }
+        assert!(
+            slow.is_empty(),
+            "{} links are too slow; repeat one with SIM_SEED and SIM_SCHEDULES=1: {slow:?}",
+            slow.len()
+        );
+        println!("the slowest backlog took {slowdown_max}% of its time without faults");
     }
-    assert!(
-        slow.is_empty(),
-        "{} links are too slow; repeat one with SIM_SEED and SIM_SCHEDULES=1: {slow:?}",
-        slow.len()
-    );
-    println!("the slowest backlog took {slowdown_max}% of its time without faults");
 }

@@ -68,46 +68,50 @@ fn check(scenario: Scenario) -> usize {
 }
 
 #[test]
-fn a_lagging_backup_recovers_exactly() {
-    check(LAGGING);
-}
-
-#[test]
-fn a_restore_in_place_recovers_exactly() {
-    check(Scenario { is_in_place: true, ..LAGGING });
-}
-
-#[test]
 fn last_nights_backup_recovers_exactly() {
     check(Scenario { pauses: &[HOUR, 3 * HOUR], ..LAGGING });
 }
 
-#[test]
-fn a_restore_after_three_days_down_recovers_exactly() {
-    check(Scenario { downtime: 3 * DAY, ..LAGGING });
-}
+mod system {
+    use super::*;
 
-#[test]
-fn a_backup_that_lacks_adoptions_recovers_exactly() {
-    check(Scenario { loses_adoptions: true, ..LAGGING });
-}
+    #[test]
+    fn a_lagging_backup_recovers_exactly() {
+        check(LAGGING);
+    }
 
-#[test]
-fn broken_records_leave_doubts_and_repeat_nothing() {
-    assert!(check(Scenario { pauses: &[0, DAY], breaks_records: true, may_doubt: true, ..LAGGING }) > 0);
-}
+    #[test]
+    fn a_restore_in_place_recovers_exactly() {
+        check(Scenario { is_in_place: true, ..LAGGING });
+    }
 
-#[test]
-fn an_old_backup_leaves_doubts_and_repeats_nothing() {
-    assert!(check(Scenario { pauses: SLOW, may_doubt: true, ..LAGGING }) > 0);
-}
+    #[test]
+    fn a_restore_after_three_days_down_recovers_exactly() {
+        check(Scenario { downtime: 3 * DAY, ..LAGGING });
+    }
 
-#[test]
-fn an_old_backup_in_place_leaves_doubts_and_repeats_nothing() {
-    assert!(check(Scenario { pauses: SLOW, is_in_place: true, may_doubt: true, ..LAGGING }) > 0);
-}
+    #[test]
+    fn a_backup_that_lacks_adoptions_recovers_exactly() {
+        check(Scenario { loses_adoptions: true, ..LAGGING });
+    }
 
-#[test]
-fn any_backup_repeats_nothing() {
-    check(Scenario { pauses: SLOW, loses_adoptions: true, breaks_records: true, may_doubt: true, ..LAGGING });
+    #[test]
+    fn broken_records_leave_doubts_and_repeat_nothing() {
+        assert!(check(Scenario { pauses: &[0, DAY], breaks_records: true, may_doubt: true, ..LAGGING }) > 0);
+    }
+
+    #[test]
+    fn an_old_backup_leaves_doubts_and_repeats_nothing() {
+        assert!(check(Scenario { pauses: SLOW, may_doubt: true, ..LAGGING }) > 0);
+    }
+
+    #[test]
+    fn an_old_backup_in_place_leaves_doubts_and_repeats_nothing() {
+        assert!(check(Scenario { pauses: SLOW, is_in_place: true, may_doubt: true, ..LAGGING }) > 0);
+    }
+
+    #[test]
+    fn any_backup_repeats_nothing() {
+        check(Scenario { pauses: SLOW, loses_adoptions: true, breaks_records: true, may_doubt: true, ..LAGGING });
+    }
 }

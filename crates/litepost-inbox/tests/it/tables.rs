@@ -97,30 +97,6 @@ fn noticed(found: Result<Claim, InboxError>, words: &str) {
     }
 }
 
-#[test]
-fn sqlite_is_looked_at_again() {
-    let mut db = Connection::open_in_memory().unwrap();
-    let inbox = inbox();
-    db.execute_batch(&inbox.schema(Dialect::Sqlite)).unwrap();
-    let tx = db.transaction().unwrap();
-    assert_eq!(inbox.claim(&tx, &scope(), &id("a")).unwrap(), Claim::First);
-    tx.commit().unwrap();
-    let altered = "ALTER TABLE inbox RENAME TO before;
-                   CREATE TABLE inbox (scope TEXT, message_id TEXT COLLATE NOCASE, processed_at INTEGER DEFAULT 0,
-                   PRIMARY KEY (scope, message_id));
-                   INSERT INTO inbox SELECT * FROM before";
-    db.execute_batch(altered).unwrap();
-    let tx = db.transaction().unwrap();
-    assert_eq!(inbox.claim(&tx, &scope(), &id("A")).unwrap(), Claim::Duplicate, "the window");
-    tx.rollback().unwrap();
-    std::thread::sleep(WINDOW);
-    for key in ["A", "b"] {
-        let tx = db.transaction().unwrap();
-        noticed(inbox.claim(&tx, &scope(), &id(key)), "another collation than BINARY");
-        tx.rollback().unwrap();
-    }
-}
-
 mod system {
     use super::*;
 
@@ -284,6 +260,30 @@ mod system {
             let mut tx = conn.start_transaction(TxOpts::new()).await.unwrap();
             noticed(inbox.claim(&mut tx, &scope(), &id(key)).await, "no unique key");
             tx.rollback().await.unwrap();
+        }
+    }
+
+    #[test]
+    fn sqlite_is_looked_at_again() {
+        let mut db = Connection::open_in_memory().unwrap();
+        let inbox = inbox();
+        db.execute_batch(&inbox.schema(Dialect::Sqlite)).unwrap();
+        let tx = db.transaction().unwrap();
+        assert_eq!(inbox.claim(&tx, &scope(), &id("a")).unwrap(), Claim::First);
+        tx.commit().unwrap();
+        let altered = "ALTER TABLE inbox RENAME TO before;
+                   CREATE TABLE inbox (scope TEXT, message_id TEXT COLLATE NOCASE, processed_at INTEGER DEFAULT 0,
+                   PRIMARY KEY (scope, message_id));
+                   INSERT INTO inbox SELECT * FROM before";
+        db.execute_batch(altered).unwrap();
+        let tx = db.transaction().unwrap();
+        assert_eq!(inbox.claim(&tx, &scope(), &id("A")).unwrap(), Claim::Duplicate, "the window");
+        tx.rollback().unwrap();
+        std::thread::sleep(WINDOW);
+        for key in ["A", "b"] {
+            let tx = db.transaction().unwrap();
+            noticed(inbox.claim(&tx, &scope(), &id(key)), "another collation than BINARY");
+            tx.rollback().unwrap();
         }
     }
 }

@@ -374,16 +374,6 @@ fn no_debug_and_no_panic_shows_a_secret() {
 }
 
 #[test]
-fn who_makes_the_next_batch_ready_while_one_is_on_its_way_is_told_what_it_will_be() {
-    let stream = "[app.shop.sink.stream]\ntype = \"redis\"\ntopics = [\"orders\"]\nconnection = { url = \"redis://127.0.0.1\" }\n";
-    let config = load(&format!("{SHOP}{stream}")).relay();
-    let mut told: Vec<_> =
-        config.sources[0].destinations.iter().map(|d| (&*d.name, d.pipeline.names_upcoming)).collect();
-    told.sort_unstable();
-    assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", false)]);
-}
-
-#[test]
 fn retain_accepts_its_default() {
     for (value, expected) in [("'0s'", Some(0)), ("0", Some(0)), ("'1s'", Some(1_000)), ("'never'", None)] {
         let config = load(&SHOP.replacen("database", &format!("retain = {value}\ndatabase"), 1));
@@ -391,29 +381,43 @@ fn retain_accepts_its_default() {
     }
 }
 
-#[test]
-#[cfg(feature = "mqtt")]
-fn an_exact_client_id_allows_one_connection() {
-    let text = |outbox: &str, keys: &str| {
-        format!(
-            "[app.a]\n{outbox}\n[app.a.sink.s]\ntype = 'mqtt'\nconnection.url = 'mqtt://h'\nconnection.exact_client_id = 'd'\n{keys}"
-        )
-    };
-    load(&text("database = 'a.db'", ""));
-    for (outbox, keys, cause) in [
-        ("database = 'a.db'\nlanes = 2", "", "but lanes"),
-        ("database = 'a.db'", "concurrency = 2", "but concurrency"),
-        ("database = 'a.db'", "priority = ['alarms']", "but priority"),
-        ("database = 'tenants/*.db'", "", "but the pattern"),
-        ("db_dir = 'data'", "", "but db_dir"),
-        ("database = 'a.db'", "connection.client_id = 'p'", "together with client_id"),
-        (
-            "database = 'a.db'",
-            "[app.a.sink.t]\ntype = 'mqtt'\nconnection = { url = 'mqtt://h', exact_client_id = 'd' }",
-            "also that of",
-        ),
-    ] {
-        let errors = errors(&text(outbox, keys));
-        assert!(errors.iter().any(|error| error.contains(cause)), "{cause}: {errors:?}");
+mod system {
+    use super::*;
+
+    #[test]
+    fn who_makes_the_next_batch_ready_while_one_is_on_its_way_is_told_what_it_will_be() {
+        let stream = "[app.shop.sink.stream]\ntype = \"redis\"\ntopics = [\"orders\"]\nconnection = { url = \"redis://127.0.0.1\" }\n";
+        let config = load(&format!("{SHOP}{stream}")).relay();
+        let mut told: Vec<_> =
+            config.sources[0].destinations.iter().map(|d| (&*d.name, d.pipeline.names_upcoming)).collect();
+        told.sort_unstable();
+        assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", false)]);
+    }
+
+    #[test]
+    #[cfg(feature = "mqtt")]
+    fn an_exact_client_id_allows_one_connection() {
+        let text = |outbox: &str, keys: &str| {
+            format!(
+                "[app.a]\n{outbox}\n[app.a.sink.s]\ntype = 'mqtt'\nconnection.url = 'mqtt://h'\nconnection.exact_client_id = 'd'\n{keys}"
+            )
+        };
+        load(&text("database = 'a.db'", ""));
+        for (outbox, keys, cause) in [
+            ("database = 'a.db'\nlanes = 2", "", "but lanes"),
+            ("database = 'a.db'", "concurrency = 2", "but concurrency"),
+            ("database = 'a.db'", "priority = ['alarms']", "but priority"),
+            ("database = 'tenants/*.db'", "", "but the pattern"),
+            ("db_dir = 'data'", "", "but db_dir"),
+            ("database = 'a.db'", "connection.client_id = 'p'", "together with client_id"),
+            (
+                "database = 'a.db'",
+                "[app.a.sink.t]\ntype = 'mqtt'\nconnection = { url = 'mqtt://h', exact_client_id = 'd' }",
+                "also that of",
+            ),
+        ] {
+            let errors = errors(&text(outbox, keys));
+            assert!(errors.iter().any(|error| error.contains(cause)), "{cause}: {errors:?}");
+        }
     }
 }

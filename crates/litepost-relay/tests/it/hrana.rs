@@ -166,30 +166,6 @@ async fn a_wrong_token_stops_everything_and_is_never_told() {
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_in_trouble_costs_no_event_an_attempt() {
-    let mut desk = Desk::new();
-    let server = server(&desk, HranaOptions::default());
-    config(
-        &desk,
-        &server.url(),
-        "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }\ntimeout = \"10s\"",
-        ", batch_timeout_ms = 1500",
-    );
-    server.inject("INSERT INTO stock", HranaFault::Status(503, Some(1)));
-    server.inject("INSERT INTO stock", HranaFault::Status(429, None));
-    server.inject("INSERT INTO stock", HranaFault::Status(408, None));
-    server.inject("INSERT INTO stock", HranaFault::Slow(Duration::from_secs(3)));
-    for n in 0..5 {
-        desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[n]);
-    }
-    let relay = desk.start();
-    desk.until("everything is there", |d| d.stock().len() == 5).await;
-    relay.stop().await;
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
-    assert_eq!(server.faults_left(), 0);
-}
-
 /// A server whose answers never end; how much of one it could send at most.
 fn endless() -> (u16, Arc<AtomicU64>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
@@ -224,35 +200,6 @@ async fn an_answer_without_an_end_is_cut_off_and_costs_no_event_an_attempt() {
     assert!(error.contains("sent a response larger than 67108864 bytes"), "{error}");
     assert!(most.load(Ordering::SeqCst) < 96 << 20, "{} bytes were taken", most.load(Ordering::SeqCst));
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_locked_database_is_busy_and_a_missing_table_holds() {
-    let mut desk = Desk::new();
-    let server = server(&desk, HranaOptions::default());
-    config(&desk, &server.url(), IMPATIENT, "");
-    let lock = desk.target();
-    lock.execute_batch("BEGIN IMMEDIATE").unwrap();
-    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
-    let report = desk.drain().await;
-    assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("SQLITE_BUSY")), "{report:?}");
-    lock.execute_batch("ROLLBACK").unwrap();
-    // Far more attempts than max_attempts allows.
-    desk.statement("later", "INSERT INTO nowhere VALUES (?, 1)", &[1]);
-    desk.statement("wrong", "INSRT INTO stock VALUES (?, 1)", &[1]);
-    desk.statement("own", "INSERT INTO stock VALUES (?, abs(-9223372036854775807 - 1))", &[9]);
-    let relay = desk.start();
-    desk.until("what is no SQL is dead", |d| d.number("SELECT count(*) FROM litepost_dead") == 2).await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(
-        desk.text("SELECT group_concat(reason || ' ' || seq, ', ') FROM (SELECT * FROM litepost_dead ORDER BY seq)"),
-        "permanent 3, max_attempts 4"
-    );
-    Connection::open(desk.path("copy.db")).unwrap().execute_batch("CREATE TABLE nowhere (a, b)").unwrap();
-    desk.until("the table was waited for", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
-    relay.stop().await;
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 2);
-    assert_eq!(desk.stock(), [(1, 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -470,5 +417,60 @@ mod system {
         assert_eq!(desk.number("SELECT seq FROM litepost_dead"), 3);
         let answer = ask("SELECT group_concat(id) FROM stock").await;
         assert!(answer.contains("\"1,3\""), "{answer}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_in_trouble_costs_no_event_an_attempt() {
+        let mut desk = Desk::new();
+        let server = server(&desk, HranaOptions::default());
+        config(
+            &desk,
+            &server.url(),
+            "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }\ntimeout = \"10s\"",
+            ", batch_timeout_ms = 1500",
+        );
+        server.inject("INSERT INTO stock", HranaFault::Status(503, Some(1)));
+        server.inject("INSERT INTO stock", HranaFault::Status(429, None));
+        server.inject("INSERT INTO stock", HranaFault::Status(408, None));
+        server.inject("INSERT INTO stock", HranaFault::Slow(Duration::from_secs(3)));
+        for n in 0..5 {
+            desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[n]);
+        }
+        let relay = desk.start();
+        desk.until("everything is there", |d| d.stock().len() == 5).await;
+        relay.stop().await;
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
+        assert_eq!(server.faults_left(), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_locked_database_is_busy_and_a_missing_table_holds() {
+        let mut desk = Desk::new();
+        let server = server(&desk, HranaOptions::default());
+        config(&desk, &server.url(), IMPATIENT, "");
+        let lock = desk.target();
+        lock.execute_batch("BEGIN IMMEDIATE").unwrap();
+        desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
+        let report = desk.drain().await;
+        assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("SQLITE_BUSY")), "{report:?}");
+        lock.execute_batch("ROLLBACK").unwrap();
+        // Far more attempts than max_attempts allows.
+        desk.statement("later", "INSERT INTO nowhere VALUES (?, 1)", &[1]);
+        desk.statement("wrong", "INSRT INTO stock VALUES (?, 1)", &[1]);
+        desk.statement("own", "INSERT INTO stock VALUES (?, abs(-9223372036854775807 - 1))", &[9]);
+        let relay = desk.start();
+        desk.until("what is no SQL is dead", |d| d.number("SELECT count(*) FROM litepost_dead") == 2).await;
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        assert_eq!(
+            desk.text(
+                "SELECT group_concat(reason || ' ' || seq, ', ') FROM (SELECT * FROM litepost_dead ORDER BY seq)"
+            ),
+            "permanent 3, max_attempts 4"
+        );
+        Connection::open(desk.path("copy.db")).unwrap().execute_batch("CREATE TABLE nowhere (a, b)").unwrap();
+        desk.until("the table was waited for", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
+        relay.stop().await;
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 2);
+        assert_eq!(desk.stock(), [(1, 1)]);
     }
 }

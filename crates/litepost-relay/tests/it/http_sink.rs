@@ -216,16 +216,6 @@ async fn a_server_that_hangs_costs_no_attempt_and_is_told() {
     desk.drain_everything().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_request_may_take_as_long_as_timeout() {
-    // Longer than the ten seconds of earlier releases.
-    let server = Server::start([Reply { after: Duration::from_millis(10_500), ..status(200) }]).await;
-    let mut desk = desk(&server.url(), "timeout = '2m'", "");
-    desk.event("orders", "k", "1");
-    desk.drain_everything().await;
-    assert_eq!(server.seen().len(), 1);
-}
-
 #[test]
 fn the_default_of_timeout_does_not_shorten_timeout_ms() {
     for (keys, timeout_ms, seconds) in [("", 500, 30), ("", 45_000, 45), ("timeout = '2s'", 45_000, 2)] {
@@ -406,4 +396,18 @@ async fn events_that_expire_during_an_earlier_request_are_not_sent() {
     let (sent, expired) =
         (server.seen().len(), desk.number("SELECT count(*) FROM litepost_dead WHERE reason = 'expired'"));
     assert!(matches!((sent, expired), (1, 2) | (0, 3)), "{sent} sent, {expired} expired");
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_request_may_take_as_long_as_timeout() {
+        // Longer than the ten seconds of earlier releases.
+        let server = Server::start([Reply { after: Duration::from_millis(10_500), ..status(200) }]).await;
+        let mut desk = desk(&server.url(), "timeout = '2m'", "");
+        desk.event("orders", "k", "1");
+        desk.drain_everything().await;
+        assert_eq!(server.seen().len(), 1);
+    }
 }

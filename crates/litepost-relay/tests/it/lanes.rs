@@ -183,13 +183,6 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sqlite_applies_once_however_often_its_lanes_change() {
-    let desk = Desk::new();
-    let target = Sqlite::new(&desk);
-    split_again_and_again(desk, &target).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn another_order_splits_anew_and_is_refused_while_a_line_waits() {
     let mut desk = Desk::new();
     let target = Sqlite::new(&desk);
@@ -372,5 +365,12 @@ mod system {
         server
             .psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
         only_the_newest_split_commits(Desk::new(), &server).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sqlite_applies_once_however_often_its_lanes_change() {
+        let desk = Desk::new();
+        let target = Sqlite::new(&desk);
+        split_again_and_again(desk, &target).await;
     }
 }

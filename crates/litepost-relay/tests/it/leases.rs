@@ -34,25 +34,6 @@ async fn a_standby_takes_over_when_the_holder_stops_and_when_it_dies() {
     desk.verify();
 }
 
-/// It may have to wait for longer than an operator would.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_destination_is_split_anew_although_its_holder_has_died() {
-    let mut desk = Desk::new();
-    desk.target();
-    desk.config("lease = \"11s\"", None, Some(""));
-    let first = desk.start();
-    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
-    desk.until("the first relay delivers", |d| d.stock().len() == 1).await;
-    first.kill().await;
-    desk.config("lease = \"11s\"", None, Some("lanes = 2"));
-    let second = desk.start();
-    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[2]);
-    desk.until("the second one delivers", |d| d.stock().len() == 2).await;
-    second.stop().await;
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_cursor"), 2);
-    desk.verify();
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_beside_a_living_relay_leaves_the_lane_to_it() {
     let mut desk = Desk::new();
@@ -135,4 +116,27 @@ async fn lanes_are_shared_fairly_as_relays_come_and_go() {
     }
     assert_eq!(desk.number("SELECT count(*) FROM litepost_wanted"), 0, "nobody wishes for anything");
     desk.verify();
+}
+
+mod system {
+    use super::*;
+
+    /// It may have to wait for longer than an operator would.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_destination_is_split_anew_although_its_holder_has_died() {
+        let mut desk = Desk::new();
+        desk.target();
+        desk.config("lease = \"11s\"", None, Some(""));
+        let first = desk.start();
+        desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
+        desk.until("the first relay delivers", |d| d.stock().len() == 1).await;
+        first.kill().await;
+        desk.config("lease = \"11s\"", None, Some("lanes = 2"));
+        let second = desk.start();
+        desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[2]);
+        desk.until("the second one delivers", |d| d.stock().len() == 2).await;
+        second.stop().await;
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_cursor"), 2);
+        desk.verify();
+    }
 }

@@ -31,7 +31,5 @@ mod schedule;
 mod sqld;
 mod sqlite_sink;
 mod system;
-#[cfg(all(feature = "mysql", feature = "postgres"))]
-mod takeover;
 mod targets;
 mod verify;

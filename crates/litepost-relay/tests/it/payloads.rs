@@ -101,30 +101,6 @@ fn an_encrypted_payload_has_its_media_type() {
     assert!(body["data"].as_str().unwrap().starts_with("eyJ"));
 }
 
-#[test]
-fn wrong_tables_are_told_at_start_without_a_secret() {
-    for (connection, why) in [
-        ("encryption = { key = \"a\", keys = { a = \"hunter2hunter2\" } }", "32 bytes in base64"),
-        ("encryption = { key = \"b\", keys = {} }", "not listed in keys"),
-        ("encryption = { keys = {} }", "connection.encryption: requires key"),
-        ("claim_check = { folder = \"\" }", "must not be empty"),
-        ("claim_check = { above_bytes = 1 }", "set folder to a directory"),
-        ("claim_check = { folder = \"a\", s3 = { bucket = \"b\" } }", "cannot be combined with folder"),
-        ("claim_check = { s3 = { bucket = \"B/c\" } }", "name of a bucket"),
-        ("claim_check = { s3 = { bucket = \"b\", prefix = \"a/../b\" } }", "'/'-separated segments"),
-        ("claim_check = { s3 = { bucket = \"b\", endpoint = \"ftp://h\" } }", "is not a URL"),
-        ("claim_check = { s3 = { bucket = \"b\", secret_access_key = \"hunter2\" } }", "must be set together"),
-        ("claim_check = { s3 = { bucket = \"b\", session_token = \"hunter2\" } }", "must be set together"),
-        ("claim_check = { s3 = { bucket = \"b\", endpoint = \"https://u:hunter2@h\" } }", "is not a URL"),
-        ("claim_check = { folder = \"a\", beyond = 1 }", "unknown field `beyond`"),
-    ] {
-        let desk = Desk::new("file", "", &format!("{{ path = \"out.jsonl\", {connection} }}"));
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop).expect_err(connection);
-        let error = error.to_string();
-        assert!(error.contains(why) && !error.contains("hunter2"), "{connection}: {error}");
-    }
-}
-
 mod system {
     use super::*;
 
@@ -225,5 +201,29 @@ mod system {
         assert_eq!(found(&bucket(&account.keys())), "");
         let wrong = account.keys().replace("secret_access_key = \"", "secret_access_key = \"x");
         assert!(found(&bucket(&wrong)).contains("SignatureDoesNotMatch"));
+    }
+
+    #[test]
+    fn wrong_tables_are_told_at_start_without_a_secret() {
+        for (connection, why) in [
+            ("encryption = { key = \"a\", keys = { a = \"hunter2hunter2\" } }", "32 bytes in base64"),
+            ("encryption = { key = \"b\", keys = {} }", "not listed in keys"),
+            ("encryption = { keys = {} }", "connection.encryption: requires key"),
+            ("claim_check = { folder = \"\" }", "must not be empty"),
+            ("claim_check = { above_bytes = 1 }", "set folder to a directory"),
+            ("claim_check = { folder = \"a\", s3 = { bucket = \"b\" } }", "cannot be combined with folder"),
+            ("claim_check = { s3 = { bucket = \"B/c\" } }", "name of a bucket"),
+            ("claim_check = { s3 = { bucket = \"b\", prefix = \"a/../b\" } }", "'/'-separated segments"),
+            ("claim_check = { s3 = { bucket = \"b\", endpoint = \"ftp://h\" } }", "is not a URL"),
+            ("claim_check = { s3 = { bucket = \"b\", secret_access_key = \"hunter2\" } }", "must be set together"),
+            ("claim_check = { s3 = { bucket = \"b\", session_token = \"hunter2\" } }", "must be set together"),
+            ("claim_check = { s3 = { bucket = \"b\", endpoint = \"https://u:hunter2@h\" } }", "is not a URL"),
+            ("claim_check = { folder = \"a\", beyond = 1 }", "unknown field `beyond`"),
+        ] {
+            let desk = Desk::new("file", "", &format!("{{ path = \"out.jsonl\", {connection} }}"));
+            let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop).expect_err(connection);
+            let error = error.to_string();
+            assert!(error.contains(why) && !error.contains("hunter2"), "{connection}: {error}");
+        }
     }
 }

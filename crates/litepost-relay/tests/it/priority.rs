@@ -187,13 +187,6 @@ async fn change_again_and_again(mut desk: Desk, target: &dyn Target) {
     desk.verify();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn sqlite_applies_once_however_often_its_priorities_change() {
-    let desk = Desk::new();
-    let target = Sqlite::new(&desk);
-    change_again_and_again(desk, &target).await;
-}
-
 mod system {
     use super::*;
 
@@ -204,5 +197,12 @@ mod system {
         server
             .psql("DROP TABLE IF EXISTS stock; CREATE TABLE stock (at bigserial PRIMARY KEY, n bigint CHECK (n > 0))");
         change_again_and_again(Desk::new(), &server).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sqlite_applies_once_however_often_its_priorities_change() {
+        let desk = Desk::new();
+        let target = Sqlite::new(&desk);
+        change_again_and_again(desk, &target).await;
     }
 }

@@ -126,44 +126,6 @@ fn settle(operator: &mut Operator, path: &Path) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_random_deeds_lose_double_and_reorder_nothing() {
-    let desk = Desk::new();
-    desk.outbox_target();
-    let copy = "on_dead = \"hold\"\nretry = { first = \"1ms\", cap = \"5ms\", max_attempts = 2 }";
-    desk.config("retain = \"1h\"", Some(""), Some(copy));
-    let relay = desk.start();
-    let path: PathBuf = desk.path("shop.db");
-    desk.until("it is registered", |d| d.number("SELECT count(*) FROM litepost_cursor") == 2).await;
-    let ((turn, turns), at) = (sync_channel(1), path.clone());
-    let producer = std::thread::spawn(move || produce(&at, turns));
-    let deeds = tokio::task::spawn_blocking(move || {
-        let mut operator = operator(&path);
-        let mut dice = Dice(4711);
-        let mut done = BTreeMap::new();
-        for _ in 0..DEEDS {
-            turn.send(()).unwrap();
-            let outcome = match deed(&mut operator, &mut dice) {
-                Ok(()) => "done",
-                Err(StoreError::Refused { .. } | StoreError::EventMissing { .. }) => "refused",
-                Err(error) => panic!("{error}"),
-            };
-            *done.entry(outcome).or_insert(0) += 1;
-        }
-        drop(turn);
-        let written = producer.join().unwrap();
-        settle(&mut operator, &path);
-        (done, written)
-    });
-    let (done, written) = deeds.await.unwrap();
-    relay.stop().await;
-    println!("{done:?}, {written} events");
-    assert!(done["done"] > DEEDS / 2, "{done:?}");
-    desk.verify();
-    check_copy(&desk, written);
-    check_audit(&desk, written);
-}
-
 impl Desk {
     /// A target that remembers in which order it was written to.
     fn outbox_target(&self) {
@@ -231,5 +193,47 @@ fn in_order(numbers: impl Iterator<Item = i64>) {
         if let Some(before) = last.insert(n * 7 % KEYS, n) {
             assert!(before < n, "key {}: {n} came after {before}", n * 7 % KEYS);
         }
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_thousand_random_deeds_lose_double_and_reorder_nothing() {
+        let desk = Desk::new();
+        desk.outbox_target();
+        let copy = "on_dead = \"hold\"\nretry = { first = \"1ms\", cap = \"5ms\", max_attempts = 2 }";
+        desk.config("retain = \"1h\"", Some(""), Some(copy));
+        let relay = desk.start();
+        let path: PathBuf = desk.path("shop.db");
+        desk.until("it is registered", |d| d.number("SELECT count(*) FROM litepost_cursor") == 2).await;
+        let ((turn, turns), at) = (sync_channel(1), path.clone());
+        let producer = std::thread::spawn(move || produce(&at, turns));
+        let deeds = tokio::task::spawn_blocking(move || {
+            let mut operator = operator(&path);
+            let mut dice = Dice(4711);
+            let mut done = BTreeMap::new();
+            for _ in 0..DEEDS {
+                turn.send(()).unwrap();
+                let outcome = match deed(&mut operator, &mut dice) {
+                    Ok(()) => "done",
+                    Err(StoreError::Refused { .. } | StoreError::EventMissing { .. }) => "refused",
+                    Err(error) => panic!("{error}"),
+                };
+                *done.entry(outcome).or_insert(0) += 1;
+            }
+            drop(turn);
+            let written = producer.join().unwrap();
+            settle(&mut operator, &path);
+            (done, written)
+        });
+        let (done, written) = deeds.await.unwrap();
+        relay.stop().await;
+        println!("{done:?}, {written} events");
+        assert!(done["done"] > DEEDS / 2, "{done:?}");
+        desk.verify();
+        check_copy(&desk, written);
+        check_audit(&desk, written);
     }
 }

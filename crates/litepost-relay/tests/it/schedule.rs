@@ -122,19 +122,6 @@ async fn headers_decide_what_a_destination_takes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_distant_event_is_loaded_when_it_is_nearly_due() {
-    let desk = Desk::new();
-    desk.config("", Some(""), None);
-    desk.insert("deliver_after", &format!("'next month', {NOW} + 2592000000"));
-    desk.insert("deliver_after", &format!("'later', {NOW} + 23000"));
-    let relay = desk.start();
-    desk.until("the earlier one is delivered", |d| d.audit() == ["later"]).await;
-    relay.stop().await;
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_blocked"), 1);
-    desk.verify();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_relay_cleans_up_after_an_interrupted_change_of_lanes() {
     let desk = Desk::new();
     desk.config("", Some(""), None);
@@ -150,4 +137,21 @@ async fn a_relay_cleans_up_after_an_interrupted_change_of_lanes() {
         0
     );
     desk.verify();
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_distant_event_is_loaded_when_it_is_nearly_due() {
+        let desk = Desk::new();
+        desk.config("", Some(""), None);
+        desk.insert("deliver_after", &format!("'next month', {NOW} + 2592000000"));
+        desk.insert("deliver_after", &format!("'later', {NOW} + 23000"));
+        let relay = desk.start();
+        desk.until("the earlier one is delivered", |d| d.audit() == ["later"]).await;
+        relay.stop().await;
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_blocked"), 1);
+        desk.verify();
+    }
 }

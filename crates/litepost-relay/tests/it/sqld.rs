@@ -72,28 +72,6 @@ async fn only_its_key_waits(mut desk: Desk, bad: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_statement_whose_result_a_replica_cannot_pass_on_is_not_applied() {
-    for result in ["zeroblob(2000)", "zeroblob(4500000)", "CAST(x'ff' AS TEXT)"] {
-        for dedupe in ["ledger", "none"] {
-            let (desk, _server) = start(HranaOptions { replica: true, response_max: 1_000, ..HranaOptions::default() });
-            set(&desk, &format!("dedupe = '{dedupe}'"));
-            only_its_key_waits(desk, &format!("UPDATE stock SET n = n + 1 RETURNING {result}")).await;
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_statement_whose_result_is_too_large_to_read_is_not_applied() {
-    let options = HranaOptions { response_max: usize::MAX, expiry: Duration::from_secs(1), ..HranaOptions::default() };
-    let (desk, _server) = start(options);
-    set(&desk, "batch_size = 1");
-    let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
-    std::fs::write(desk.path("litepost.toml"), config.replace("'5ms', cap = '20ms'", "'1h', cap = '1h'")).unwrap();
-    let rows = ["(9, 1)"; 13].join(", ");
-    only_its_key_waits(desk, &format!("REPLACE INTO stock VALUES {rows} RETURNING zeroblob(4000000)")).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_result_without_select_or_returning_holds_only_its_key() {
     let (desk, _server) = start(HranaOptions::default());
     only_its_key_waits(desk, "VALUES (CAST(x'ff' AS TEXT))").await;
@@ -106,23 +84,6 @@ async fn a_result_that_is_not_utf8_holds_only_its_key_after_a_timeout() {
     server.inject("RETURNING", HranaFault::Delay);
     only_its_key_waits(desk, "UPDATE stock SET n = n + 1 RETURNING CAST(x'ff' AS TEXT)").await;
     assert_eq!(server.faults_left(), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_statement_with_a_result_is_applied_once_whatever_happens_to_its_commit() {
-    // The transaction of a forgotten stream ends when the stream expires.
-    let (mut desk, server) = start(HranaOptions { expiry: Duration::from_secs(1), ..HranaOptions::default() });
-    let relay = desk.start();
-    desk.statement("k", "INSERT INTO stock VALUES (1, 1)", &[]);
-    desk.until("the row has arrived", |d| d.stock().len() == 1).await;
-    for (n, fault) in (2..).zip([HranaFault::LoseReply, HranaFault::Status(400, None), HranaFault::Status(500, None)]) {
-        server.inject("COMMIT", fault);
-        desk.statement("k", "UPDATE stock SET n = n + 1 RETURNING 9e999", &[]);
-        desk.until("it is settled", |d| d.number("SELECT acked FROM litepost_cursor") == n).await;
-        assert_eq!((desk.stock(), server.faults_left()), (vec![(1, n)], 0));
-    }
-    relay.stop().await;
-    assert_eq!(dead(&desk), "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -253,5 +214,48 @@ mod system {
         desk.values("INSERT INTO stock (n) VALUES (?)", vec![long]);
         desk.drain_everything().await;
         assert_eq!(dead(&desk), "3 max_attempts 22023");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_statement_whose_result_a_replica_cannot_pass_on_is_not_applied() {
+        for result in ["zeroblob(2000)", "zeroblob(4500000)", "CAST(x'ff' AS TEXT)"] {
+            for dedupe in ["ledger", "none"] {
+                let (desk, _server) =
+                    start(HranaOptions { replica: true, response_max: 1_000, ..HranaOptions::default() });
+                set(&desk, &format!("dedupe = '{dedupe}'"));
+                only_its_key_waits(desk, &format!("UPDATE stock SET n = n + 1 RETURNING {result}")).await;
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_statement_whose_result_is_too_large_to_read_is_not_applied() {
+        let options =
+            HranaOptions { response_max: usize::MAX, expiry: Duration::from_secs(1), ..HranaOptions::default() };
+        let (desk, _server) = start(options);
+        set(&desk, "batch_size = 1");
+        let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
+        std::fs::write(desk.path("litepost.toml"), config.replace("'5ms', cap = '20ms'", "'1h', cap = '1h'")).unwrap();
+        let rows = ["(9, 1)"; 13].join(", ");
+        only_its_key_waits(desk, &format!("REPLACE INTO stock VALUES {rows} RETURNING zeroblob(4000000)")).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_statement_with_a_result_is_applied_once_whatever_happens_to_its_commit() {
+        // The transaction of a forgotten stream ends when the stream expires.
+        let (mut desk, server) = start(HranaOptions { expiry: Duration::from_secs(1), ..HranaOptions::default() });
+        let relay = desk.start();
+        desk.statement("k", "INSERT INTO stock VALUES (1, 1)", &[]);
+        desk.until("the row has arrived", |d| d.stock().len() == 1).await;
+        for (n, fault) in
+            (2..).zip([HranaFault::LoseReply, HranaFault::Status(400, None), HranaFault::Status(500, None)])
+        {
+            server.inject("COMMIT", fault);
+            desk.statement("k", "UPDATE stock SET n = n + 1 RETURNING 9e999", &[]);
+            desk.until("it is settled", |d| d.number("SELECT acked FROM litepost_cursor") == n).await;
+            assert_eq!((desk.stock(), server.faults_left()), (vec![(1, n)], 0));
+        }
+        relay.stop().await;
+        assert_eq!(dead(&desk), "");
     }
 }

@@ -32,32 +32,6 @@ async fn fate(sql: &str, args: Vec<Value>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_reaches_around_the_transaction_is_refused() {
-    for sql in [
-        "ATTACH 'other.db' AS other",
-        "DETACH main",
-        "PRAGMA user_version = 7",
-        "PRAGMA journal_mode = DELETE",
-        "COMMIT",
-        "ROLLBACK",
-        "SAVEPOINT mine",
-        "RELEASE litepost_event",
-        "DELETE FROM litepost_ledger",
-        "UPDATE LitePost_Ledger SET seq = 0",
-        "INSERT INTO litepost_ledger_event SELECT * FROM litepost_ledger_event",
-        "DROP TABLE litepost_ledger",
-        "ALTER TABLE litepost_ledger RENAME TO gone",
-        "CREATE TRIGGER t AFTER INSERT ON litepost_ledger BEGIN DELETE FROM stock; END",
-        "CREATE UNIQUE INDEX i ON litepost_ledger (epoch)",
-        "CREATE TEMP TABLE litepost_ledger AS SELECT * FROM main.litepost_ledger",
-        "CREATE TEMP TRIGGER t AFTER INSERT ON stock BEGIN DELETE FROM stock; END",
-        "CREATE TEMP VIEW stock AS SELECT 1",
-    ] {
-        assert_eq!(fate(sql, vec![]).await, format!("permanent|SQLITE_AUTH|not authorized: {GUARDED}"), "{sql}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn wrong_sql_is_told_exactly() {
     for (sql, args, message) in [
         ("SELCT 1", vec![], "permanent|SQLITE_ERROR|near \"SELCT\": syntax error"),
@@ -221,5 +195,35 @@ async fn every_value_arrives_as_it_was_written() {
         let n = i64::try_from(n).unwrap();
         let found: Stored = target.query_row("SELECT v FROM held WHERE n = ?1", [n], |row| row.get(0)).unwrap();
         assert!(found == *stored, "{n}: {:.60}", format!("{value:?} became {found:?}"));
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_reaches_around_the_transaction_is_refused() {
+        for sql in [
+            "ATTACH 'other.db' AS other",
+            "DETACH main",
+            "PRAGMA user_version = 7",
+            "PRAGMA journal_mode = DELETE",
+            "COMMIT",
+            "ROLLBACK",
+            "SAVEPOINT mine",
+            "RELEASE litepost_event",
+            "DELETE FROM litepost_ledger",
+            "UPDATE LitePost_Ledger SET seq = 0",
+            "INSERT INTO litepost_ledger_event SELECT * FROM litepost_ledger_event",
+            "DROP TABLE litepost_ledger",
+            "ALTER TABLE litepost_ledger RENAME TO gone",
+            "CREATE TRIGGER t AFTER INSERT ON litepost_ledger BEGIN DELETE FROM stock; END",
+            "CREATE UNIQUE INDEX i ON litepost_ledger (epoch)",
+            "CREATE TEMP TABLE litepost_ledger AS SELECT * FROM main.litepost_ledger",
+            "CREATE TEMP TRIGGER t AFTER INSERT ON stock BEGIN DELETE FROM stock; END",
+            "CREATE TEMP VIEW stock AS SELECT 1",
+        ] {
+            assert_eq!(fate(sql, vec![]).await, format!("permanent|SQLITE_AUTH|not authorized: {GUARDED}"), "{sql}");
+        }
     }
 }

@@ -12,67 +12,6 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use crate::desk::Desk;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_file_under_load_never_fails() {
-    let mut desk = Desk::new();
-    desk.target();
-    desk.config(
-        "retain_rows = 300\ncleanup_every = 50\nlanes = 2",
-        Some("topics = [\"stock\"]"),
-        Some("batch_size = 40\nretry = { first = \"1ms\", cap = \"5ms\", max_attempts = 2 }"),
-    );
-    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[-1]);
-    let relay = desk.start();
-    let path = desk.path("shop.db");
-    // Only a receipt whose range is still whole in the log can be compared, so one is waited for before anything is pruned.
-    let (compared, go_on) = std::sync::mpsc::channel::<()>();
-    let producer = std::thread::spawn({
-        let path = path.clone();
-        move || {
-            let mut db = connection::open(&path, Access::ReadWrite).unwrap();
-            for n in 0..4_000_i64 {
-                if n == 200 {
-                    go_on.recv_timeout(Duration::from_secs(120)).unwrap();
-                }
-                let tx = db.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-                // Every 50th is refused by the target's CHECK: keys are blocked, letters are buried.
-                let amount = if n % 50 == 0 { -1 } else { 1 };
-                let args = [n, amount].map(litepost_core::Value::Integer);
-                let event =
-                    NewEvent::statement("stock", "INSERT INTO stock VALUES (?, ?)", args).key(format!("k{}", n % 20));
-                enqueue(&tx, &event).unwrap();
-                if n % 7 == 0 {
-                    enqueue(&tx, &NewEvent::new("nobody", "{}")).unwrap();
-                }
-                tx.commit().unwrap();
-            }
-        }
-    });
-    let (mut looks, mut receipts) = (0, 0);
-    while !producer.is_finished() || looks < 20 {
-        let path = path.clone();
-        let found = tokio::task::spawn_blocking(move || verify_file(path).unwrap()).await.unwrap();
-        assert!(found.is_healthy(), "look {looks}: {:?}", found.problems);
-        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
-        assert_eq!(remote::compare(&config.files()[0]).await.unwrap(), [], "look {looks}");
-        looks += 1;
-        receipts += found.receipts;
-        if receipts > 0 {
-            // The producer may have ended.
-            let _ = compared.send(());
-        }
-    }
-    producer.join().unwrap();
-    desk.until("the target has everything", |d| d.stock().len() == 3_921).await;
-    desk.until("the log is pruned", |d| d.number("SELECT count(*) FROM litepost_outbox") == 300).await;
-    relay.stop().await;
-    desk.verify();
-    assert!(looks >= 20 && receipts > 0, "{looks} looks, {receipts} receipts compared");
-    let told = "SELECT sum(delivered) FROM litepost_receipt WHERE destination = 'shop.copy'";
-    assert_eq!(desk.number(told), 3_921, "the receipts account for every delivery");
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_dead WHERE destination = 'shop.copy'"), 80);
-}
-
 /// What each topic adds up to, whatever an operator does and however little of the log is left.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_books_are_kept_by_topic_through_pruning_replays_rewinds_and_changes() {
@@ -196,4 +135,69 @@ async fn a_ledger_that_disagrees_is_named() {
     std::fs::write(desk.path("copy.db"), "no database").unwrap();
     assert!(matches!(compare().await[..], [LedgerProblem::Unreachable { .. }]));
     assert!(Connection::open(desk.path("shop.db")).is_ok());
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_file_under_load_never_fails() {
+        let mut desk = Desk::new();
+        desk.target();
+        desk.config(
+            "retain_rows = 300\ncleanup_every = 50\nlanes = 2",
+            Some("topics = [\"stock\"]"),
+            Some("batch_size = 40\nretry = { first = \"1ms\", cap = \"5ms\", max_attempts = 2 }"),
+        );
+        desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[-1]);
+        let relay = desk.start();
+        let path = desk.path("shop.db");
+        // Only a receipt whose range is still whole in the log can be compared, so one is waited for before anything is pruned.
+        let (compared, go_on) = std::sync::mpsc::channel::<()>();
+        let producer = std::thread::spawn({
+            let path = path.clone();
+            move || {
+                let mut db = connection::open(&path, Access::ReadWrite).unwrap();
+                for n in 0..4_000_i64 {
+                    if n == 200 {
+                        go_on.recv_timeout(Duration::from_secs(120)).unwrap();
+                    }
+                    let tx = db.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
+                    // Every 50th is refused by the target's CHECK: keys are blocked, letters are buried.
+                    let amount = if n % 50 == 0 { -1 } else { 1 };
+                    let args = [n, amount].map(litepost_core::Value::Integer);
+                    let event = NewEvent::statement("stock", "INSERT INTO stock VALUES (?, ?)", args)
+                        .key(format!("k{}", n % 20));
+                    enqueue(&tx, &event).unwrap();
+                    if n % 7 == 0 {
+                        enqueue(&tx, &NewEvent::new("nobody", "{}")).unwrap();
+                    }
+                    tx.commit().unwrap();
+                }
+            }
+        });
+        let (mut looks, mut receipts) = (0, 0);
+        while !producer.is_finished() || looks < 20 {
+            let path = path.clone();
+            let found = tokio::task::spawn_blocking(move || verify_file(path).unwrap()).await.unwrap();
+            assert!(found.is_healthy(), "look {looks}: {:?}", found.problems);
+            let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+            assert_eq!(remote::compare(&config.files()[0]).await.unwrap(), [], "look {looks}");
+            looks += 1;
+            receipts += found.receipts;
+            if receipts > 0 {
+                // The producer may have ended.
+                let _ = compared.send(());
+            }
+        }
+        producer.join().unwrap();
+        desk.until("the target has everything", |d| d.stock().len() == 3_921).await;
+        desk.until("the log is pruned", |d| d.number("SELECT count(*) FROM litepost_outbox") == 300).await;
+        relay.stop().await;
+        desk.verify();
+        assert!(looks >= 20 && receipts > 0, "{looks} looks, {receipts} receipts compared");
+        let told = "SELECT sum(delivered) FROM litepost_receipt WHERE destination = 'shop.copy'";
+        assert_eq!(desk.number(told), 3_921, "the receipts account for every delivery");
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_dead WHERE destination = 'shop.copy'"), 80);
+    }
 }

@@ -101,13 +101,3 @@ fn postgres() -> Postgres {
 fn search_random_plans() {
     search(Plan::random, 12, None);
 }
-
-#[test]
-fn search_restore_plans() {
-    search(Plan::with_restores, 2, None);
-}
-
-#[test]
-fn search_edit_plans() {
-    search(Plan::with_edits, 4, None);
-}

@@ -111,24 +111,6 @@ async fn dead_letters_are_grouped_by_error_and_a_group_is_handled_alone() {
 }
 
 #[tokio::test]
-async fn pages_stay_small_with_many_rows_and_long_values() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = outbox(folder.path());
-    dead_letters(&file, 100_010, "replace(hex(zeroblob(i % 30)), '0', 'x')");
-    dead_letters(&file, 1, "hex(zeroblob(500000))");
-    let long = "INSERT INTO litepost_outbox (topic, key, payload) SELECT 't', hex(zeroblob(500000)), '' FROM c";
-    fill(&file, 1, long);
-    let base = served(admin(file, None, 60_000)).await;
-    for path in ["/dead", "/dead?same_error_as=7", "/dead/0/100012", "/events", "/events/0/3"] {
-        let (status, page) = get(&format!("{base}{path}")).await;
-        assert!(status == StatusCode::OK && page.len() < 100_000, "{path}: {status}, {} bytes", page.len());
-    }
-    let (_, page) = get(&format!("{base}/dead")).await;
-    assert!(page.contains("100,012 dead letters") && page.contains("among the newest 100,000"), "{page}");
-    assert!(page.contains("before=99963"), "{page}");
-}
-
-#[tokio::test]
 async fn a_large_payload_is_truncated_and_downloaded_whole() {
     let folder = tempfile::tempdir().unwrap();
     let file = outbox(folder.path());
@@ -196,4 +178,26 @@ async fn a_scheduled_event_can_be_skipped() {
     assert!(page.contains(r#"name="seqs" value="6""#), "{page}");
     let (_, answer) = post(&base, "destinations/skip", &json!({ "destination": "shop.hook", "seqs": [6] })).await;
     assert_eq!(answer["skipped"], json!([6]), "{answer}");
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test]
+    async fn pages_stay_small_with_many_rows_and_long_values() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = outbox(folder.path());
+        dead_letters(&file, 100_010, "replace(hex(zeroblob(i % 30)), '0', 'x')");
+        dead_letters(&file, 1, "hex(zeroblob(500000))");
+        let long = "INSERT INTO litepost_outbox (topic, key, payload) SELECT 't', hex(zeroblob(500000)), '' FROM c";
+        fill(&file, 1, long);
+        let base = served(admin(file, None, 60_000)).await;
+        for path in ["/dead", "/dead?same_error_as=7", "/dead/0/100012", "/events", "/events/0/3"] {
+            let (status, page) = get(&format!("{base}{path}")).await;
+            assert!(status == StatusCode::OK && page.len() < 100_000, "{path}: {status}, {} bytes", page.len());
+        }
+        let (_, page) = get(&format!("{base}/dead")).await;
+        assert!(page.contains("100,012 dead letters") && page.contains("among the newest 100,000"), "{page}");
+        assert!(page.contains("before=99963"), "{page}");
+    }
 }

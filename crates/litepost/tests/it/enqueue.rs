@@ -74,35 +74,6 @@ fn a_transaction_that_was_rolled_back_underneath_takes_no_event() {
     assert_eq!(count(&file.path), 0);
 }
 
-/// Pages written per event, from the size of the WAL: what a backlog would cost if it cost anything.
-#[test]
-fn a_backlog_of_a_million_adds_nothing_to_an_enqueue() {
-    let wal_bytes = |path: &Path| {
-        let mut app = open(path);
-        app.pragma_update(None, "wal_autocheckpoint", 0).unwrap();
-        app.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
-        let wal = path.with_extension("db-wal");
-        let before = std::fs::metadata(&wal).map_or(0, |m| m.len());
-        for _ in 0..200 {
-            let tx = app.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-            litepost::enqueue(&tx, &NewEvent::new("orders", "x".repeat(256)).key("k")).unwrap();
-            tx.commit().unwrap();
-        }
-        (std::fs::metadata(&wal).unwrap().len() - before) / 200
-    };
-    let empty = file();
-    let at_zero = wal_bytes(&empty.path);
-    let full = file();
-    open(&full.path)
-        .execute_batch(
-            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000000)
-             INSERT INTO litepost_outbox (id, topic, key, payload, created_at) SELECT 'i' || i, 'orders', 'k', 'p', 1 FROM n",
-        )
-        .unwrap();
-    let at_a_million = wal_bytes(&full.path);
-    assert!(at_a_million <= at_zero + 300, "{at_zero} bytes per event when empty, {at_a_million} at a million");
-}
-
 #[test]
 fn eight_threads_and_four_processes_never_see_a_lock() {
     let file = file();
@@ -203,31 +174,6 @@ fn a_long_reader_does_not_stand_in_the_way_and_a_long_writer_is_named() {
 }
 
 #[test]
-fn what_is_large_or_odd_comes_back_as_it_was() {
-    let file = file();
-    let mut app = open(&file.path);
-    let blob: Vec<u8> = (0..16 << 20).map(|n: usize| u8::try_from(n % 251).unwrap()).collect();
-    let tx = app.transaction().unwrap();
-    litepost::enqueue(&tx, &NewEvent::new("blob", blob.clone())).unwrap();
-    litepost::enqueue(&tx, &NewEvent::new("nul", "a\0b").key("k\0k").kind("t\0")).unwrap();
-    let names: Vec<_> = (0..2000).map(|n| (format!("h{n}"), "v".repeat(100))).collect();
-    litepost::enqueue(&tx, &NewEvent::new("headers", "").headers(names)).unwrap();
-    litepost::enqueue(&tx, &NewEvent::statement("orders", "UPDATE t SET x = ?", [Value::Integer(i64::MAX)])).unwrap();
-    tx.commit().unwrap();
-    let mut log = litepost::log::LogReader::open(&file.path).unwrap();
-    let chunk = log.read_after(Seq::ZERO, 10, usize::MAX).unwrap();
-    let [large, nul, headers, statement] = chunk.events() else { panic!("{}", chunk.events().len()) };
-    assert!(large.payload.bytes()[..] == blob[..]);
-    assert_eq!((nul.payload.as_str(), nul.key.as_deref(), &*nul.kind), (Some("a\0b"), Some("k\0k"), "t\0"));
-    assert!(headers.headers.as_ref().unwrap().len() > 200_000);
-    assert_eq!(&*statement.kind, "sql");
-    let parsed = litepost_core::Statement::parse(statement.payload.as_str().unwrap()).unwrap();
-    assert_eq!(parsed, litepost_core::Statement::new("UPDATE t SET x = ?", vec![Value::Integer(i64::MAX)]));
-    let ids: BTreeSet<_> = chunk.events().iter().map(|event| event.id.clone()).collect();
-    assert_eq!(ids.len(), 4);
-}
-
-#[test]
 fn no_error_repeats_the_payload() {
     let file = file();
     let mut app = open(&file.path);
@@ -259,4 +205,63 @@ fn large_rows_of_sqloutbox_move_in_several_steps_and_in_order() {
     let sql = "SELECT group_concat(type, ' ') FROM (SELECT type FROM litepost_outbox ORDER BY seq)";
     let order: String = app.query_row(sql, [], |row| row.get(0)).unwrap();
     assert_eq!(order, "t1 t2 t3 t4 t5 t6 t7 t8 t9 t10 t11 t12");
+}
+
+mod system {
+    use super::*;
+
+    /// Pages written per event, from the size of the WAL: what a backlog would cost if it cost anything.
+    #[test]
+    fn a_backlog_of_a_million_adds_nothing_to_an_enqueue() {
+        let wal_bytes = |path: &Path| {
+            let mut app = open(path);
+            app.pragma_update(None, "wal_autocheckpoint", 0).unwrap();
+            app.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+            let wal = path.with_extension("db-wal");
+            let before = std::fs::metadata(&wal).map_or(0, |m| m.len());
+            for _ in 0..200 {
+                let tx = app.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
+                litepost::enqueue(&tx, &NewEvent::new("orders", "x".repeat(256)).key("k")).unwrap();
+                tx.commit().unwrap();
+            }
+            (std::fs::metadata(&wal).unwrap().len() - before) / 200
+        };
+        let empty = file();
+        let at_zero = wal_bytes(&empty.path);
+        let full = file();
+        open(&full.path)
+        .execute_batch(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000000)
+             INSERT INTO litepost_outbox (id, topic, key, payload, created_at) SELECT 'i' || i, 'orders', 'k', 'p', 1 FROM n",
+        )
+        .unwrap();
+        let at_a_million = wal_bytes(&full.path);
+        assert!(at_a_million <= at_zero + 300, "{at_zero} bytes per event when empty, {at_a_million} at a million");
+    }
+
+    #[test]
+    fn what_is_large_or_odd_comes_back_as_it_was() {
+        let file = file();
+        let mut app = open(&file.path);
+        let blob: Vec<u8> = (0..16 << 20).map(|n: usize| u8::try_from(n % 251).unwrap()).collect();
+        let tx = app.transaction().unwrap();
+        litepost::enqueue(&tx, &NewEvent::new("blob", blob.clone())).unwrap();
+        litepost::enqueue(&tx, &NewEvent::new("nul", "a\0b").key("k\0k").kind("t\0")).unwrap();
+        let names: Vec<_> = (0..2000).map(|n| (format!("h{n}"), "v".repeat(100))).collect();
+        litepost::enqueue(&tx, &NewEvent::new("headers", "").headers(names)).unwrap();
+        litepost::enqueue(&tx, &NewEvent::statement("orders", "UPDATE t SET x = ?", [Value::Integer(i64::MAX)]))
+            .unwrap();
+        tx.commit().unwrap();
+        let mut log = litepost::log::LogReader::open(&file.path).unwrap();
+        let chunk = log.read_after(Seq::ZERO, 10, usize::MAX).unwrap();
+        let [large, nul, headers, statement] = chunk.events() else { panic!("{}", chunk.events().len()) };
+        assert!(large.payload.bytes()[..] == blob[..]);
+        assert_eq!((nul.payload.as_str(), nul.key.as_deref(), &*nul.kind), (Some("a\0b"), Some("k\0k"), "t\0"));
+        assert!(headers.headers.as_ref().unwrap().len() > 200_000);
+        assert_eq!(&*statement.kind, "sql");
+        let parsed = litepost_core::Statement::parse(statement.payload.as_str().unwrap()).unwrap();
+        assert_eq!(parsed, litepost_core::Statement::new("UPDATE t SET x = ?", vec![Value::Integer(i64::MAX)]));
+        let ids: BTreeSet<_> = chunk.events().iter().map(|event| event.id.clone()).collect();
+        assert_eq!(ids.len(), 4);
+    }
 }

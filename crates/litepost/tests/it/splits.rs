@@ -145,39 +145,6 @@ fn change(file: &File, to: &Split) -> Result<(), StoreError> {
     Operator::open(&file.path, who).unwrap().change_lanes(D, to.clone()).map(drop)
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-    #[test]
-    fn what_is_open_stays_open_whatever_the_lanes_are_split_by(
-        events in prop::collection::vec((0..3_usize, prop::option::of(0..6_u8), prop::bool::weighted(0.1)), 1..40),
-        steps in prop::collection::vec(0..8_usize, 2..7),
-        dice in any::<u64>(),
-    ) {
-        let file = file();
-        let log = write(&file, &events);
-        let mut desk = Desk { file: &file, log: &log, done: BTreeSet::new(), dice };
-        let mut split = splits()[steps[0]].clone();
-        desk.go_on(&split);
-        for step in &steps[1..] {
-            let to = splits()[*step].clone();
-            match change(&file, &to) {
-                Ok(()) => split = to,
-                Err(StoreError::Refused { .. }) => {
-                    prop_assert!(split.ordering != to.ordering || split.priority != to.priority, "refused for nothing");
-                    let waits: i64 = open(&file.path)
-                        .query_row("SELECT count(*) FROM litepost_blocked WHERE state = 'held'", [], |row| row.get(0))
-                        .unwrap();
-                    prop_assert!(waits > 0, "refused although no line waits");
-                }
-                Err(error) => prop_assert!(false, "{error}"),
-            }
-            desk.check(&split);
-            desk.go_on(&split);
-            desk.check(&split);
-        }
-    }
-}
-
 #[test]
 fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
     let file = file();
@@ -230,5 +197,42 @@ fn a_former_split_is_forgotten_once_something_was_confirmed_behind_it() {
         let splits = app.query_row("SELECT count(*) FROM litepost_split", [], |row| row.get::<_, i64>(0));
         assert_eq!(splits, Ok(remembered), "{lanes} lanes");
         app.execute(long_ago, []).unwrap();
+    }
+}
+
+mod system {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+        #[test]
+        fn what_is_open_stays_open_whatever_the_lanes_are_split_by(
+            events in prop::collection::vec((0..3_usize, prop::option::of(0..6_u8), prop::bool::weighted(0.1)), 1..40),
+            steps in prop::collection::vec(0..8_usize, 2..7),
+            dice in any::<u64>(),
+        ) {
+            let file = file();
+            let log = write(&file, &events);
+            let mut desk = Desk { file: &file, log: &log, done: BTreeSet::new(), dice };
+            let mut split = splits()[steps[0]].clone();
+            desk.go_on(&split);
+            for step in &steps[1..] {
+                let to = splits()[*step].clone();
+                match change(&file, &to) {
+                    Ok(()) => split = to,
+                    Err(StoreError::Refused { .. }) => {
+                        prop_assert!(split.ordering != to.ordering || split.priority != to.priority, "refused for nothing");
+                        let waits: i64 = open(&file.path)
+                            .query_row("SELECT count(*) FROM litepost_blocked WHERE state = 'held'", [], |row| row.get(0))
+                            .unwrap();
+                        prop_assert!(waits > 0, "refused although no line waits");
+                    }
+                    Err(error) => prop_assert!(false, "{error}"),
+                }
+                desk.check(&split);
+                desk.go_on(&split);
+                desk.check(&split);
+            }
+        }
     }
 }

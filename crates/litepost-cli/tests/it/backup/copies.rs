@@ -45,23 +45,6 @@ fn clone_of(place: &Place, file: &str) -> Place {
 }
 
 #[test]
-fn continue_adopts_each_restore_of_one_backup() {
-    let place = backed_up("continue");
-    for n in 5..=8 {
-        if n % 2 == 0 {
-            restore_in_place(&place);
-        } else {
-            replace_file(&place, n);
-        }
-        write(&place, &[("a", n)]);
-        place.good(&["check", "--connect"]);
-        place.good(&["run", "--until-idle"]);
-        place.good(&["verify", "--remote"]);
-    }
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7 8".into(), String::new()));
-}
-
-#[test]
 fn continue_adopts_a_restore_in_place_that_loses_an_adoption() {
     let place = backed_up("continue");
     for n in [5, 6] {
@@ -91,44 +74,6 @@ fn continue_leaves_an_outbox_stopped_once_a_later_copy_has_taken_over() {
     assert_eq!(applied(&place), "1 2 4");
 }
 
-#[test]
-fn stop_is_the_default_and_one_adoption_passes_the_epochs_of_other_copies() {
-    let place = backed_up("stop");
-    for n in 5..=7 {
-        replace_file(&place, n);
-        assert!(place.litepost(&["run", "--until-idle"]).says("is a copy of the outbox"));
-        place.good(&["adopt"]);
-        write(&place, &[("a", n)]);
-        place.good(&["verify", "--remote"]);
-        place.good(&["run", "--until-idle"]);
-    }
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
-}
-
-#[test]
-fn new_skips_what_is_pending_and_shares_nothing_with_the_original() {
-    for name in ["copy", "staging"] {
-        let place = backed_up("new");
-        let staging = clone_of(&place, "backup.db");
-        let config = std::fs::read_to_string(staging.path("litepost.toml")).unwrap();
-        staging.write("litepost.toml", config.replace("db.copy", &format!("db.{name}")));
-        let ran = staging.litepost(&["run", "--until-idle"]);
-        assert!(ran.says("independent outbox") && ran.says("\"skipped\":2"), "{ran:#?}");
-        let skipped = format!(
-            "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.{name}' ORDER BY seq"
-        );
-        assert_eq!(column(&staging.path("shop.db"), &skipped), [2, 3]);
-        write(&staging, &[("a", 5)]);
-        write(&place, &[("a", 6)]);
-        for outbox in [&staging, &place] {
-            run(outbox);
-            outbox.good(&["verify", "--remote"]);
-        }
-        // A destination that the original lacks also gets what `retain` has kept.
-        assert_eq!(applied(&place), if name == "copy" { "1 2 3 4 5 6" } else { "1 2 3 4 1 5 6" });
-    }
-}
-
 #[cfg(unix)]
 #[test]
 fn new_is_settled_before_the_application_starts() {
@@ -138,25 +83,6 @@ fn new_is_settled_before_the_application_starts() {
     let enqueue = ["enqueue", "--database", "shop.db", "--topic", "applied", "--type", "sql", "--payload", payload];
     staging.good(&[&["run", "--", env!("CARGO_BIN_EXE_litepost")], &enqueue[..]].concat());
     assert_eq!(applied(&place), "1 2 3 4 5");
-}
-
-#[test]
-fn clones_of_an_empty_image_are_independent() {
-    let image = shop("");
-    back_up(&image);
-    let devices = [(); 4].map(|()| clone_of(&image, "backup.db"));
-    // Two of them start their relay before their application.
-    devices[2..].iter().for_each(run);
-    for n in 0..8 {
-        let device = &devices[usize::try_from(n).unwrap() % 4];
-        write(device, &[("a", n)]);
-        device.good(&["run", "--until-idle"]);
-    }
-    assert_eq!(applied(&image), "0 1 2 3 4 5 6 7");
-    assert_eq!(
-        column(&image.path("copy.db"), "SELECT count(DISTINCT substr(origin, 1, 12)) FROM litepost_ledger"),
-        [4]
-    );
 }
 
 #[test]
@@ -201,4 +127,82 @@ fn a_running_relay_adopts_the_backup_of_an_earlier_file_that_is_restored_in_plac
     write(&place, &[("a", 7)]);
     until("it continues", || applied(&place).ends_with('7'));
     assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn continue_adopts_each_restore_of_one_backup() {
+        let place = backed_up("continue");
+        for n in 5..=8 {
+            if n % 2 == 0 {
+                restore_in_place(&place);
+            } else {
+                replace_file(&place, n);
+            }
+            write(&place, &[("a", n)]);
+            place.good(&["check", "--connect"]);
+            place.good(&["run", "--until-idle"]);
+            place.good(&["verify", "--remote"]);
+        }
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7 8".into(), String::new()));
+    }
+
+    #[test]
+    fn stop_is_the_default_and_one_adoption_passes_the_epochs_of_other_copies() {
+        let place = backed_up("stop");
+        for n in 5..=7 {
+            replace_file(&place, n);
+            assert!(place.litepost(&["run", "--until-idle"]).says("is a copy of the outbox"));
+            place.good(&["adopt"]);
+            write(&place, &[("a", n)]);
+            place.good(&["verify", "--remote"]);
+            place.good(&["run", "--until-idle"]);
+        }
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 6 7".into(), String::new()));
+    }
+
+    #[test]
+    fn new_skips_what_is_pending_and_shares_nothing_with_the_original() {
+        for name in ["copy", "staging"] {
+            let place = backed_up("new");
+            let staging = clone_of(&place, "backup.db");
+            let config = std::fs::read_to_string(staging.path("litepost.toml")).unwrap();
+            staging.write("litepost.toml", config.replace("db.copy", &format!("db.{name}")));
+            let ran = staging.litepost(&["run", "--until-idle"]);
+            assert!(ran.says("independent outbox") && ran.says("\"skipped\":2"), "{ran:#?}");
+            let skipped = format!(
+                "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.{name}' ORDER BY seq"
+            );
+            assert_eq!(column(&staging.path("shop.db"), &skipped), [2, 3]);
+            write(&staging, &[("a", 5)]);
+            write(&place, &[("a", 6)]);
+            for outbox in [&staging, &place] {
+                run(outbox);
+                outbox.good(&["verify", "--remote"]);
+            }
+            // A destination that the original lacks also gets what `retain` has kept.
+            assert_eq!(applied(&place), if name == "copy" { "1 2 3 4 5 6" } else { "1 2 3 4 1 5 6" });
+        }
+    }
+
+    #[test]
+    fn clones_of_an_empty_image_are_independent() {
+        let image = shop("");
+        back_up(&image);
+        let devices = [(); 4].map(|()| clone_of(&image, "backup.db"));
+        // Two of them start their relay before their application.
+        devices[2..].iter().for_each(run);
+        for n in 0..8 {
+            let device = &devices[usize::try_from(n).unwrap() % 4];
+            write(device, &[("a", n)]);
+            device.good(&["run", "--until-idle"]);
+        }
+        assert_eq!(applied(&image), "0 1 2 3 4 5 6 7");
+        assert_eq!(
+            column(&image.path("copy.db"), "SELECT count(DISTINCT substr(origin, 1, 12)) FROM litepost_ledger"),
+            [4]
+        );
+    }
 }

@@ -52,34 +52,6 @@ fn stops_until_adopted(place: &Place, epoch: i64) {
 }
 
 #[test]
-fn an_outbox_that_has_lost_its_adoptions_stops_until_it_is_adopted_once() {
-    for (pending, expected) in [(&[("a", 2)][..], ("1 2 3 4", "")), (&[], ("1 3 4", ""))] {
-        let place = backed_up("", pending);
-        place.good(&["adopt", "--in-place"]);
-        place.good(&["adopt", "--in-place"]);
-        write(&place, &[("a", 3)]);
-        run(&place);
-        restore_in_place(&place);
-        stops_until_adopted(&place, 4);
-        write(&place, &[("a", 4)]);
-        run(&place);
-        assert_eq!((&*applied(&place), &*uncertain(&place)), expected);
-    }
-}
-
-#[test]
-fn an_outbox_that_has_lost_an_adoption_by_version_0_1_1_stops() {
-    let place = backed_up("", &[("a", 2)]);
-    place.good(&["adopt", "--in-place"]);
-    write(&place, &[("a", 3)]);
-    run(&place);
-    target(&place, "DELETE FROM litepost_ledger_event WHERE seq <= 0");
-    restore_in_place(&place);
-    stops_until_adopted(&place, 3);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), String::new()));
-}
-
-#[test]
 fn a_backup_that_is_restored_twice_gets_an_epoch_of_its_own() {
     let place = backed_up("", &[("a", 2)]);
     for n in [3, 4] {
@@ -109,16 +81,6 @@ fn an_idle_epoch_of_a_newer_backup_does_not_make_an_older_one_skip_events() {
 }
 
 #[test]
-fn an_original_stops_if_its_clone_may_have_applied_its_pending_events() {
-    let place = backed_up("", &[("a", 2)]);
-    let clone = deliver_from_clone(&place, 3);
-    stops_until_adopted(&place, 3);
-    write_to_clone(&place, 4);
-    place.good(&["run", "--until-idle", "--config", clone]);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4".into(), String::new()));
-}
-
-#[test]
 fn an_original_and_its_clone_both_continue_if_they_share_only_dead_letters() {
     let place = shop("retry = { max_attempts = 1 }");
     target(&place, "INSERT INTO bad VALUES (1)");
@@ -134,4 +96,46 @@ fn an_original_and_its_clone_both_continue_if_they_share_only_dead_letters() {
     run(&place);
     place.good(&["verify", "--remote"]);
     assert_eq!((applied(&place), uncertain(&place)), ("2 3 1 4".into(), "4".into()));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn an_outbox_that_has_lost_its_adoptions_stops_until_it_is_adopted_once() {
+        for (pending, expected) in [(&[("a", 2)][..], ("1 2 3 4", "")), (&[], ("1 3 4", ""))] {
+            let place = backed_up("", pending);
+            place.good(&["adopt", "--in-place"]);
+            place.good(&["adopt", "--in-place"]);
+            write(&place, &[("a", 3)]);
+            run(&place);
+            restore_in_place(&place);
+            stops_until_adopted(&place, 4);
+            write(&place, &[("a", 4)]);
+            run(&place);
+            assert_eq!((&*applied(&place), &*uncertain(&place)), expected);
+        }
+    }
+
+    #[test]
+    fn an_outbox_that_has_lost_an_adoption_by_version_0_1_1_stops() {
+        let place = backed_up("", &[("a", 2)]);
+        place.good(&["adopt", "--in-place"]);
+        write(&place, &[("a", 3)]);
+        run(&place);
+        target(&place, "DELETE FROM litepost_ledger_event WHERE seq <= 0");
+        restore_in_place(&place);
+        stops_until_adopted(&place, 3);
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), String::new()));
+    }
+
+    #[test]
+    fn an_original_stops_if_its_clone_may_have_applied_its_pending_events() {
+        let place = backed_up("", &[("a", 2)]);
+        let clone = deliver_from_clone(&place, 3);
+        stops_until_adopted(&place, 3);
+        write_to_clone(&place, 4);
+        place.good(&["run", "--until-idle", "--config", clone]);
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4".into(), String::new()));
+    }
 }

@@ -83,48 +83,6 @@ fn a_ledger_without_passed_events_proves_all_that_it_has_applied() {
 }
 
 #[test]
-fn an_event_that_version_0_1_1_may_have_passed_becomes_a_dead_letter() {
-    for keys in [ONCE, WAITS] {
-        let place = passed_after_the_backup(keys);
-        applied_by_0_1_1(&place, 1);
-        restore(&place);
-        run(&place);
-        assert_state(&place, ("1 3 4", "2 3"));
-    }
-}
-
-#[test]
-fn an_event_that_was_passed_before_a_restore_in_place_stops_the_destination() {
-    let place = passed_after_the_backup(ONCE);
-    restore_in_place(&place);
-    assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
-    let found = place.litepost(&["verify", "--remote"]);
-    assert!(found.code == 1 && found.says("later events than 2"), "{found:#?}");
-    place.good(&["adopt"]);
-    place.good(&["verify", "--remote"]);
-    run(&place);
-    assert_state(&place, ("1 3 4 2", ""));
-}
-
-#[test]
-fn an_event_that_was_passed_before_a_restore_in_place_is_not_skipped_by_a_later_relay() {
-    let place = shop(ONCE);
-    run(&place);
-    write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
-    back_up(&place);
-    target(&place, "INSERT INTO bad VALUES (2)");
-    run(&place);
-    target(&place, "DELETE FROM bad");
-    // A relay that connects saves the watermark, also if it then stops.
-    in_backup(&place, "UPDATE litepost_cursor SET reached = 3");
-    restore_in_place(&place);
-    assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
-    configure(&place, "lanes = 2");
-    run(&place);
-    assert_state(&place, ("1 3 2", ""));
-}
-
-#[test]
 fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
     let place = shop(ONCE);
     target(&place, "INSERT INTO bad VALUES (2)");
@@ -144,59 +102,6 @@ fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
     place.good(&["adopt"]);
     run(&place);
     assert_state(&place, ("1 3 4", "2 3"));
-}
-
-#[test]
-fn a_restore_in_place_stops_the_destination_if_version_0_1_1_delivered_after_the_last_lease() {
-    for is_held in [false, true] {
-        let place = passed_after_the_backup(ONCE);
-        applied_by_0_1_1(&place, 1);
-        backed_up_by_0_1_1(&place);
-        if is_held {
-            under_one_lease(&place);
-            in_backup(&place, &format!("{HELD}, renewed_at = renewed_at - 1000"));
-        }
-        restore_in_place(&place);
-        for _ in 0..2 {
-            assert!(place.litepost(&["run", "--until-idle"]).says("run `litepost adopt`"));
-        }
-        place.good(&["adopt"]);
-        run(&place);
-        assert_state(&place, ("1 3 4", "2 3"));
-    }
-}
-
-#[test]
-fn an_upgrade_continues_if_version_0_1_1_delivered_under_the_last_lease() {
-    for before_start in ["nothing", "retry", "lanes", "a command of 0.1.1"] {
-        let place = shop(ONCE);
-        write(&place, &[("a", 1)]);
-        run(&place);
-        write(&place, &[("b", 2), ("c", 3)]);
-        back_up(&place);
-        run(&place);
-        applied_by_0_1_1(&place, 1);
-        under_one_lease(&place);
-        backed_up_by_0_1_1(&place);
-        let copy = Connection::open(place.path("copy.db")).unwrap();
-        let at: i64 = copy.query_row("SELECT updated_at FROM litepost_ledger", [], |row| row.get(0)).unwrap();
-        in_backup(&place, &format!("{HELD}, renewed_at = {at} - 100"));
-        if before_start == "a command of 0.1.1" {
-            let audit = format!(
-                "INSERT INTO litepost_audit (at, actor, action, detail) VALUES ({at} + 50, '', 'retry', '{{}}')"
-            );
-            in_backup(&place, &format!("UPDATE litepost_cursor SET owner = NULL; {audit}"));
-        }
-        restore_in_place(&place);
-        match before_start {
-            "retry" => _ = place.litepost(&["retry", "shop.copy"]),
-            "lanes" => configure(&place, "lanes = 2"),
-            _ => {}
-        }
-        write(&place, &[("a", 4)]);
-        run(&place);
-        assert_eq!(applied(&place), "1 2 3 4", "{before_start}");
-    }
 }
 
 #[test]
@@ -246,37 +151,6 @@ fn a_key_that_is_blocked_again_in_place_repeats_nothing_under_a_later_relay() {
 }
 
 #[test]
-fn a_key_that_version_0_1_1_went_on_with_repeats_nothing_after_an_adoption() {
-    let place = lose_a_release();
-    applied_by_0_1_1(&place, 1);
-    place.good(&["adopt", "--in-place"]);
-    run(&place);
-    retry(&place);
-    assert_state(&place, ("2 1 3 4", "3"));
-}
-
-#[test]
-fn an_adoption_that_loses_nothing_delivers_what_version_0_1_1_has_passed() {
-    // From 3 on, as after a return to that version.
-    for first in [1, 3] {
-        let place = shop(WAITS);
-        target(&place, "INSERT INTO bad VALUES (1), (3), (4)");
-        write(&place, &[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("b", 5)]);
-        run(&place);
-        place.good(&["skip", "shop.copy", "--key", "d"]);
-        run(&place);
-        applied_by_0_1_1(&place, first);
-        write(&place, &[("b", 6)]);
-        place.good(&["adopt", "--in-place"]);
-        run(&place);
-        target(&place, "DELETE FROM bad");
-        retry(&place);
-        replay_all(&place);
-        assert_state(&place, ("2 5 6 1 3 4", ""));
-    }
-}
-
-#[test]
 fn a_pending_event_whose_retry_version_0_1_1_may_have_forgotten_becomes_a_dead_letter() {
     let place = shop(WAITS);
     write(&place, &[("a", 1)]);
@@ -294,4 +168,134 @@ fn a_pending_event_whose_retry_version_0_1_1_may_have_forgotten_becomes_a_dead_l
     restore(&place);
     run(&place);
     assert_state(&place, ("1 2 3", "2"));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn an_event_that_version_0_1_1_may_have_passed_becomes_a_dead_letter() {
+        for keys in [ONCE, WAITS] {
+            let place = passed_after_the_backup(keys);
+            applied_by_0_1_1(&place, 1);
+            restore(&place);
+            run(&place);
+            assert_state(&place, ("1 3 4", "2 3"));
+        }
+    }
+
+    #[test]
+    fn an_event_that_was_passed_before_a_restore_in_place_stops_the_destination() {
+        let place = passed_after_the_backup(ONCE);
+        restore_in_place(&place);
+        assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
+        let found = place.litepost(&["verify", "--remote"]);
+        assert!(found.code == 1 && found.says("later events than 2"), "{found:#?}");
+        place.good(&["adopt"]);
+        place.good(&["verify", "--remote"]);
+        run(&place);
+        assert_state(&place, ("1 3 4 2", ""));
+    }
+
+    #[test]
+    fn an_event_that_was_passed_before_a_restore_in_place_is_not_skipped_by_a_later_relay() {
+        let place = shop(ONCE);
+        run(&place);
+        write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
+        back_up(&place);
+        target(&place, "INSERT INTO bad VALUES (2)");
+        run(&place);
+        target(&place, "DELETE FROM bad");
+        // A relay that connects saves the watermark, also if it then stops.
+        in_backup(&place, "UPDATE litepost_cursor SET reached = 3");
+        restore_in_place(&place);
+        assert!(place.litepost(&["run", "--until-idle"]).says("later events than 2"));
+        configure(&place, "lanes = 2");
+        run(&place);
+        assert_state(&place, ("1 3 2", ""));
+    }
+
+    #[test]
+    fn a_restore_in_place_stops_the_destination_if_version_0_1_1_delivered_after_the_last_lease() {
+        for is_held in [false, true] {
+            let place = passed_after_the_backup(ONCE);
+            applied_by_0_1_1(&place, 1);
+            backed_up_by_0_1_1(&place);
+            if is_held {
+                under_one_lease(&place);
+                in_backup(&place, &format!("{HELD}, renewed_at = renewed_at - 1000"));
+            }
+            restore_in_place(&place);
+            for _ in 0..2 {
+                assert!(place.litepost(&["run", "--until-idle"]).says("run `litepost adopt`"));
+            }
+            place.good(&["adopt"]);
+            run(&place);
+            assert_state(&place, ("1 3 4", "2 3"));
+        }
+    }
+
+    #[test]
+    fn an_upgrade_continues_if_version_0_1_1_delivered_under_the_last_lease() {
+        for before_start in ["nothing", "retry", "lanes", "a command of 0.1.1"] {
+            let place = shop(ONCE);
+            write(&place, &[("a", 1)]);
+            run(&place);
+            write(&place, &[("b", 2), ("c", 3)]);
+            back_up(&place);
+            run(&place);
+            applied_by_0_1_1(&place, 1);
+            under_one_lease(&place);
+            backed_up_by_0_1_1(&place);
+            let copy = Connection::open(place.path("copy.db")).unwrap();
+            let at: i64 = copy.query_row("SELECT updated_at FROM litepost_ledger", [], |row| row.get(0)).unwrap();
+            in_backup(&place, &format!("{HELD}, renewed_at = {at} - 100"));
+            if before_start == "a command of 0.1.1" {
+                let audit = format!(
+                    "INSERT INTO litepost_audit (at, actor, action, detail) VALUES ({at} + 50, '', 'retry', '{{}}')"
+                );
+                in_backup(&place, &format!("UPDATE litepost_cursor SET owner = NULL; {audit}"));
+            }
+            restore_in_place(&place);
+            match before_start {
+                "retry" => _ = place.litepost(&["retry", "shop.copy"]),
+                "lanes" => configure(&place, "lanes = 2"),
+                _ => {}
+            }
+            write(&place, &[("a", 4)]);
+            run(&place);
+            assert_eq!(applied(&place), "1 2 3 4", "{before_start}");
+        }
+    }
+
+    #[test]
+    fn a_key_that_version_0_1_1_went_on_with_repeats_nothing_after_an_adoption() {
+        let place = lose_a_release();
+        applied_by_0_1_1(&place, 1);
+        place.good(&["adopt", "--in-place"]);
+        run(&place);
+        retry(&place);
+        assert_state(&place, ("2 1 3 4", "3"));
+    }
+
+    #[test]
+    fn an_adoption_that_loses_nothing_delivers_what_version_0_1_1_has_passed() {
+        // From 3 on, as after a return to that version.
+        for first in [1, 3] {
+            let place = shop(WAITS);
+            target(&place, "INSERT INTO bad VALUES (1), (3), (4)");
+            write(&place, &[("a", 1), ("b", 2), ("c", 3), ("d", 4), ("b", 5)]);
+            run(&place);
+            place.good(&["skip", "shop.copy", "--key", "d"]);
+            run(&place);
+            applied_by_0_1_1(&place, first);
+            write(&place, &[("b", 6)]);
+            place.good(&["adopt", "--in-place"]);
+            run(&place);
+            target(&place, "DELETE FROM bad");
+            retry(&place);
+            replay_all(&place);
+            assert_state(&place, ("2 5 6 1 3 4", ""));
+        }
+    }
 }

@@ -52,24 +52,6 @@ pub(super) fn retry(place: &Place) {
 }
 
 #[test]
-fn pending_events_become_dead_letters_if_the_ledger_is_ahead_of_the_backup() {
-    let place = shop("");
-    write(&place, &[("a", 1)]);
-    run(&place);
-    write(&place, &[("a", 2), ("b", 3)]);
-    back_up(&place);
-    write(&place, &[("a", 4), ("a", 5)]);
-    run(&place);
-    restore(&place);
-    write(&place, &[("a", 6)]);
-    place.good(&["adopt", "--in-place"]);
-    run(&place);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5".into(), "2 3".into()));
-    replay_all(&place);
-    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 2 3 6".into(), String::new()));
-}
-
-#[test]
 fn a_backup_from_before_the_first_run_repeats_nothing() {
     let place = shop(HOLD);
     write(&place, &[("a", 1)]);
@@ -159,4 +141,26 @@ fn an_adoption_that_loses_nothing_keeps_blocked_events_and_dead_letters_delivera
     retry(&place);
     replay_all(&place);
     assert_eq!((applied(&place), uncertain(&place)), ("3 1 2".into(), String::new()));
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn pending_events_become_dead_letters_if_the_ledger_is_ahead_of_the_backup() {
+        let place = shop("");
+        write(&place, &[("a", 1)]);
+        run(&place);
+        write(&place, &[("a", 2), ("b", 3)]);
+        back_up(&place);
+        write(&place, &[("a", 4), ("a", 5)]);
+        run(&place);
+        restore(&place);
+        write(&place, &[("a", 6)]);
+        place.good(&["adopt", "--in-place"]);
+        run(&place);
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5".into(), "2 3".into()));
+        replay_all(&place);
+        assert_eq!((applied(&place), uncertain(&place)), ("1 2 3 4 5 2 3 6".into(), String::new()));
+    }
 }

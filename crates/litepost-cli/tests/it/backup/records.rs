@@ -109,25 +109,6 @@ fn a_break_in_the_records_leaves_doubt_about_what_they_lack() {
 }
 
 #[test]
-fn all_events_in_doubt_become_dead_letters_and_hold_their_keys_until_they_are_resolved() {
-    let discard: &[&str] = &["dead", "discard", "--destination", "shop.copy", "--key", "a"];
-    let replay: &[&str] = &["dead", "replay", "--destination", "shop.copy", "--key", "a"];
-    for (command, expected) in [(discard, "1 2 3 4 5 6 9 7"), (replay, "1 2 3 4 5 6 9 2 4 7")] {
-        let place = ahead_of_the_backup(NO_RECORDS);
-        restore(&place);
-        write(&place, &[("a", 7), ("b", 8), ("c", 9)]);
-        run(&place);
-        assert_state(&place, ("1 2 3 4 5 6 9", "2 3 4"));
-        let status = place.litepost(&["status"]);
-        assert!(status.says("discard those that it has") && !status.says("--in-order"), "{status:#?}");
-        assert!(place.bad(1, &["dead", "replay", "1"]).contains("must keep their order"));
-        place.good(command);
-        run(&place);
-        assert_state(&place, (expected, "3"));
-    }
-}
-
-#[test]
 fn a_destination_without_the_table_delivers_and_check_prints_its_ddl() {
     let place = shop("auto_schema = false");
     let ddl = place.good(&["schema", "--target", "shop.copy"]);
@@ -155,17 +136,6 @@ fn forgotten_since_the_backup() -> Place {
     }
     assert_eq!(count(&place, "litepost_relay_applied"), 0);
     place
-}
-
-#[test]
-fn a_ledger_that_has_forgotten_a_pending_event_shows_a_restore_in_place() {
-    let place = forgotten_since_the_backup();
-    restore_in_place(&place);
-    place.good(&["retry", "shop.copy"]);
-    assert!(place.litepost(&["run", "--until-idle"]).says("[stop: outbox_behind]"));
-    place.good(&["adopt"]);
-    run(&place);
-    assert_state(&place, ("3 1 2", "1"));
 }
 
 #[test]
@@ -201,4 +171,38 @@ fn a_held_key_without_pending_events_is_listed_by_its_own_name() {
     let listed: serde_json::Value = serde_json::from_str(&place.good(&["blocked", "--json"])).unwrap();
     let rows = listed["events"].as_array().unwrap().iter().map(|row| (row["key"].as_str(), row["id"].as_str()));
     assert_eq!(rows.collect::<Vec<_>>(), [(Some("b"), Some("")), (Some("a"), Some(""))]);
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn all_events_in_doubt_become_dead_letters_and_hold_their_keys_until_they_are_resolved() {
+        let discard: &[&str] = &["dead", "discard", "--destination", "shop.copy", "--key", "a"];
+        let replay: &[&str] = &["dead", "replay", "--destination", "shop.copy", "--key", "a"];
+        for (command, expected) in [(discard, "1 2 3 4 5 6 9 7"), (replay, "1 2 3 4 5 6 9 2 4 7")] {
+            let place = ahead_of_the_backup(NO_RECORDS);
+            restore(&place);
+            write(&place, &[("a", 7), ("b", 8), ("c", 9)]);
+            run(&place);
+            assert_state(&place, ("1 2 3 4 5 6 9", "2 3 4"));
+            let status = place.litepost(&["status"]);
+            assert!(status.says("discard those that it has") && !status.says("--in-order"), "{status:#?}");
+            assert!(place.bad(1, &["dead", "replay", "1"]).contains("must keep their order"));
+            place.good(command);
+            run(&place);
+            assert_state(&place, (expected, "3"));
+        }
+    }
+
+    #[test]
+    fn a_ledger_that_has_forgotten_a_pending_event_shows_a_restore_in_place() {
+        let place = forgotten_since_the_backup();
+        restore_in_place(&place);
+        place.good(&["retry", "shop.copy"]);
+        assert!(place.litepost(&["run", "--until-idle"]).says("[stop: outbox_behind]"));
+        place.good(&["adopt"]);
+        run(&place);
+        assert_state(&place, ("3 1 2", "1"));
+    }
 }

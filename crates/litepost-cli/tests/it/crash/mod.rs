@@ -182,13 +182,6 @@ fn sqlite_equals_the_model_whatever_is_killed() {
     crash_run("sqlite", place, target);
 }
 
-#[test]
-fn libsql_equals_the_model_whatever_is_killed() {
-    let place = Place::new();
-    let target = Target::libsql(place.folder());
-    crash_run("libsql", place, target);
-}
-
 mod system {
     use super::*;
 
@@ -205,5 +198,12 @@ mod system {
     #[test]
     fn mariadb_equals_the_model_whatever_is_killed() {
         crash_run("mariadb", Place::new(), Target::mariadb());
+    }
+
+    #[test]
+    fn libsql_equals_the_model_whatever_is_killed() {
+        let place = Place::new();
+        let target = Target::libsql(place.folder());
+        crash_run("libsql", place, target);
     }
 }

@@ -43,35 +43,6 @@ fn post(daemon: &Daemon, path: &str, body: &str) -> String {
     response
 }
 
-#[test]
-fn released_routes_remain() {
-    let mut names = BTreeSet::new();
-    for scenario in scenarios("http-requests.txt") {
-        let place = scenario.place();
-        let daemon = if scenario.fixture.is_none() { relay(&place) } else { idle_relay(&place) };
-        for step in scenario.steps {
-            let words: Vec<&str> = step.splitn(4, ' ').collect();
-            let (status, method, path) = (words[0], words[1], words[2]);
-            let mut response = String::new();
-            until(&step, || {
-                response = if method == "GET" { daemon.get(path) } else { post(&daemon, path, words[3]) };
-                // The history gets its first point after some seconds.
-                !response.contains(r#""points":[]"#)
-            });
-            let expected = |code| response.starts_with(&format!("HTTP/1.1 {code} "));
-            assert!(status.split('|').any(expected), "{step}: {response}");
-            let route = format!("{method} {}", path.split('?').next().unwrap());
-            match serde_json::from_str::<Value>(response.split_once("\r\n\r\n").unwrap().1) {
-                Ok(document) if path == "/api/openapi.json" => parameters(&document, &mut names),
-                Ok(body) => fields(&body, &format!("{route} "), &mut names),
-                Err(_) => {}
-            }
-            names.insert(route);
-        }
-    }
-    assert_kept("http", &names);
-}
-
 /// Adds the query parameters and request fields that the OpenAPI document declares.
 fn parameters(document: &Value, names: &mut BTreeSet<String>) {
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -85,28 +56,6 @@ fn parameters(document: &Value, names: &mut BTreeSet<String>) {
     }
 }
 
-#[test]
-fn released_metrics_remain() {
-    let place = format_1();
-    let daemon = relay(&place);
-    // A new commit has to be synced before it is delivered, and then another relay takes the lanes over.
-    place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
-    until("a sync is measured", || daemon.get("/metrics").contains("litepost_fsync_seconds_count"));
-    super::execute(&place, "shop.db", "UPDATE litepost_cursor SET token = token + 1, owner = 'another'");
-    let (mut names, patience) = (BTreeSet::new(), Patience::new());
-    while !names.contains("litepost_lease_takeovers_total") && patience.is_left() {
-        std::thread::sleep(std::time::Duration::from_millis(100));
-        metrics(&daemon, &mut names);
-    }
-    let replica = installation("0.1.1/replica");
-    let daemon = idle_relay(&replica);
-    until("the replica is measured", || {
-        metrics(&daemon, &mut names);
-        names.contains("litepost_replica_lag_seconds")
-    });
-    assert_kept("metrics", &names);
-}
-
 /// Adds the metrics that the relay serves now, and their labels.
 fn metrics(daemon: &Daemon, names: &mut BTreeSet<String>) {
     let response = daemon.get("/metrics");
@@ -116,5 +65,60 @@ fn metrics(daemon: &Daemon, names: &mut BTreeSet<String>) {
         let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
         names.extend(labels.map(|(label, _)| format!("{name} {label}")));
         names.insert(name.to_owned());
+    }
+}
+
+mod system {
+    use super::*;
+
+    #[test]
+    fn released_routes_remain() {
+        let mut names = BTreeSet::new();
+        for scenario in scenarios("http-requests.txt") {
+            let place = scenario.place();
+            let daemon = if scenario.fixture.is_none() { relay(&place) } else { idle_relay(&place) };
+            for step in scenario.steps {
+                let words: Vec<&str> = step.splitn(4, ' ').collect();
+                let (status, method, path) = (words[0], words[1], words[2]);
+                let mut response = String::new();
+                until(&step, || {
+                    response = if method == "GET" { daemon.get(path) } else { post(&daemon, path, words[3]) };
+                    // The history gets its first point after some seconds.
+                    !response.contains(r#""points":[]"#)
+                });
+                let expected = |code| response.starts_with(&format!("HTTP/1.1 {code} "));
+                assert!(status.split('|').any(expected), "{step}: {response}");
+                let route = format!("{method} {}", path.split('?').next().unwrap());
+                match serde_json::from_str::<Value>(response.split_once("\r\n\r\n").unwrap().1) {
+                    Ok(document) if path == "/api/openapi.json" => parameters(&document, &mut names),
+                    Ok(body) => fields(&body, &format!("{route} "), &mut names),
+                    Err(_) => {}
+                }
+                names.insert(route);
+            }
+        }
+        assert_kept("http", &names);
+    }
+
+    #[test]
+    fn released_metrics_remain() {
+        let place = format_1();
+        let daemon = relay(&place);
+        // A new commit has to be synced before it is delivered, and then another relay takes the lanes over.
+        place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
+        until("a sync is measured", || daemon.get("/metrics").contains("litepost_fsync_seconds_count"));
+        crate::release::execute(&place, "shop.db", "UPDATE litepost_cursor SET token = token + 1, owner = 'another'");
+        let (mut names, patience) = (BTreeSet::new(), Patience::new());
+        while !names.contains("litepost_lease_takeovers_total") && patience.is_left() {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+            metrics(&daemon, &mut names);
+        }
+        let replica = installation("0.1.1/replica");
+        let daemon = idle_relay(&replica);
+        until("the replica is measured", || {
+            metrics(&daemon, &mut names);
+            names.contains("litepost_replica_lag_seconds")
+        });
+        assert_kept("metrics", &names);
     }
 }

@@ -32,15 +32,6 @@ fn keys(root: &Value, schema: &Value, path: &str, names: &mut BTreeSet<String>) 
     }
 }
 
-/// Needs `--all-features`, since the list includes every destination.
-#[test]
-fn released_configuration_keys_remain() {
-    let schema = litepost_relay::config::json_schema();
-    let mut names = BTreeSet::new();
-    keys(&schema, &schema, "", &mut names);
-    assert_kept("configuration", &names);
-}
-
 /// Runs the steps of a scenario, and adds the fields that they print.
 pub(super) fn json_fields(place: &Place, steps: &[String], names: &mut BTreeSet<String>) {
     for step in steps {
@@ -59,11 +50,24 @@ pub(super) fn json_fields(place: &Place, steps: &[String], names: &mut BTreeSet<
     }
 }
 
-#[test]
-fn released_json_fields_remain() {
-    let mut names = BTreeSet::new();
-    for scenario in scenarios("json-commands.txt") {
-        json_fields(&scenario.place(), &scenario.steps, &mut names);
+mod system {
+    use super::*;
+
+    /// Needs `--all-features`, since the list includes every destination.
+    #[test]
+    fn released_configuration_keys_remain() {
+        let schema = litepost_relay::config::json_schema();
+        let mut names = BTreeSet::new();
+        keys(&schema, &schema, "", &mut names);
+        assert_kept("configuration", &names);
     }
-    assert_kept("json", &names);
+
+    #[test]
+    fn released_json_fields_remain() {
+        let mut names = BTreeSet::new();
+        for scenario in scenarios("json-commands.txt") {
+            json_fields(&scenario.place(), &scenario.steps, &mut names);
+        }
+        assert_kept("json", &names);
+    }
 }

@@ -76,44 +76,6 @@ fn events_set_aside_are_delivered() {
 }
 
 #[test]
-fn a_replica_resumes_its_first_copy() {
-    for release in RELEASES {
-        let place = installation(&format!("{release}/replica"));
-        assert_eq!(column(&place.path("copy.db"), "SELECT count(*) FROM files"), [12]);
-        // The released triggers log this change. The destination's own change shows whether its rows are copied again.
-        execute(&place, "shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
-        execute(&place, "copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
-        place.good(&["run", "--until-idle"]);
-        let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
-        assert_eq!(text(&place, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
-        let users = "SELECT group_concat(name || visits, ' ') FROM (SELECT * FROM users ORDER BY name)";
-        assert_eq!(text(&place, "copy.db", users), "ada1 bob3");
-        assert_eq!(text(&place, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"), "name,visits");
-        execute(&place, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
-        place.good(&["replicate", "--config", "litepost.toml", "--verify"]);
-        let source = rusqlite::Connection::open(place.path("shop.db")).unwrap();
-        let (SchemaState::Older(format) | SchemaState::Current(format)) = litepost::schema::version(&source).unwrap()
-        else {
-            panic!("the schema is not a released one");
-        };
-        assert_eq!(format, if release == "0.1.1" { 2 } else { 3 }, "a replica does not migrate its source");
-    }
-}
-
-/// These definitions are in Rust source, which has no checksum. Like a ledger's, they apply only to new destinations.
-#[test]
-fn a_new_replica_gets_the_released_state_tables() {
-    for release in RELEASES {
-        let (released, place) = (installation(&format!("{release}/replica")), Place::new());
-        execute(&place, "shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
-        place.good(&["replicate", "shop.db", "copy.db", "--until-idle"]);
-        let sql =
-            "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema WHERE name GLOB 'litepost*' ORDER BY name)";
-        assert_eq!(text(&place, "copy.db", sql), text(&released, "copy.db", sql));
-    }
-}
-
-#[test]
 fn change_triggers_keep_capturing() {
     for release in RELEASES {
         let place = installation(&format!("{release}/changes"));
@@ -141,18 +103,63 @@ fn change_triggers_keep_capturing() {
     }
 }
 
-#[test]
-fn a_writer_journal_prevents_repeats() {
-    for release in RELEASES {
-        let place = installation(&format!("{release}/writer"));
-        let rows = || ["bolt", "counter", "last"].map(|item| stock(&place, item));
-        assert_eq!(rows(), ["1,2,3,4,5", "1", ""]);
-        let mut run = place.command(&["run", "--until-idle"]);
-        run.env("PYTHONPATH", litepost_testkit::release::path("clients/python/src"));
-        let answer = Answer::of(run.output().unwrap());
-        assert_eq!(answer.code, 0, "{answer:#?}");
-        assert_eq!(rows(), ["1,2,3,4,5,6", "1", "1"]);
-        let numbers = "SELECT count(*) || ' ' || count(DISTINCT nullif(outbox_seq, 0)) FROM stock";
-        assert_eq!(text(&place, "warehouse.db", numbers), "8 8", "each row has a number of its own");
+mod system {
+    use super::*;
+
+    #[test]
+    fn a_replica_resumes_its_first_copy() {
+        for release in RELEASES {
+            let place = installation(&format!("{release}/replica"));
+            assert_eq!(column(&place.path("copy.db"), "SELECT count(*) FROM files"), [12]);
+            // The released triggers log this change. The destination's own change shows whether its rows are copied again.
+            execute(&place, "shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
+            execute(&place, "copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
+            place.good(&["run", "--until-idle"]);
+            let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
+            assert_eq!(text(&place, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
+            let users = "SELECT group_concat(name || visits, ' ') FROM (SELECT * FROM users ORDER BY name)";
+            assert_eq!(text(&place, "copy.db", users), "ada1 bob3");
+            assert_eq!(
+                text(&place, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"),
+                "name,visits"
+            );
+            execute(&place, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
+            place.good(&["replicate", "--config", "litepost.toml", "--verify"]);
+            let source = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+            let (SchemaState::Older(format) | SchemaState::Current(format)) =
+                litepost::schema::version(&source).unwrap()
+            else {
+                panic!("the schema is not a released one");
+            };
+            assert_eq!(format, if release == "0.1.1" { 2 } else { 3 }, "a replica does not migrate its source");
+        }
+    }
+
+    /// These definitions are in Rust source, which has no checksum. Like a ledger's, they apply only to new destinations.
+    #[test]
+    fn a_new_replica_gets_the_released_state_tables() {
+        for release in RELEASES {
+            let (released, place) = (installation(&format!("{release}/replica")), Place::new());
+            execute(&place, "shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
+            place.good(&["replicate", "shop.db", "copy.db", "--until-idle"]);
+            let sql = "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema WHERE name GLOB 'litepost*' ORDER BY name)";
+            assert_eq!(text(&place, "copy.db", sql), text(&released, "copy.db", sql));
+        }
+    }
+
+    #[test]
+    fn a_writer_journal_prevents_repeats() {
+        for release in RELEASES {
+            let place = installation(&format!("{release}/writer"));
+            let rows = || ["bolt", "counter", "last"].map(|item| stock(&place, item));
+            assert_eq!(rows(), ["1,2,3,4,5", "1", ""]);
+            let mut run = place.command(&["run", "--until-idle"]);
+            run.env("PYTHONPATH", litepost_testkit::release::path("clients/python/src"));
+            let answer = Answer::of(run.output().unwrap());
+            assert_eq!(answer.code, 0, "{answer:#?}");
+            assert_eq!(rows(), ["1,2,3,4,5,6", "1", "1"]);
+            let numbers = "SELECT count(*) || ' ' || count(DISTINCT nullif(outbox_seq, 0)) FROM stock";
+            assert_eq!(text(&place, "warehouse.db", numbers), "8 8", "each row has a number of its own");
+        }
     }
 }

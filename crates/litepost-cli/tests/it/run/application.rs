@@ -96,28 +96,6 @@ fn an_application_that_creates_its_database_gets_its_last_event_delivered_and_it
 }
 
 #[test]
-fn signals_are_forwarded_and_events_of_the_shutdown_are_delivered() {
-    let traps = "for name in HUP USR1 USR2 INT QUIT; do trap \"echo $name >> signals\" $name; done";
-    let place = migrated(&format!("{traps}; trap 'emit 2; exit 0' TERM; emit 1; {SERVE}"));
-    // The test runner may have been started with SIGHUP ignored.
-    let mut command = Command::new("env");
-    command.args(["--default-signal", LITEPOST]).args(RUN).current_dir(place.folder());
-    let mut running = Running::start(&place, command);
-    for (count, signal) in (1..).zip([Signal::HUP, Signal::USR1, Signal::USR2, Signal::INT, Signal::QUIT]) {
-        running.send(signal);
-        until("the signal arrives", || read(&place, "signals").lines().count() == count);
-    }
-    until("the relay delivers beside the application", || delivered(&place) == [1]);
-
-    place.good(&["reload"]);
-    let refusal = place.bad(1, &["reload", "--pid", &running.0.id().to_string()]);
-    assert!(refusal.contains("is not litepost's relay"), "{refusal}");
-    running.send(Signal::TERM);
-    assert_eq!((running.wait().code(), delivered(&place)), (Some(0), vec![1, 2]), "{}", log_of(&place));
-    assert_eq!(read(&place, "signals"), "HUP\nUSR1\nUSR2\nINT\nQUIT\n");
-}
-
-#[test]
 fn an_application_that_a_signal_ends_is_not_reported_as_a_success() {
     let place = migrated("kill -$1 $$");
     let status = |signal| place.command(&RUN).arg(signal).output().unwrap().status;
@@ -272,5 +250,27 @@ mod system {
         container.args(["--map-root-user", "--pid", "--fork", "--mount-proc", LITEPOST]).args(RUN);
         let answer = Answer::of(container.current_dir(place.folder()).output().unwrap());
         assert_eq!((answer.code, delivered(&place)), (143, vec![1]), "{answer:#?}");
+    }
+
+    #[test]
+    fn signals_are_forwarded_and_events_of_the_shutdown_are_delivered() {
+        let traps = "for name in HUP USR1 USR2 INT QUIT; do trap \"echo $name >> signals\" $name; done";
+        let place = migrated(&format!("{traps}; trap 'emit 2; exit 0' TERM; emit 1; {SERVE}"));
+        // The test runner may have been started with SIGHUP ignored.
+        let mut command = Command::new("env");
+        command.args(["--default-signal", LITEPOST]).args(RUN).current_dir(place.folder());
+        let mut running = Running::start(&place, command);
+        for (count, signal) in (1..).zip([Signal::HUP, Signal::USR1, Signal::USR2, Signal::INT, Signal::QUIT]) {
+            running.send(signal);
+            until("the signal arrives", || read(&place, "signals").lines().count() == count);
+        }
+        until("the relay delivers beside the application", || delivered(&place) == [1]);
+
+        place.good(&["reload"]);
+        let refusal = place.bad(1, &["reload", "--pid", &running.0.id().to_string()]);
+        assert!(refusal.contains("is not litepost's relay"), "{refusal}");
+        running.send(Signal::TERM);
+        assert_eq!((running.wait().code(), delivered(&place)), (Some(0), vec![1, 2]), "{}", log_of(&place));
+        assert_eq!(read(&place, "signals"), "HUP\nUSR1\nUSR2\nINT\nQUIT\n");
     }
 }

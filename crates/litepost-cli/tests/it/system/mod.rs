@@ -7,6 +7,8 @@ mod escaping;
 mod failpoints;
 #[cfg(target_os = "linux")]
 pub(crate) mod full_disk;
+mod generated;
+mod handover;
 mod hosted;
 mod hostile_config;
 mod limits;
@@ -14,9 +16,19 @@ mod litestream;
 mod load;
 #[cfg(feature = "failpoints")]
 mod logrotate;
+pub(crate) mod lost_data;
+mod lost_positions;
+mod lost_retries;
 mod many_hands;
 mod mounted;
+pub(crate) mod moved;
 mod pooler;
 mod portable;
+pub(crate) mod secrets;
 mod secrets_admin;
+mod sqloutbox_codes;
+mod sqloutbox_receipts;
+pub(crate) mod sqloutbox_surface;
+#[cfg(feature = "otlp")]
+mod telemetry;
 mod torture;

@@ -8,8 +8,8 @@ use litepost_testkit::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::daemon::{Daemon, log_of};
-use crate::secrets::{ENCODED, SECRET, Servers, destinations, family, names_a_path};
 use crate::support::Place;
+use crate::system::secrets::{ENCODED, SECRET, Servers, destinations, family, names_a_path};
 
 /// Every page and every answer; the file is the first, the event and the dead letter as well.
 const PATHS: [&str; 26] = [

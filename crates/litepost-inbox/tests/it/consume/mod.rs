@@ -1,7 +1,6 @@
 //! The loop around a claim, on real brokers and databases, with processes that are killed.
 
 mod child;
-mod secrets;
 mod suite;
 mod system;
 

@@ -13,16 +13,6 @@ use super::IMPATIENT;
 use crate::desk::Desk;
 use crate::targets::Target;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn libsql_meets_none_of_the_faults() {
-    all(Target::libsql()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn sqlite_meets_none_of_the_faults() {
-    all(Target::sqlite()).await;
-}
-
 async fn all(mut target: Target) {
     fault_01_a_constraint_is_never_taken_for_a_redelivery(&target).await;
     fault_02_an_update_of_two_rows_changes_both(&target).await;
@@ -338,5 +328,15 @@ mod system {
     #[tokio::test(flavor = "multi_thread")]
     async fn mariadb_meets_none_of_the_faults() {
         all(Target::mariadb()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn libsql_meets_none_of_the_faults() {
+        all(Target::libsql()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sqlite_meets_none_of_the_faults() {
+        all(Target::sqlite()).await;
     }
 }

@@ -222,24 +222,6 @@ async fn fault_13_a_target_that_is_down_at_the_start_gets_its_ledger_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn fault_14_however_many_attempts_an_outage_costs_no_row_dies() {
-    let mut desk = Desk::new();
-    desk.config("", None, Some("retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }"));
-    for id in 1..=10 {
-        desk.statement(&id.to_string(), "INSERT INTO stock VALUES (?)", &[id]);
-    }
-    for _ in 0..8 {
-        // Three tries each.
-        assert!(!desk.drain().await.drained_everything());
-    }
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_blocked"), 0);
-    target(&desk).execute_batch("CREATE TABLE stock (id INTEGER)").unwrap();
-    desk.drain_everything().await;
-    assert_eq!(rows(&desk, "SELECT CAST(count(*) AS TEXT) FROM stock"), "10");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn fault_15_no_setting_makes_litepost_drop_or_alter_a_table() {
     let mut desk = desk("CREATE TABLE stock (id INTEGER PRIMARY KEY, outbox_seq INTEGER NOT NULL DEFAULT 7)", "");
     for (id, keys) in [(1, ""), (2, "dedupe = \"none\""), (3, "auto_schema = false"), (4, "dedupe = \"ledger\"")] {
@@ -287,4 +269,26 @@ async fn fault_21_no_spelling_of_a_statement_is_misread() {
     }
     deliver(&desk, 0).await;
     assert_eq!(rows(&desk, "SELECT group_concat(id || t || n, '|') FROM st\u{f6}ck"), "1VALUES (10|2B20|3ab WHERE 20");
+}
+
+mod system {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn fault_14_however_many_attempts_an_outage_costs_no_row_dies() {
+        let mut desk = Desk::new();
+        desk.config("", None, Some("retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }"));
+        for id in 1..=10 {
+            desk.statement(&id.to_string(), "INSERT INTO stock VALUES (?)", &[id]);
+        }
+        for _ in 0..8 {
+            // Three tries each.
+            assert!(!desk.drain().await.drained_everything());
+        }
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
+        assert_eq!(desk.number("SELECT count(*) FROM litepost_blocked"), 0);
+        target(&desk).execute_batch("CREATE TABLE stock (id INTEGER)").unwrap();
+        desk.drain_everything().await;
+        assert_eq!(rows(&desk, "SELECT CAST(count(*) AS TEXT) FROM stock"), "10");
+    }
 }

@@ -54,33 +54,34 @@ mod rabbitmq {
 }
 #[cfg(feature = "mqtt")]
 conformance!(mqtt, crate::system::brokers::mqtt::at_least_once);
+/// The other modes of MQTT.
 #[cfg(feature = "mqtt")]
-mod mqtt_qos_2 {
-    // All but `topic_missing`: with QoS 2, Mosquitto does not say that a message had no subscriber.
-    litepost_testkit::conformance!(@cases crate::system::brokers::mqtt::exactly_once;
-        delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
-        hostile_values_arrive_or_are_refused compresses_large_bodies
-        encrypts_payloads_and_puts_large_ones_into_a_store server_restarted connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong
-        message_too_large acknowledgement_lost shutdown_mid_batch);
-}
-#[cfg(feature = "mqtt")]
-mod mqtt_3_1_1 {
-    // Neither `topic_missing` (no broker says that a message had no subscriber) nor `compresses_large_bodies` (nothing could
-    // tell of it).
-    litepost_testkit::conformance!(@cases crate::system::brokers::mqtt::version_3_1_1;
-        delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
-        hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store server_restarted
-        connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong message_too_large
-        acknowledgement_lost shutdown_mid_batch slow_link_that_drops);
-}
-#[cfg(feature = "mqtt")]
-mod mqtt_3_1_1_qos_2 {
-    // As with QoS 1.
-    litepost_testkit::conformance!(@cases crate::system::brokers::mqtt::version_3_1_1_exactly_once;
-        delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
-        hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store server_restarted
-        connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong message_too_large
-        acknowledgement_lost shutdown_mid_batch);
+mod extended {
+    mod mqtt_qos_2 {
+        // All but `topic_missing`: with QoS 2, Mosquitto does not say that a message had no subscriber.
+        litepost_testkit::conformance!(@cases crate::system::brokers::mqtt::exactly_once;
+            delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
+            hostile_values_arrive_or_are_refused compresses_large_bodies
+            encrypts_payloads_and_puts_large_ones_into_a_store server_restarted connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong
+            message_too_large acknowledgement_lost shutdown_mid_batch);
+    }
+    mod mqtt_3_1_1 {
+        // Neither `topic_missing` (no broker says that a message had no subscriber) nor `compresses_large_bodies` (nothing could
+        // tell of it).
+        litepost_testkit::conformance!(@cases crate::system::brokers::mqtt::version_3_1_1;
+            delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
+            hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store server_restarted
+            connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong message_too_large
+            acknowledgement_lost shutdown_mid_batch slow_link_that_drops);
+    }
+    mod mqtt_3_1_1_qos_2 {
+        // As with QoS 1.
+        litepost_testkit::conformance!(@cases crate::system::brokers::mqtt::version_3_1_1_exactly_once;
+            delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
+            hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store server_restarted
+            connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong message_too_large
+            acknowledgement_lost shutdown_mid_batch);
+    }
 }
 #[cfg(feature = "kafka")]
 mod kafka {

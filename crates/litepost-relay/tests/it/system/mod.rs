@@ -37,6 +37,8 @@ mod records;
 mod renamed;
 mod restored;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
+mod takeover;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
 mod timeouts;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod together;

@@ -1,4 +1,4 @@
-//! The plans that need PostgreSQL.
+//! The slower searches, and the plans that need PostgreSQL.
 
 mod regressions;
 
@@ -12,4 +12,14 @@ fn search_random_plans() {
 #[test]
 fn search_edit_plans() {
     crate::search(Plan::with_edits, 2, Some(&crate::postgres()));
+}
+
+#[test]
+fn search_restore_plans_in_sqlite() {
+    crate::search(Plan::with_restores, 2, None);
+}
+
+#[test]
+fn search_edit_plans_in_sqlite() {
+    crate::search(Plan::with_edits, 4, None);
 }

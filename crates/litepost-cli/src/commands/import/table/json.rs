@@ -13,7 +13,7 @@ pub(super) fn is_object(text: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+mod system {
     use rusqlite::Connection;
     use serde_json::Value;
 

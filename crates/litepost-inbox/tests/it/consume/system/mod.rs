@@ -7,6 +7,7 @@ pub(super) mod nats;
 mod nats_settings;
 pub(super) mod rabbitmq;
 pub(super) mod redis;
+mod secrets;
 mod trace;
 
 use super::*;

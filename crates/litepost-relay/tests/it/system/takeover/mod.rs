@@ -30,7 +30,7 @@ fn sqloutbox(target: &Target, ending: &str, events: &Value) -> Desk {
         _ => Path::new("unused"),
     };
     let output = Command::new(python.expect("target/venv-sqloutbox-0.6 is missing; run `cargo xtask setup`"))
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/takeover/sqloutbox_run.py"))
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/system/takeover/sqloutbox_run.py"))
         .arg(path)
         .args([ending, events.to_string().as_str()])
         .current_dir(desk.path(""))
@@ -199,43 +199,32 @@ async fn conflict_clauses_keep_their_meaning() {
     check(ddl, "never", &events, "", "1|1 2|2 3|3 4|4").await;
 }
 
-mod system {
-    use super::*;
-
-    /// The rows are numbered by hand, as a writer for that server would have done before it was killed.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn postgres_and_mysql_recognise_applied_rows() {
-        let insert = "INSERT INTO stock (id, n, doc) VALUES (?, ?, ?)";
-        let events = json!([
-            [insert, [1, 1, "[1]"]],
-            [insert, [2, 2, null]],
-            [insert, [3, 3, "3"]],
-            [ADD, [1, 3]],
-            [ADD, [1, 1]]
-        ]);
-        for (target, modes, json) in
-            [(Target::postgres(), &MODES[..], "json"), (Target::mariadb(), &MODES[..1], "text")]
-        {
-            for dedupe in modes {
-                target.sql(&format!(
-                    "CREATE TABLE stock (id INTEGER, n INTEGER, doc {json}, outbox_seq INTEGER NOT NULL DEFAULT 0)"
-                ));
-                target.sql("INSERT INTO stock VALUES (1, 1, '[1]', 1), (3, 4, '3', 4)");
-                let desk = sqloutbox(&target, "never", &events);
-                std::fs::write(desk.path("data/.sqloutbox.lock"), "").unwrap();
-                assert_eq!(take_over(&desk, &target, dedupe).await, "");
-                assert_eq!(target.rows(ROWS), "1|2 2|2 3|4", "{} {dedupe}", target.kind());
-                target.sql("DROP TABLE stock");
-            }
-            // A table without sqloutbox's column.
-            target.sql("CREATE TABLE stock (id INTEGER PRIMARY KEY, n INTEGER)");
-            let mut events = vec![json!([INSERT, [1, 1]]), json!([ADD, [1, 1]])];
-            if target.kind() == "postgres" {
-                events[1] = json!([format!("{INSERT} ON CONFLICT (id) DO UPDATE SET n = stock.n + 1"), [1, 0]]);
-            }
-            let desk = sqloutbox(&target, "never", &json!(events));
-            assert_eq!(take_over(&desk, &target, modes[modes.len() - 1]).await, "");
-            assert_eq!(target.rows(ROWS), "1|2", "{}", target.kind());
+/// The rows are numbered by hand, as a writer for that server would have done before it was killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_and_mysql_recognise_applied_rows() {
+    let insert = "INSERT INTO stock (id, n, doc) VALUES (?, ?, ?)";
+    let events =
+        json!([[insert, [1, 1, "[1]"]], [insert, [2, 2, null]], [insert, [3, 3, "3"]], [ADD, [1, 3]], [ADD, [1, 1]]]);
+    for (target, modes, json) in [(Target::postgres(), &MODES[..], "json"), (Target::mariadb(), &MODES[..1], "text")] {
+        for dedupe in modes {
+            target.sql(&format!(
+                "CREATE TABLE stock (id INTEGER, n INTEGER, doc {json}, outbox_seq INTEGER NOT NULL DEFAULT 0)"
+            ));
+            target.sql("INSERT INTO stock VALUES (1, 1, '[1]', 1), (3, 4, '3', 4)");
+            let desk = sqloutbox(&target, "never", &events);
+            std::fs::write(desk.path("data/.sqloutbox.lock"), "").unwrap();
+            assert_eq!(take_over(&desk, &target, dedupe).await, "");
+            assert_eq!(target.rows(ROWS), "1|2 2|2 3|4", "{} {dedupe}", target.kind());
+            target.sql("DROP TABLE stock");
         }
+        // A table without sqloutbox's column.
+        target.sql("CREATE TABLE stock (id INTEGER PRIMARY KEY, n INTEGER)");
+        let mut events = vec![json!([INSERT, [1, 1]]), json!([ADD, [1, 1]])];
+        if target.kind() == "postgres" {
+            events[1] = json!([format!("{INSERT} ON CONFLICT (id) DO UPDATE SET n = stock.n + 1"), [1, 0]]);
+        }
+        let desk = sqloutbox(&target, "never", &json!(events));
+        assert_eq!(take_over(&desk, &target, modes[modes.len() - 1]).await, "");
+        assert_eq!(target.rows(ROWS), "1|2", "{}", target.kind());
     }
 }

@@ -229,31 +229,27 @@ fn an_unsupported_setting_causes_a_warning_and_stops_nothing() {
     span(&collector.received().spans, "enqueue orders");
 }
 
-mod system {
-    use super::*;
-
-    #[test]
-    fn a_real_collector_takes_the_trace_and_the_figures_and_hands_them_on() {
-        let (behind, place) = (Collector::start(), shop());
-        let collector = Rotel::start(&behind.url());
-        let url = collector.url();
-        let send = [("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str())];
-        with(&place, &send, &enqueue(&["--key", "key-4242", "--header", "secret=header-4242"]));
-        with(&place, &send, &["run", "--until-idle"]);
-        let (_, inner) = consumed(&place, &send);
-        until("the collector has handed it on", || {
-            let received = behind.received();
-            received.spans.len() == 3 && figure(&received.metrics, "messaging.client.sent.messages") == Some(1.0)
-        });
+#[test]
+fn a_real_collector_takes_the_trace_and_the_figures_and_hands_them_on() {
+    let (behind, place) = (Collector::start(), shop());
+    let collector = Rotel::start(&behind.url());
+    let url = collector.url();
+    let send = [("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str())];
+    with(&place, &send, &enqueue(&["--key", "key-4242", "--header", "secret=header-4242"]));
+    with(&place, &send, &["run", "--until-idle"]);
+    let (_, inner) = consumed(&place, &send);
+    until("the collector has handed it on", || {
         let received = behind.received();
-        let [enqueued, delivery, claimed] =
-            ["enqueue orders", "deliver shop.audit", "claim mail.v1"].map(|name| span(&received.spans, name));
-        for later in [delivery, claimed] {
-            assert_eq!((&later.trace_id, &later.parent_span_id), (&enqueued.trace_id, &enqueued.span_id));
-        }
-        // What it has told in words is the trace that the consumer goes on with.
-        let (told, trace) = (collector.told(), &inner[3..35]);
-        assert_eq!(told.matches(&format!("Trace ID       : {trace}")).count(), 3, "{told}");
-        assert!(SECRETS.iter().all(|secret| !told.contains(secret)), "{told}");
+        received.spans.len() == 3 && figure(&received.metrics, "messaging.client.sent.messages") == Some(1.0)
+    });
+    let received = behind.received();
+    let [enqueued, delivery, claimed] =
+        ["enqueue orders", "deliver shop.audit", "claim mail.v1"].map(|name| span(&received.spans, name));
+    for later in [delivery, claimed] {
+        assert_eq!((&later.trace_id, &later.parent_span_id), (&enqueued.trace_id, &enqueued.span_id));
     }
+    // What it has told in words is the trace that the consumer goes on with.
+    let (told, trace) = (collector.told(), &inner[3..35]);
+    assert_eq!(told.matches(&format!("Trace ID       : {trace}")).count(), 3, "{told}");
+    assert!(SECRETS.iter().all(|secret| !told.contains(secret)), "{told}");
 }

@@ -8,8 +8,8 @@ use litepost_testkit::until;
 use rusqlite::Connection;
 
 use crate::daemon::{handles_sigterm, terminate};
-use crate::sqloutbox_surface::{old, written};
 use crate::support::Place;
+use crate::system::sqloutbox_surface::{old, written};
 
 /// A command line, and the exit code of both.
 const SAME: &[(&str, i32)] = &[

@@ -1,8 +1,8 @@
 //! A restored ledger lacks the rows of the present lanes. Each lane continues from its own position, or the recovery is refused.
 
-use crate::lost_data::{adopt, copy};
 use crate::recovery::{applied, configure, run, shop, target, write};
 use crate::support::column;
+use crate::system::lost_data::{adopt, copy};
 
 #[test]
 fn a_backup_from_before_an_adoption_is_recovered_exactly_or_refused() {

@@ -137,7 +137,7 @@ fn a_retry_that_committed_just_before_a_crash_is_covered() {
     target(&place, "DELETE FROM bad");
     copy(&place, "copy.db", "backup.db");
     place.good(&["retry", "shop.copy"]);
-    crate::moved::crash(&place);
+    crate::system::moved::crash(&place);
     configure(&place, "lanes = 2");
     place.good(&["run", "--until-idle"]);
     assert_eq!(applied(&place), "2 1");

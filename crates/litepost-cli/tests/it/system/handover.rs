@@ -1,9 +1,9 @@
 //! Moves of a table that would lose or repeat statements are refused, and succeed once the hint is followed.
 
 use crate::aside::{outbox, route, routed_format_1, settle, write};
-use crate::moved::{KEYS, before, move_b, numbers};
 use crate::recovery::{applied, run, shop};
 use crate::support::Place;
+use crate::system::moved::{KEYS, before, move_b, numbers};
 
 /// Two SQL destinations on one database, and optionally a file that takes every event.
 fn configure(place: &Place, keys: &str, copy: &[&str], second: &[&str], sink: bool) {
@@ -107,7 +107,7 @@ fn forget_waits_until_the_successor_has_caught_up() {
     settle(&place);
     place.good(&["pause", "shop.copy"]);
     write(&place, &[("b", "k", 2)]);
-    crate::moved::crash(&place);
+    crate::system::moved::crash(&place);
     place.good(&["resume", "shop.copy"]);
     route(&place, KEYS, &["a", "b"]);
     let refusal = || place.bad(1, &["forget", "shop.second"]);
@@ -321,7 +321,7 @@ fn an_event_found_unrouted_after_the_filter_changed_repeats_nothing() {
     place.good(&["pause", "shop.second"]);
     write(&place, &[("b", "k", 1), ("a", "k", 2)]);
     outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'routes:shop.second*'", []).unwrap();
-    crate::moved::crash(&place);
+    crate::system::moved::crash(&place);
     assert_eq!(applied(&place), "2");
 
     configure(&place, KEYS, &["a", "b"], &["c"], false);

@@ -211,67 +211,58 @@ fn a_session_token_of_the_environment_does_not_stand_beside_a_key_of_the_file() 
     assert!(head.contains("credential=of-the-file/") && !head.contains("x-amz-security-token"), "{head}");
 }
 
-mod system {
-    use super::*;
-
-    #[test]
-    fn a_planted_secret_is_printed_by_no_command_and_kept_in_no_file() {
-        let servers = Servers {
-            postgres: Postgres::start(),
-            maria: MariaDb::start(),
-            redis: Redis::start(),
-            nats: Nats::start(),
-        };
-        let place = Place::new();
-        let known: serde_json::Value = serde_json::from_str(&place.good(&["sinks", "--json"])).unwrap();
-        let known: Vec<&str> = known["sinks"].as_array().unwrap().iter().map(|s| s["name"].as_str().unwrap()).collect();
-        let all = destinations(&servers);
-        for name in known.iter().filter(|name| is_built_in(name)) {
-            assert!(all.iter().any(|(kind, _)| kind == name), "{name} is a new type: plant a secret in it");
-        }
-        let cases: Vec<_> = all.iter().filter(|(kind, _)| known.contains(kind) && !names_a_path(kind)).collect();
-        let check = |kind: &str, keys: &str| {
-            let place = place_with(kind, keys);
-            for arguments in [
-                &["check"][..],
-                &["check", "--json"],
-                &["check", "--connect"],
-                &["check", "--connect", "--json"],
-                &["run", "--until-idle", "--timeout", "2"],
-                &["run", "--until-idle", "--timeout", "2", "--json"],
-                &["status"],
-                &["status", "--json"],
-                &["dead", "list"],
-                &["audit"],
-                &["tail", "--json"],
-            ] {
-                let mut command = place.command(arguments);
-                let output = command.env("PASS", SECRET).env("RUST_LOG", "trace").output().unwrap();
-                let all =
-                    [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-                for text in [SECRET, ENCODED[0], ENCODED[1]] {
-                    let line = all.lines().find(|line| line.contains(text)).unwrap_or_default();
-                    assert!(line.is_empty(), "{kind} {keys}, {arguments:?} prints {text}: {line}");
-                }
-                // A setting that is refused would prove nothing.
-                let refused = all.contains("errors in litepost.toml") || all.contains("error in litepost.toml");
-                assert!(!refused, "{kind} {arguments:?}: {all}");
-            }
-            Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
-            for file in std::fs::read_dir(place.folder()).unwrap() {
-                let bytes = std::fs::read(file.unwrap().path()).unwrap();
-                assert!(!String::from_utf8_lossy(&bytes).contains(SECRET), "{kind}: a file holds it");
-            }
-        };
-        // Most cases wait for timeouts, so four run at a time.
-        std::thread::scope(|scope| {
-            for share in cases.chunks(cases.len().div_ceil(4)) {
-                scope.spawn(move || {
-                    for (kind, keys) in share {
-                        check(kind, keys);
-                    }
-                });
-            }
-        });
+#[test]
+fn a_planted_secret_is_printed_by_no_command_and_kept_in_no_file() {
+    let servers =
+        Servers { postgres: Postgres::start(), maria: MariaDb::start(), redis: Redis::start(), nats: Nats::start() };
+    let place = Place::new();
+    let known: serde_json::Value = serde_json::from_str(&place.good(&["sinks", "--json"])).unwrap();
+    let known: Vec<&str> = known["sinks"].as_array().unwrap().iter().map(|s| s["name"].as_str().unwrap()).collect();
+    let all = destinations(&servers);
+    for name in known.iter().filter(|name| is_built_in(name)) {
+        assert!(all.iter().any(|(kind, _)| kind == name), "{name} is a new type: plant a secret in it");
     }
+    let cases: Vec<_> = all.iter().filter(|(kind, _)| known.contains(kind) && !names_a_path(kind)).collect();
+    let check = |kind: &str, keys: &str| {
+        let place = place_with(kind, keys);
+        for arguments in [
+            &["check"][..],
+            &["check", "--json"],
+            &["check", "--connect"],
+            &["check", "--connect", "--json"],
+            &["run", "--until-idle", "--timeout", "2"],
+            &["run", "--until-idle", "--timeout", "2", "--json"],
+            &["status"],
+            &["status", "--json"],
+            &["dead", "list"],
+            &["audit"],
+            &["tail", "--json"],
+        ] {
+            let mut command = place.command(arguments);
+            let output = command.env("PASS", SECRET).env("RUST_LOG", "trace").output().unwrap();
+            let all = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
+            for text in [SECRET, ENCODED[0], ENCODED[1]] {
+                let line = all.lines().find(|line| line.contains(text)).unwrap_or_default();
+                assert!(line.is_empty(), "{kind} {keys}, {arguments:?} prints {text}: {line}");
+            }
+            // A setting that is refused would prove nothing.
+            let refused = all.contains("errors in litepost.toml") || all.contains("error in litepost.toml");
+            assert!(!refused, "{kind} {arguments:?}: {all}");
+        }
+        Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
+        for file in std::fs::read_dir(place.folder()).unwrap() {
+            let bytes = std::fs::read(file.unwrap().path()).unwrap();
+            assert!(!String::from_utf8_lossy(&bytes).contains(SECRET), "{kind}: a file holds it");
+        }
+    };
+    // Most cases wait for timeouts, so four run at a time.
+    std::thread::scope(|scope| {
+        for share in cases.chunks(cases.len().div_ceil(4)) {
+            scope.spawn(move || {
+                for (kind, keys) in share {
+                    check(kind, keys);
+                }
+            });
+        }
+    });
 }

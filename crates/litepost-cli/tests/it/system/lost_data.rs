@@ -350,123 +350,119 @@ const ENQUEUE: [&str; 5] = ["enqueue", "--topic", "orders", "--payload", "{}"];
 /// What a failover to a lagging replica leaves.
 const ROLL_BACK: &str = "for _, k in ipairs(redis.call('KEYS', 'litepost:*')) do redis.call('HSET', k, 'seq', 0) end";
 
-mod system {
-    use super::*;
+#[test]
+fn drain_and_skip_ask_redis() {
+    let (place, server) = redis();
+    place.good(&["drain", "shop.bus"]);
+    assert!(place.good(&["skip", "shop.bus", "--lost"]).contains("nothing to accept"));
+    server.cli(&["FLUSHALL"]);
+    let said = place.bad(1, &["drain", "shop.bus"]);
+    assert!(said.contains("has lost data") && said.contains("--to SEQ --reapply"), "{said}");
+    place.good(&["skip", "shop.bus", "--lost"]);
+    assert!(is_possibly_lost(&place, "1"));
+}
 
-    #[test]
-    fn drain_and_skip_ask_redis() {
+#[test]
+fn an_adoption_does_not_hide_what_redis_has_lost() {
+    for recovery in [&["skip", "shop.bus", "--lost"][..], &["rewind", "shop.bus", "--to", "1", "--reapply"]] {
         let (place, server) = redis();
-        place.good(&["drain", "shop.bus"]);
-        assert!(place.good(&["skip", "shop.bus", "--lost"]).contains("nothing to accept"));
         server.cli(&["FLUSHALL"]);
-        let said = place.bad(1, &["drain", "shop.bus"]);
-        assert!(said.contains("has lost data") && said.contains("--to SEQ --reapply"), "{said}");
-        place.good(&["skip", "shop.bus", "--lost"]);
+        for _ in 0..2 {
+            place.good(&["adopt", "--in-place"]);
+            for command in [["verify", "--remote"], ["drain", "shop.bus"], ["run", "--until-idle"]] {
+                let found = place.litepost(&command);
+                assert!(found.code == 1 && found.says("has lost data"), "{found:#?}");
+            }
+        }
         assert!(is_possibly_lost(&place, "1"));
-    }
-
-    #[test]
-    fn an_adoption_does_not_hide_what_redis_has_lost() {
-        for recovery in [&["skip", "shop.bus", "--lost"][..], &["rewind", "shop.bus", "--to", "1", "--reapply"]] {
-            let (place, server) = redis();
-            server.cli(&["FLUSHALL"]);
-            for _ in 0..2 {
-                place.good(&["adopt", "--in-place"]);
-                for command in [["verify", "--remote"], ["drain", "shop.bus"], ["run", "--until-idle"]] {
-                    let found = place.litepost(&command);
-                    assert!(found.code == 1 && found.says("has lost data"), "{found:#?}");
-                }
-            }
-            assert!(is_possibly_lost(&place, "1"));
-            place.good(recovery);
-            place.good(&["run", "--until-idle"]);
-            place.good(&["verify", "--remote"]);
-            assert_eq!(server.cli(&["XLEN", "orders"]).trim(), if recovery[0] == "skip" { "0" } else { "1" });
-        }
-    }
-
-    #[test]
-    fn a_restored_copy_may_deliver_to_an_empty_redis() {
-        let (place, server) = redis();
-        place.good(&["backup", "--database", "shop.db", "backup.db"]);
-        std::fs::rename(place.path("backup.db"), place.path("shop.db")).unwrap();
-        server.cli(&["FLUSHALL"]);
-        place.good(&["adopt"]);
-        place.good(&ENQUEUE);
-        place.good(&["run", "--until-idle"]);
-        assert_eq!(server.cli(&["XLEN", "orders"]).trim(), "1");
-    }
-
-    #[test]
-    fn verify_asks_redis_and_writes_nothing() {
-        let (place, server) = redis();
-        let changes =
-            || server.cli(&["INFO", "persistence"]).lines().find(|line| line.contains("changes")).map(str::to_owned);
-        let before = changes().unwrap();
-        assert!(!place.good(&["verify", "--remote"]).contains("not checked"));
-        assert_eq!(changes(), Some(before));
-        server.cli(&["FLUSHALL"]);
-        let found = place.litepost(&["verify", "--remote"]);
-        assert!(found.code == 1 && found.says("has lost data") && found.says("rewind shop.bus --to"), "{found:#?}");
-        server.kill();
-        let found = place.litepost(&["verify", "--remote"]);
-        assert!(found.code == 1 && found.says("cannot be read"), "{found:#?}");
-    }
-
-    #[test]
-    fn verify_asks_each_node_of_a_redis_cluster() {
-        let (place, cluster) = (Place::new(), litepost_testkit::servers::RedisCluster::start());
-        let sink = format!("type = 'redis'\nconnection.url = '{}'", cluster.nodes[0].url());
-        let config = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n");
-        place.write("litepost.toml", &config);
-        place.good(&["migrate"]);
-        for topic in ["k0", "k1", "k2", "k3", "k4", "k5"] {
-            place.good(&["enqueue", "--topic", topic, "--payload", "{}"]);
-        }
+        place.good(recovery);
         place.good(&["run", "--until-idle"]);
         place.good(&["verify", "--remote"]);
-        let without_position = cluster.nodes.iter().find(|node| node.cli(&["KEYS", "litepost:shop.bus:*"]).is_empty());
-        without_position.unwrap().cli(&["FLUSHALL"]);
-        for command in [["verify", "--remote"], ["run", "--until-idle"]] {
-            let found = place.litepost(&command);
-            assert!(found.code == 1 && found.says("has lost data"), "{found:#?}");
-        }
+        assert_eq!(server.cli(&["XLEN", "orders"]).trim(), if recovery[0] == "skip" { "0" } else { "1" });
+    }
+}
+
+#[test]
+fn a_restored_copy_may_deliver_to_an_empty_redis() {
+    let (place, server) = redis();
+    place.good(&["backup", "--database", "shop.db", "backup.db"]);
+    std::fs::rename(place.path("backup.db"), place.path("shop.db")).unwrap();
+    server.cli(&["FLUSHALL"]);
+    place.good(&["adopt"]);
+    place.good(&ENQUEUE);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(server.cli(&["XLEN", "orders"]).trim(), "1");
+}
+
+#[test]
+fn verify_asks_redis_and_writes_nothing() {
+    let (place, server) = redis();
+    let changes =
+        || server.cli(&["INFO", "persistence"]).lines().find(|line| line.contains("changes")).map(str::to_owned);
+    let before = changes().unwrap();
+    assert!(!place.good(&["verify", "--remote"]).contains("not checked"));
+    assert_eq!(changes(), Some(before));
+    server.cli(&["FLUSHALL"]);
+    let found = place.litepost(&["verify", "--remote"]);
+    assert!(found.code == 1 && found.says("has lost data") && found.says("rewind shop.bus --to"), "{found:#?}");
+    server.kill();
+    let found = place.litepost(&["verify", "--remote"]);
+    assert!(found.code == 1 && found.says("cannot be read"), "{found:#?}");
+}
+
+#[test]
+fn verify_asks_each_node_of_a_redis_cluster() {
+    let (place, cluster) = (Place::new(), litepost_testkit::servers::RedisCluster::start());
+    let sink = format!("type = 'redis'\nconnection.url = '{}'", cluster.nodes[0].url());
+    let config = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n");
+    place.write("litepost.toml", &config);
+    place.good(&["migrate"]);
+    for topic in ["k0", "k1", "k2", "k3", "k4", "k5"] {
+        place.good(&["enqueue", "--topic", topic, "--payload", "{}"]);
+    }
+    place.good(&["run", "--until-idle"]);
+    place.good(&["verify", "--remote"]);
+    let without_position = cluster.nodes.iter().find(|node| node.cli(&["KEYS", "litepost:shop.bus:*"]).is_empty());
+    without_position.unwrap().cli(&["FLUSHALL"]);
+    for command in [["verify", "--remote"], ["run", "--until-idle"]] {
+        let found = place.litepost(&command);
+        assert!(found.code == 1 && found.says("has lost data"), "{found:#?}");
+    }
+    place.write("litepost.toml", config + "connection.on_loss = 'continue'");
+    place.good(&["run", "--until-idle"]);
+    place.good(&["verify", "--remote"]);
+    assert!(is_possibly_lost(&place, "6"));
+}
+
+#[test]
+fn a_loss_that_the_configuration_accepts_is_reported() {
+    for loss in [&["FLUSHALL"][..], &["EVAL", ROLL_BACK, "0"]] {
+        let (place, server) = redis();
+        let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
         place.write("litepost.toml", config + "connection.on_loss = 'continue'");
-        place.good(&["run", "--until-idle"]);
-        place.good(&["verify", "--remote"]);
-        assert!(is_possibly_lost(&place, "6"));
-    }
-
-    #[test]
-    fn a_loss_that_the_configuration_accepts_is_reported() {
-        for loss in [&["FLUSHALL"][..], &["EVAL", ROLL_BACK, "0"]] {
-            let (place, server) = redis();
-            let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
-            place.write("litepost.toml", config + "connection.on_loss = 'continue'");
-            server.cli(loss);
-            for (command, code) in [(["drain", "shop.bus"], 0), (["verify", "--remote"], 1)] {
-                let answer = place.litepost(&command);
-                assert!(answer.code == code && answer.says("has lost data"), "{loss:?}: {answer:#?}");
-            }
-            assert!(place.litepost(&["run", "--until-idle"]).says("resuming without the lost entries"), "{loss:?}");
-            assert!(is_possibly_lost(&place, "1"));
-            for command in [["drain", "shop.bus"], ["verify", "--remote"]] {
-                let answer = place.litepost(&command);
-                assert!(answer.code == 0 && answer.says("events up to 1 may be missing"), "{loss:?}: {answer:#?}");
-            }
+        server.cli(loss);
+        for (command, code) in [(["drain", "shop.bus"], 0), (["verify", "--remote"], 1)] {
+            let answer = place.litepost(&command);
+            assert!(answer.code == code && answer.says("has lost data"), "{loss:?}: {answer:#?}");
+        }
+        assert!(place.litepost(&["run", "--until-idle"]).says("resuming without the lost entries"), "{loss:?}");
+        assert!(is_possibly_lost(&place, "1"));
+        for command in [["drain", "shop.bus"], ["verify", "--remote"]] {
+            let answer = place.litepost(&command);
+            assert!(answer.code == 0 && answer.says("events up to 1 may be missing"), "{loss:?}: {answer:#?}");
         }
     }
+}
 
-    #[cfg(unix)]
-    #[test]
-    fn a_flush_is_not_blamed_on_the_outbox() {
-        let (place, server) = redis();
-        let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
-        place.good(&ENQUEUE);
-        place.good(&["drain", "shop.bus"]);
-        server.cli(&["FLUSHALL"]);
-        place.good(&ENQUEUE);
-        until("the loss is found", || log_of(&place).contains("has lost data"));
-        assert!(!log_of(&place).contains("fencing token"), "{}", log_of(&place));
-    }
+#[cfg(unix)]
+#[test]
+fn a_flush_is_not_blamed_on_the_outbox() {
+    let (place, server) = redis();
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    place.good(&ENQUEUE);
+    place.good(&["drain", "shop.bus"]);
+    server.cli(&["FLUSHALL"]);
+    place.good(&ENQUEUE);
+    until("the loss is found", || log_of(&place).contains("has lost data"));
+    assert!(!log_of(&place).contains("fencing token"), "{}", log_of(&place));
 }

@@ -431,36 +431,32 @@ fn a_paused_table_leaves_no_blocked_key_behind() {
     place.good(&["run", "--until-idle"]);
 }
 
-mod system {
-    use super::*;
+#[test]
+#[cfg(feature = "failpoints")]
+fn redis_gets_a_topic_added_after_a_crash() {
+    let server = litepost_testkit::servers::Redis::start();
+    add_a_topic_after_a_crash(&format!("type = 'redis'\nconnection.url = '{}'", server.url()));
+    assert_eq!([server.cli(&["XLEN", "a"]), server.cli(&["XLEN", "b"])], ["2", "1"]);
+}
 
-    #[test]
-    #[cfg(feature = "failpoints")]
-    fn redis_gets_a_topic_added_after_a_crash() {
-        let server = litepost_testkit::servers::Redis::start();
-        add_a_topic_after_a_crash(&format!("type = 'redis'\nconnection.url = '{}'", server.url()));
-        assert_eq!([server.cli(&["XLEN", "a"]), server.cli(&["XLEN", "b"])], ["2", "1"]);
-    }
-
-    #[test]
-    #[cfg(feature = "failpoints")]
-    fn a_topic_that_moves_to_a_lagging_redis_destination_repeats_nothing() {
-        let (place, server) = (shop(""), litepost_testkit::servers::Redis::start());
-        let redis = format!("type = 'redis'\nconnection.url = '{}'", server.url());
-        let sinks =
-            format!("[app.shop.sink.one]\ntopics = ['a', 'b']\n{redis}\n[app.shop.sink.two]\ntopics = ['c']\n{redis}");
-        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}\n"));
-        let enqueue = |n| place.good(&["enqueue", "--topic", "b", "--key", "k", "--payload", n]);
-        place.good(&["run", "--until-idle"]);
-        place.good(&["pause", "shop.two"]);
-        enqueue("1");
-        crash(&place);
-        enqueue("2");
-        place.good(&["resume", "shop.two"]);
-        edit(&place, "['a', 'b']", "['a']");
-        edit(&place, "['c']", "['b', 'c']");
-        place.good(&["run", "--until-idle"]);
-        assert_eq!(server.cli(&["XLEN", "b"]), "2");
-        place.good(&["verify"]);
-    }
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_topic_that_moves_to_a_lagging_redis_destination_repeats_nothing() {
+    let (place, server) = (shop(""), litepost_testkit::servers::Redis::start());
+    let redis = format!("type = 'redis'\nconnection.url = '{}'", server.url());
+    let sinks =
+        format!("[app.shop.sink.one]\ntopics = ['a', 'b']\n{redis}\n[app.shop.sink.two]\ntopics = ['c']\n{redis}");
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}\n"));
+    let enqueue = |n| place.good(&["enqueue", "--topic", "b", "--key", "k", "--payload", n]);
+    place.good(&["run", "--until-idle"]);
+    place.good(&["pause", "shop.two"]);
+    enqueue("1");
+    crash(&place);
+    enqueue("2");
+    place.good(&["resume", "shop.two"]);
+    edit(&place, "['a', 'b']", "['a']");
+    edit(&place, "['c']", "['b', 'c']");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(server.cli(&["XLEN", "b"]), "2");
+    place.good(&["verify"]);
 }

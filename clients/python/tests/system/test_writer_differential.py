@@ -201,7 +201,7 @@ def through_daemons(history: History, folder: Path, library: Any, command: list[
             f"tables = {list(TABLES)}\ninject_outbox_seq = {str(history.inject).lower()}\n"
             f"connection = {{ folder = '.', kills = '{kills}' }}\n"
         )
-    path = os.pathsep.join([str(Path(__file__).parent), os.environ["PYTHONPATH"]])
+    path = os.pathsep.join([str(Path(histories.__file__).parent), os.environ["PYTHONPATH"]])
     env = {**os.environ, "LITEPOST_PYTHON": sys.executable, "PYTHONPATH": path}
 
     def is_done(host: int) -> bool:
