@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 
 use crate::Finding;
-use crate::runners::ADAPTERS;
+use crate::runners::{ADAPTERS, Build};
 use crate::shell::{cargo, read, root};
 
 /// Packages that a crate must never link, directly or through others.
@@ -28,12 +28,26 @@ const NEVER: &[(&str, &[&str])] = &[
     ("litepost-torture", &["litepost-relay", "litepost-cli", "litepost-web"]),
 ];
 /// Packages of the workspace that no user runs.
-const NOT_PRODUCTION: &[&str] = &["litepost-testkit", "xtask", "embedded", "quickstart", "outbox-to-inbox"];
+const NOT_PRODUCTION: &[&str] =
+    &["litepost-testkit", "xtask", "embedded", "quickstart", "outbox-to-inbox", "workspace-hack"];
 /// Packages that must be nowhere: a second TLS provider makes rustls panic.
 const NOWHERE: &[&str] = &["aws-lc-sys", "aws-lc-rs"];
 /// Packages of which there must be exactly one version: two SQLite libraries corrupt one file. Without `openssl-src`,
 /// librdkafka would link the system's OpenSSL.
 const ONE_VERSION: &[&str] = &["libsqlite3-sys", "rusqlite", "rustls", "openssl-src"];
+/// Packages that the base tier must not build.
+const NOT_IN_BASE: &[&str] = &[
+    "async-nats",
+    "lapin",
+    "object_store",
+    "openssl-sys",
+    "opentelemetry-otlp",
+    "opentelemetry-proto",
+    "rdkafka",
+    "redis",
+    "rumqttc-v4-next",
+    "rumqttc-v5-next",
+];
 
 /// Checks every law; prints what is broken.
 pub fn check() -> Result<()> {
@@ -55,6 +69,7 @@ pub fn check() -> Result<()> {
     let all = names(&everything);
     broken.extend(NOWHERE.iter().filter(|name| all.contains(**name)).map(|name| format!("{name} is in the graph")));
     broken.extend(ONE_VERSION.iter().filter_map(|name| several(&everything, name)));
+    broken.extend(base_build(&features(Build::Base)?, &features(Build::Usual)?));
     if root().join(ADAPTERS).is_file() {
         let adapters = read(&mut cargo(&[
             "tree",
@@ -90,6 +105,28 @@ fn tree(args: &[&str]) -> Result<String> {
     read(command.args(args))
 }
 
+/// `name vVERSION FEATURES` for each package of a build's tests. The workspace's packages have their path too.
+fn features(build: Build) -> Result<String> {
+    let mut tree = build.cargo(&["tree", "--locked", "--prefix=none", "--edges=normal,build,dev", "--format={p} {f}"]);
+    Ok(read(&mut tree)?.replace(" (*)", ""))
+}
+
+/// What is wrong with the base tier's dependencies, given those of the system tier.
+fn base_build(base: &str, system: &str) -> Vec<String> {
+    let built = names(base);
+    let heavy =
+        NOT_IN_BASE.iter().filter(|name| built.contains(**name)).map(|name| format!("the base tier builds {name}"));
+    let (own, shared): (_, BTreeSet<&str>) = (root().display().to_string(), system.lines().collect());
+    let different: BTreeSet<&str> =
+        base.lines().filter(|line| !line.contains(&own) && !shared.contains(line)).collect();
+    let twice = different.into_iter().map(|line| {
+        format!(
+            "`{line}` has more features in the system tier, which compiles it again; add them to xtask/workspace-hack"
+        )
+    });
+    heavy.chain(twice).collect()
+}
+
 /// The workspace's packages.
 fn members() -> Result<Vec<String>> {
     let list = tree(&["--workspace", "--depth", "0"])?;
@@ -113,6 +150,15 @@ fn several(tree: &str, name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_base_tier_builds_no_broker_client_and_nothing_with_other_features() {
+        let system = "bytes v1.0.0 serde,std\nredis v1.0.0 streams\n";
+        let own = format!("bytes v1.0.0 serde,std\nlitepost v0.1.0 ({}/crates/litepost) few\n", root().display());
+        assert_eq!(base_build(&own, system), [""; 0]);
+        assert_eq!(base_build(system, system), ["the base tier builds redis"]);
+        assert!(base_build("bytes v1.0.0 std\n", system)[0].starts_with("`bytes v1.0.0 std` has more features"));
+    }
 
     #[test]
     fn versions_are_counted_once_each() {

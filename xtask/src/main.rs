@@ -74,9 +74,9 @@ enum Command {
     Lint,
     /// Compare the libraries' Rust API with the last release
     Semver,
-    /// What must pass before a change lands: the linters, `test` and `test --system`
+    /// Run the linters and the system tier; `.ci/run` calls it after `test`
     Ci,
-    /// The slow checks: packages, applications, old drivers, AWS, long seeds, semver, licences, instruction budgets
+    /// The slow checks: packages, applications, adapters, AWS, long seeds, benchmarks, semver, licences, instruction budgets
     Release(release::Args),
     /// Measure side by side with the peers; the figures go to target/bench/*.json
     Bench(bench::Args),

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::runners::{Build, pytest};
+use crate::runners::Build;
 use crate::shell::{command, read, tee};
 use crate::summary::Summary;
 use crate::{crash, setup};
@@ -48,7 +48,7 @@ pub fn run(args: &Args) -> Result<()> {
     let mut summary = Summary::default();
     summary.tests("Rust tests", || tee(Build::Usual.nextest("system")?.args(WORDS).env(VARIABLE, &bin)));
     summary.tests("Rust tests of the adapters", || with(Build::Adapters.nextest("default")?));
-    summary.tests("Python tests", || with(pytest(&["-k", "inbox"])?));
+    summary.tests("Python tests", || with(Build::Usual.pytest(&["-k", "inbox"])?));
     summary.tests("mixed statements while all is killed", || with(crash::command(&crash::Args::of("mariadb"))));
     summary.close()
 }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
-use crate::runners::{Build, MANIFESTS, pytest};
+use crate::runners::{Build, MANIFESTS};
 use crate::shell::{command, run as sh, tee};
 use crate::summary::Summary;
 use crate::{
@@ -33,13 +33,15 @@ enum Part {
     Docs,
     /// Gitea, Prefect, Synapse and Wagtail, moved to PostgreSQL
     Applications,
+    /// The tests of the adapters for sqlx
+    Adapters,
     /// Applications on rusqlite 0.32 and sqlx 0.8
     Drivers,
     /// The Python tests on each supported version that the machine has
     Pythons,
     /// The Debian, npm and Python packages, with a debug binary
     Packages,
-    /// The tests in `extended` modules: AWS, long seeds and load
+    /// The tests in `extended` modules: AWS, MQTT's other modes, long seeds and load
     Extended,
     /// Clippy and the other Rust tests again, with AWS and the vendored OpenSSL
     AllFeatures,
@@ -72,6 +74,10 @@ fn steps(part: Part, summary: &mut Summary) {
             summary.step("the book", book::book);
         }
         Part::Applications => applications::test(summary, &[]),
+        Part::Adapters => {
+            summary.tests("the adapters", || tee(&mut Build::Adapters.nextest("default")?));
+            summary.tests("the adapters' doc tests", || tee(&mut Build::Adapters.cargo(&["test", "--doc"])));
+        }
         Part::Drivers => drivers::test(summary),
         Part::Pythons => pythons::found(summary),
         Part::Packages => {
@@ -82,9 +88,9 @@ fn steps(part: Part, summary: &mut Summary) {
             summary.tests("the wheel", wheel::test);
         }
         Part::Extended => {
-            let differential = ["tests/test_writer_differential.py", "-k", "daemon"];
+            let differential = ["tests/system/test_writer_differential.py", "-k", "daemon"];
             summary.tests("more histories beside sqloutbox", || {
-                tee(pytest(&differential)?.env("LITEPOST_SEEDS", "5..20"))
+                tee(Build::Full.pytest(&differential)?.env("LITEPOST_SEEDS", "5..20"))
             });
             summary.tests("extended Rust tests", || tee(&mut Build::Full.nextest("extended")?));
         }

@@ -1,19 +1,20 @@
 //! The commands that compile and run tests.
 //!
-//! Invariant: the base and system tiers, clippy and the test programs use one set of features and one environment, so the
-//! workspace is compiled once for all of them.
+//! Invariant: the system tier, clippy and the test programs use one set of features and one environment, so the workspace is
+//! compiled once for all of them. The base tier compiles it with fewer features, but shares their dependencies.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::Value;
 
 use crate::setup;
-use crate::shell::{cargo, command, path_with, read, root, run as sh, target};
+use crate::shell::{Ended, cargo, command, path_with, read, root, run as sh, target, under};
+use crate::summary::Summary;
 
 /// The workspace of adapters to drivers that bring a SQLite of their own.
 pub const ADAPTERS: &str = "adapters/Cargo.toml";
@@ -22,8 +23,10 @@ pub const ADAPTERS: &str = "adapters/Cargo.toml";
 pub const MANIFESTS: [&str; 2] = ["Cargo.toml", ADAPTERS];
 
 /// What a cargo command builds.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Build {
+    /// The workspace without the broker clients, S3 and OTLP. It needs only a C compiler.
+    Base,
     /// The workspace without the AWS SDK, and with the system's OpenSSL if it has the headers. Each would add minutes.
     Usual,
     /// The workspace with every feature, and with the vendored OpenSSL that releases have.
@@ -38,6 +41,7 @@ impl Build {
         let mut cargo = cargo(subcommand);
         cargo.arg("--workspace");
         match self {
+            Self::Base => cargo.args(BASE_SELECTION),
             Self::Usual if has_openssl() => cargo.arg(USUAL_FEATURES).env("OPENSSL_NO_VENDOR", "1"),
             Self::Usual => cargo.arg(USUAL_FEATURES),
             Self::Full => cargo.arg("--all-features"),
@@ -50,13 +54,44 @@ impl Build {
 
     /// The Rust tests of a profile in `.config/nextest.toml`.
     pub fn nextest(self, profile: &str) -> Result<Command> {
-        let nextest = setup::nextest()?;
-        let mut tests = self.cargo(&["nextest", "run", "--no-fail-fast", "--no-tests=fail", "--profile", profile]);
+        let mut tests = self.with_nextest(&["run", "--no-fail-fast", "--no-tests=fail", "--profile", profile])?;
         // Most tests spend more time waiting for servers or timers than computing.
         let threads = 3 * cores();
         tests.args(["--test-threads", &threads.to_string()]);
-        tests.env("PATH", path_with(nextest.parent().filter(|bin| bin.is_absolute()).map(Path::to_owned).as_slice()));
         Ok(tests)
+    }
+
+    /// The names of the Rust tests in this build that the profile `base` selects.
+    pub fn base_test_names(self) -> Result<BTreeSet<String>> {
+        let mut list = self.with_nextest(&["list", "--profile=base", "--message-format=oneline"])?;
+        Ok(read(list.args(base_targets()?))?.lines().map(str::to_owned).collect())
+    }
+
+    fn with_nextest(self, arguments: &[&str]) -> Result<Command> {
+        let nextest = setup::nextest()?;
+        let mut cargo = self.cargo(&[&["nextest"], arguments].concat());
+        cargo.env("PATH", path_with(nextest.parent().filter(|bin| bin.is_absolute()).map(Path::to_owned).as_slice()));
+        Ok(cargo)
+    }
+
+    /// This build's `litepost` binary. The other programs that tests start are built with it.
+    pub fn litepost(self) -> Result<PathBuf> {
+        // Every build puts its binary at the same path.
+        static IN_PLACE: Mutex<Option<Build>> = Mutex::new(None);
+        let mut in_place = IN_PLACE.lock().unwrap_or_else(PoisonError::into_inner);
+        if *in_place != Some(self) {
+            // With `--examples`, dependencies have the features that they have in tests.
+            sh(&mut self.cargo(&["build", "--quiet", "--bins", "--examples"]))?;
+            *in_place = Some(self);
+        }
+        Ok(target().join("debug/litepost"))
+    }
+
+    /// The tests of the Python package, with this build's binary.
+    pub fn pytest(self, args: &[&str]) -> Result<Command> {
+        let mut pytest = command(setup::python_client()?.join("python"), &["-m", "pytest", "-q", "--durations=20"]);
+        pytest.args(args).current_dir(root().join("clients/python")).env("LITEPOST_BIN", self.litepost()?);
+        Ok(pytest)
     }
 }
 
@@ -64,7 +99,15 @@ pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-const USUAL_FEATURES: &str = "--features=litepost-cli/failpoints";
+/// The two examples use brokers, and have only system tests.
+const BASE_SELECTION: [&str; 4] = [
+    "--exclude=embedded",
+    "--exclude=outbox-to-inbox",
+    "--no-default-features",
+    "--features=litepost-cli/failpoints,litepost-cli/mysql,litepost-cli/postgres,litepost-cli/top",
+];
+
+const USUAL_FEATURES: &str = "--features=litepost-cli/failpoints,litepost-inbox/amqp,litepost-inbox/kafka,litepost-inbox/nats,litepost-inbox/redis";
 
 fn has_openssl() -> bool {
     static FOUND: OnceLock<bool> = OnceLock::new();
@@ -87,37 +130,25 @@ pub fn base_targets() -> Result<Vec<String>> {
     Ok(["--lib".to_owned(), "--bins".to_owned()].into_iter().chain(programs).collect())
 }
 
-/// The tests' build of the `litepost` binary. The first call builds it, and the other programs that tests start.
+/// The system tier's `litepost` binary.
 pub fn litepost() -> Result<PathBuf> {
-    static BUILT: OnceLock<()> = OnceLock::new();
-    if BUILT.get().is_none() {
-        // With `--examples`, dependencies have the features that they have in tests.
-        sh(&mut Build::Usual.cargo(&["build", "--quiet", "--bins", "--examples"]))?;
-        let _ = BUILT.set(());
+    Build::Usual.litepost()
+}
+
+/// Runs `steps`, and meanwhile `builds` on the CPU time that they leave. The steps that need the builds report their errors.
+pub fn building_meanwhile(summary: &mut Summary, builds: &[Command], steps: impl FnOnce(&mut Summary)) {
+    if builds.is_empty() {
+        return steps(summary);
     }
-    Ok(target().join("debug/litepost"))
-}
-
-/// The tests of the Python package.
-pub fn pytest(args: &[&str]) -> Result<Command> {
-    let mut pytest = command(setup::python_client()?.join("python"), &["-m", "pytest", "-q", "--durations=20"]);
-    pytest.args(args).current_dir(root().join("clients/python")).env("LITEPOST_BIN", litepost()?);
-    Ok(pytest)
-}
-
-/// Does `work`, and meanwhile runs `builds` on the CPU time that it leaves. The steps that need them report their errors.
-pub fn building_meanwhile<T>(builds: Vec<Command>, work: impl FnOnce() -> T) -> T {
+    let start = |build| under(&["nice", "-n", "19"], build);
     std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for build in builds {
-                let mut gently = command("nice", &["-n", "19"]);
-                gently.arg(build.get_program()).args(build.get_args());
-                gently.envs(build.get_envs().filter_map(|(name, value)| Some((name, value?))));
-                let _ = gently.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
-            }
+        let building = scope.spawn(|| builds.iter().map(|build| Ended::run(&mut start(build))).collect::<Vec<_>>());
+        steps(summary);
+        summary.step("compiling in the background", || {
+            let ended = building.join().map_err(|_| anyhow!("its thread has panicked"))?;
+            ended.into_iter().try_for_each(|build| build?.reap().map(drop))
         });
-        work()
-    })
+    });
 }
 
 /// Servers of `litepost-test-servers`, which stop when this is dropped.

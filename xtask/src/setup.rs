@@ -23,7 +23,7 @@ struct Need {
     packages: &'static [&'static str],
 }
 
-/// What the Rust tests are compiled with.
+/// What the broker clients are compiled with.
 const COMPILERS: &[Need] = &[
     Need { what: "a C++ compiler and make", present: || has("g++") && has("make"), packages: &["g++", "make"] },
     // The vendored OpenSSL is configured by a Perl script.
@@ -122,14 +122,8 @@ const NEEDS: &[Need] = &[
 
 /// Fails unless the machine has what the base tier cannot install.
 pub fn base_tools() -> Result<()> {
-    let missing = COMPILERS.iter().chain([&PYTHON]).filter(|need| !(need.present)());
-    let (names, packages): (Vec<_>, Vec<_>) = missing.map(|need| (need.what, need.packages.join(" "))).unzip();
-    ensure!(
-        names.is_empty(),
-        "missing: {}; on Debian, run: sudo apt-get install {}",
-        names.join(", "),
-        packages.join(" ")
-    );
+    let Need { what, present, packages } = PYTHON;
+    ensure!(present(), "missing: {what}; on Debian, run: sudo apt-get install {}", packages.join(" "));
     Ok(())
 }
 
@@ -148,7 +142,7 @@ pub fn everything() -> Result<()> {
     packages()
 }
 
-/// The part of it without which nothing can be compiled.
+/// The part of it without which the broker clients cannot be compiled.
 pub fn compilers() -> Result<()> {
     install(COMPILERS)
 }

@@ -1,12 +1,12 @@
 //! `cargo xtask test`: the base tier or, with `--system`, the system tier. CONTRIBUTING.md describes the tiers.
 //!
-//! Invariant: the base tier needs no root, and installs only into the target directory.
+//! Invariant: the base tier needs no root, builds no broker client, and installs only into the target directory.
 
 use std::process::Command;
 
 use anyhow::{Result, anyhow};
 
-use crate::runners::{Build, Servers, base_targets, building_meanwhile, cores, litepost, pytest};
+use crate::runners::{Build, Servers, base_targets, building_meanwhile, cores, litepost};
 use crate::shell::{command, root, run as sh, tee};
 use crate::summary::Summary;
 use crate::{blocks, contrib, node, quickstart, setup};
@@ -16,8 +16,8 @@ const BASE: (&str, &str) = ("LITEPOST_TEST_TIER", "base");
 
 const OTHER_TIERS: &str = "
 This was the base tier. The others need Debian, root and micromamba; see CONTRIBUTING.md.
-  .ci/run               the linters, this tier, and the system tier: real servers, Node.js, the browser, the manual's examples
-  cargo xtask release   packages, real applications, old drivers, AWS, long seeds, semver, licences, instruction budgets";
+  .ci/run               the linters, this tier, and the system tier: brokers, real servers, slow tests, Node.js, the browser
+  cargo xtask release   packages, real applications, adapters, AWS, long seeds, benchmarks, semver, licences";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -36,17 +36,17 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<()> {
     let mut summary = Summary::default();
     if args.system {
-        summary.step("installing", setup::everything);
+        summary.step("installing and compiling", prepare_system);
     } else {
         setup::base_tools()?;
-        summary.step("installing and compiling", || install_and_compile(setup::base));
+        summary.step("installing and compiling", || install_and_compile(setup::base, Build::Base, &base_targets()?));
     }
     if summary.has_failed() {
         return summary.close();
     }
     match (&args.filter, args.system) {
         (None, false) => base(&mut summary),
-        (None, true) => system(&mut summary, Vec::new()),
+        (None, true) => system(&mut summary, &[]),
         (Some(filter), false) => summary.tests("Rust tests", || tee(base_rust_tests()?.arg(filter))),
         (Some(filter), true) => summary.tests("Rust system tests", || tee(Build::Usual.nextest("system")?.arg(filter))),
     }
@@ -57,29 +57,37 @@ pub fn run(args: &Args) -> Result<()> {
     result
 }
 
-/// Compiles the base tier while `install` runs.
-pub fn install_and_compile(install: fn() -> Result<()>) -> Result<()> {
+/// Installs what the system tier needs, and compiles it.
+pub fn prepare_system() -> Result<()> {
+    setup::compilers()?;
+    setup::openssl()?;
+    install_and_compile(setup::everything, Build::Usual, &["--tests".to_owned()])
+}
+
+/// Compiles the tests while `install` runs.
+fn install_and_compile(install: fn() -> Result<()>, build: Build, targets: &[String]) -> Result<()> {
     std::thread::scope(|scope| {
         let installing = scope.spawn(install);
-        sh(Build::Usual.cargo(&["test", "--no-run"]).args(base_targets()?))?;
-        litepost()?;
+        sh(build.cargo(&["test", "--no-run"]).args(targets))?;
+        build.litepost()?;
         installing.join().unwrap_or_else(|_| Err(anyhow!("the installation has panicked")))
     })
 }
 
 fn base_rust_tests() -> Result<Command> {
-    let mut tests = Build::Usual.nextest("base")?;
+    let mut tests = Build::Base.nextest("base")?;
     tests.args(base_targets()?).envs([BASE]);
     Ok(tests)
 }
 
 /// The base tier, as steps of `summary`.
-pub fn base(summary: &mut Summary) {
+fn base(summary: &mut Summary) {
     summary.beside(
         |summary| summary.tests("Rust tests", || tee(&mut base_rust_tests()?)),
         "Python tests",
         || {
-            let mut tests = pytest(&["--ignore=tests/system", &format!("--numprocesses={}", cores() + 1)])?;
+            let mut tests =
+                Build::Base.pytest(&["--ignore=tests/system", &format!("--numprocesses={}", cores() + 1)])?;
             tests.envs([BASE]);
             Ok(tests)
         },
@@ -87,21 +95,15 @@ pub fn base(summary: &mut Summary) {
 }
 
 /// The system tier, as steps of `summary`. `builds` run meanwhile, for later steps.
-pub fn system(summary: &mut Summary, mut builds: Vec<Command>) {
-    summary.step("compiling the system tests", || {
-        sh(&mut Build::Usual.cargo(&["test", "--no-run", "--tests"]))?;
-        litepost().map(drop)
-    });
+pub fn system(summary: &mut Summary, builds: &[Command]) {
     summary.tests("doc tests", || tee(&mut Build::Usual.cargo(&["test", "--doc"])));
-    // First, because the others lock the target directory that nextest is about to read.
-    builds.insert(0, Build::Adapters.cargo(&["test", "--no-run"]));
-    building_meanwhile(builds, || {
+    building_meanwhile(summary, builds, |summary| {
         let rust_tests = || {
             let shared = Servers::start(&["shared-rabbitmq".to_owned()])?;
             tee(Build::Usual.nextest("system")?.envs(shared.variables.clone()))
         };
         let rust = |summary: &mut Summary| summary.tests("Rust system tests", rust_tests);
-        summary.beside(rust, "Python system tests", || pytest(&["tests/system"]));
+        summary.beside(rust, "Python system tests", || Build::Usual.pytest(&["tests/system"]));
         summary.tests("quick starts", quickstart::test);
         let others = |summary: &mut Summary| {
             node::test(summary);
@@ -110,8 +112,6 @@ pub fn system(summary: &mut Summary, mut builds: Vec<Command>) {
         summary.beside(others, "the dashboard in Chromium", browser_tests);
         summary.step("alert rules, Dockerfile, unit", contrib::check);
     });
-    summary.tests("the adapters", || tee(&mut Build::Adapters.nextest("default")?));
-    summary.tests("the adapters' doc tests", || tee(&mut Build::Adapters.cargo(&["test", "--doc"])));
 }
 
 /// The dashboard beside a real relay, in a real browser.

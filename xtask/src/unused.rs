@@ -17,8 +17,9 @@ pub fn check() -> Result<()> {
     let metadata: Value = serde_json::from_str(&read(&mut cargo(&arguments))?)?;
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let (nodes, files) = (list(&metadata["resolve"]["nodes"]), files()?);
+    let is_checked = |package: &&Value| package["source"].is_null() && package["name"] != "workspace-hack";
     let mut unused = Vec::new();
-    for package in list(&metadata["packages"]).iter().filter(|package| package["source"].is_null()) {
+    for package in list(&metadata["packages"]).iter().filter(is_checked) {
         let manifest = Path::new(package["manifest_path"].as_str().context("a package has no manifest")?);
         let directory = manifest.parent().context("a manifest in no directory")?;
         let sources = files.iter().map(|file| root().join(file));

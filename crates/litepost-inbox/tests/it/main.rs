@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop there")]
 
+#[cfg(all(feature = "amqp", feature = "kafka", feature = "nats", feature = "redis"))]
 mod consume;
 mod sqlite;
 mod system;
