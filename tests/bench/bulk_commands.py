@@ -13,6 +13,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from checks import exit_status, expect
+
 CPU_FACTOR_MAX = 1.2  # 12 times the CPU for 10 times the size
 GROWTH_MAX_MIB = 16
 HOLD_P99_MAX_MS = 50
@@ -31,11 +33,22 @@ INSERT INTO litepost_outbox (topic, key, payload, expires_at)
 WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?)
 SELECT 'orders', 'k' || (i % 1000), json_object('n', i), 1700000000000 FROM n
 """
-# Each sequence starts from a file in which every event is a dead letter.
+# Each sequence starts from a file in which every event is a dead letter. A command's query counts what it has changed.
+DEAD = "SELECT count(*) FROM litepost_dead"
 SEQUENCES = [
-    ["dead replay --all --dry-run", "dead replay --all", "dead purge --older-than 0s"],
-    ["dead discard --all --json", "forget shop.audit"],
-    ["rewind shop.audit --to 1", "skip shop.audit --all"],
+    {
+        "dead replay --all --dry-run": f"{DEAD} WHERE replayed_at IS NULL",
+        "dead replay --all": f"{DEAD} WHERE replayed_at IS NOT NULL",
+        "dead purge --older-than 0s": f"SELECT :size - ({DEAD})",
+    },
+    {
+        "dead discard --all --json": f"{DEAD} WHERE discarded_at IS NOT NULL",
+        "forget shop.audit": "SELECT :size - count(*) FROM litepost_cursor",
+    },
+    {
+        "rewind shop.audit --to 1": "SELECT :size - acked FROM litepost_cursor",
+        "skip shop.audit --all": "SELECT acked FROM litepost_cursor",
+    },
 ]
 
 
@@ -89,8 +102,10 @@ def measure_all(binary: str, size: int) -> dict[str, Measurement]:
                 with closing(sqlite3.connect(directory / "shop.db", isolation_level=None)) as database:
                     database.execute(FILL, [min(PORTION, size - written)])
                 subprocess.run([binary, "run", "--until-idle"], cwd=directory, check=True, capture_output=True)
-            for command in commands:
+            for command, query in commands.items():
                 results[command] = measure(binary, command, directory)
+                with closing(sqlite3.connect(directory / "shop.db")) as database:
+                    expect(f"after `{command}`, {query}", database.execute(query, {"size": size}).fetchone()[0], size)
     return results
 
 
@@ -115,7 +130,7 @@ def main() -> int:
             f"{command:28} {small.cpu_s:6.2f} {large.cpu_s:6.2f} {ratio:6.1f} {small.peak_mib:5.0f} "
             f"{large.peak_mib:5.0f} {small.hold_p99_ms:6.1f} {large.hold_p99_ms:6.1f} {'' if is_met else 'MISSED'}"
         )
-    return int(missed)
+    return exit_status(targets_met=not missed)
 
 
 if __name__ == "__main__":

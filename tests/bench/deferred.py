@@ -21,6 +21,8 @@ import threading
 import time
 from pathlib import Path
 
+from checks import exit_status, expect
+
 CONFIG = "[app.a]\ndatabase = 'a.db'\n[app.a.sink.s]\ntype = 'file'\nconnection = { path = 'out.jsonl' }\n"
 WORK_S = 0.020
 PAUSES_MS = (50, 15, 5, 0)
@@ -83,8 +85,14 @@ def measure(binary: str, mode: str, pause_ms: int, seconds: float) -> bool:
         stack.callback(done.set)
         threading.Thread(target=follow, args=(folder / "out.jsonl", arrivals, done)).start()
         failed, commits, unsaved = write(db, pause_ms, seconds, arrivals)
-        while relay.poll() is None and len(arrivals) < len(commits):
+        deadline = time.monotonic() + 60
+        while time.monotonic() < deadline and len(arrivals) < len(commits):
             time.sleep(0.05)
+        expect(
+            "delivered",
+            [json.loads(line)["seq"] for line in (folder / "out.jsonl").read_text().splitlines()],
+            list(commits),
+        )
     total = failed + len(commits)
     latency = statistics.quantiles([(arrivals[seq] - at) * 1000 for seq, at in commits.items()], n=100)
     print(
@@ -98,7 +106,7 @@ def measure(binary: str, mode: str, pause_ms: int, seconds: float) -> bool:
 def main() -> None:
     binary, seconds = str(Path(sys.argv[1]).resolve()), float(sys.argv[2]) if len(sys.argv) > 2 else 30
     met = [measure(binary, mode, pause_ms, seconds) for mode in ("WAL", "DELETE") for pause_ms in PAUSES_MS]
-    sys.exit(0 if all(met) else 1)
+    sys.exit(exit_status(targets_met=all(met)))
 
 
 if __name__ == "__main__":

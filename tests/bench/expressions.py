@@ -17,10 +17,10 @@ import time
 from pathlib import Path
 from typing import Any
 
+from checks import IS_QUICK
 from jobs import ENVIRONMENT, outbox
 
-EVENTS = 20_000
-ROUNDS = 5
+EVENTS, ROUNDS = (200, 1) if IS_QUICK else (20_000, 5)
 PAYLOAD = json.dumps({"total": 25_000, "note": "x" * 228})
 # Every event passes, and its body stays about as large as its payload.
 EXPRESSIONS = """

@@ -20,6 +20,9 @@ import time
 from collections.abc import Callable, Generator
 from pathlib import Path
 
+from checks import IS_QUICK, expect
+
+ROUNDS, REQUESTS, WAITING_JOBS, TRIVIAL_JOBS = (1, 20, 128, 1_000) if IS_QUICK else (3, 300, 2_560, 100_000)
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(Path(__file__).resolve().parents[2] / "clients/python/src")}
 JOBS = """
 import asyncio, os, time
@@ -77,6 +80,7 @@ def rate(folder: Path, events: int, skip: int, *command: str) -> float:
     with running(folder, *command):
         wait_until(lambda: done.exists() and done.stat().st_size >= events * line_bytes)
     times = sorted(map(float, done.read_text().split()))
+    expect("calls", len(times), events)
     return (events - skip) / (times[-1] - times[skip - 1])
 
 
@@ -123,7 +127,7 @@ def p90_wait_ms(binary: str, slow_s: float) -> float:
         )
         with outbox(binary, sink) as (folder, connection), running(folder, binary, "run"):
             time.sleep(1)
-            for key in range(300):
+            for key in range(REQUESTS):
                 sent[key] = time.monotonic()
                 with connection:
                     connection.execute(INSERT, (str(key),))
@@ -137,11 +141,15 @@ def main(*binaries: str) -> None:
     binary = binaries[0]
     quick, beside_slow = p90_wait_ms(binary, 0.02), p90_wait_ms(binary, 4)
     print(f"p90 wait: {quick:.1f} ms, beside slow requests {beside_slow:.1f} ms ({beside_slow / quick:.2f})")
-    waiting = handler_rate(binary, "waiting", "concurrency = 64\nconnection.processes = 1", 2560, 64)
+    waiting = handler_rate(binary, "waiting", "concurrency = 64\nconnection.processes = 1", WAITING_JOBS, 64)
     print(f"async handler that waits 250 ms: {waiting:.0f} a second ({waiting / 256:.2f} of the ideal)")
+    jobs = TRIVIAL_JOBS
     rounds = [
-        [huey_rate(10_000), *[handler_rate(each, "trivial", "concurrency = 4", 100_000, 20_000) for each in binaries]]
-        for _ in range(3)
+        [
+            huey_rate(jobs // 10),
+            *[handler_rate(each, "trivial", "concurrency = 4", jobs, jobs // 5) for each in binaries],
+        ]
+        for _ in range(ROUNDS)
     ]
     huey, *rates = map(statistics.median, zip(*rounds, strict=True))
     print(f"Huey on SQLite: {huey:.0f} a second")

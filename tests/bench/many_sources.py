@@ -20,6 +20,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from bulk_commands import peak_mib
+from checks import exit_status
 from replication import (
     COLUMNS,
     FILL,
@@ -190,7 +191,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory, postgres(programs) as port:
         bench = ManySources(Bench(options, Path(directory), programs, port))
         targets = [target for part in options.only or PARTS for target in getattr(bench, part)()]
-    return int(not report(targets, as_json=options.json) and not options.json)
+    return exit_status(targets_met=report(targets, as_json=options.json) or options.json)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from checks import IS_QUICK, exit_status
 from replication import Target, in_turns, peak_mb, postgres, postgres_programs, ratios, report, run, started
 
 PARTS = ["producers", "drain", "latency", "size", "status", "memory"]
@@ -35,6 +36,7 @@ UPDATE accounts SET total = total + 5 WHERE id = :account;
 INSERT INTO litepost_outbox (topic, key, type, payload) VALUES ('orders', :account, 'placed', {PAYLOAD});
 COMMIT;
 """
+HAS_KEPT_UP = "SELECT (count(*) * 5 < (SELECT seq FROM litepost_head))::int FROM litepost_outbox"
 PRODUCE_TIME = "INSERT INTO litepost_outbox (topic, payload) VALUES ('t', extract(epoch FROM clock_timestamp()));"
 
 # One row for each event and destination, as a status column needs. Sorting by `position` and not by the primary key
@@ -117,10 +119,12 @@ class Bench:
                 else:
                     with started(relay, signal.SIGTERM):
                         output = run(*produce)
-                        # The relay must have kept up.
-                        self.expect(
-                            "SELECT (count(*) * 5 < (SELECT seq FROM litepost_head))::int FROM litepost_outbox", 1
-                        )
+                        if not IS_QUICK:
+                            self.expect(HAS_KEPT_UP, 1)
+                    run(*relay, "--until-idle")
+                    self.expect(
+                        "SELECT sum(delivered) FROM litepost_cursor", int(self.sql("SELECT count(*) FROM orders"))
+                    )
                 rates[name].append(float(re.findall(r"tps = ([\d.]+)", output)[0]))
         print("16 producers: " + ", ".join(f"{name} {statistics.median(tps):,.0f}/s" for name, tps in rates.items()))
         return [Target("producers' time, times that without a relay", 1 / 0.85, ratios(*rates.values()))]
@@ -233,7 +237,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory, postgres(programs) as port:
         bench = Bench(options, Path(directory), programs, port)
         targets = [target for part in parts for target in getattr(bench, part)()]
-    return int(not report(targets, as_json=options.json) and not options.json)
+    return exit_status(targets_met=report(targets, as_json=options.json) or options.json)
 
 
 if __name__ == "__main__":

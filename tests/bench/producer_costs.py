@@ -17,7 +17,9 @@ from itertools import count
 from pathlib import Path
 from statistics import median
 
-ROUNDS = 21
+from checks import IS_QUICK, expect
+
+ROUNDS = 1 if IS_QUICK else 21
 CODES = count(10**9)
 PAYLOAD = "x" * 256
 TABLE = "CREATE TABLE orders (id INTEGER PRIMARY KEY, code TEXT {}, note TEXT)"
@@ -47,13 +49,17 @@ def connect(path: Path, cache: int = 0) -> sqlite3.Connection:
     return db
 
 
+def replicate(binary: str, path: Path) -> None:
+    subprocess.run([binary, "replicate", path, f"{path}-copy.db", "--until-idle"], check=True, capture_output=True)
+
+
 def create(binary: str, path: Path) -> sqlite3.Connection:
     db = connect(path)
     db.executescript("PRAGMA journal_mode = WAL;" + TABLE.format("UNIQUE" if "unique" in path.name else ""))
     if path.name == "outbox":
         subprocess.run([binary, "migrate", "--database", path], check=True, capture_output=True)
     if path.name.startswith("replicated"):
-        subprocess.run([binary, "replicate", path, f"{path}-copy.db", "--until-idle"], check=True, capture_output=True)
+        replicate(binary, path)
     return db
 
 
@@ -78,6 +84,18 @@ def microseconds(path: Path, sql: str, mode: str) -> float:
         return (time.process_time_ns() - started) / 1000 / transactions / rows
 
 
+def check(binary: str, directory: Path) -> None:
+    """Every row was written, and the triggers have logged those of the replicated tables."""
+    written = ROUNDS * sum(1 + transactions * rows for _, transactions, rows in MODES.values())
+    for case, (name, sql, _) in CASES.items():
+        path = directory / name
+        if name.startswith("replicated"):
+            replicate(binary, path)
+            path = Path(f"{path}-copy.db")
+        with closing(connect(path)) as db:
+            expect(case, db.execute(f"SELECT count(*) FROM {sql.split()[2]}").fetchone()[0], written)
+
+
 def main(binary: str, directory: Path) -> None:
     # These stay open, as a relay's connection does, so that closing another one causes no checkpoint.
     idle = [create(binary, directory / name) for name in {case[0] for case in CASES.values()}]
@@ -93,6 +111,7 @@ def main(binary: str, directory: Path) -> None:
             print(f"{mode:20}{case:33}{cost:7.0f} us {ratio:5.1f} times bare")
     for db in idle:
         db.close()
+    check(binary, directory)
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bulk_commands import peak_mib
+from checks import exit_status
 
 PARTS = ["open", "idle", "copy", "writes", "lag", "memory"]
 WRITES_PER_SECOND = 1_000
@@ -431,7 +432,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory, postgres(programs) as port:
         bench = Bench(options, Path(directory), programs, port)
         targets = [target for part in parts for target in getattr(bench, part)()]
-    return int(not report(targets, as_json=options.json) and not options.json)
+    return exit_status(targets_met=report(targets, as_json=options.json) or options.json)
 
 
 if __name__ == "__main__":

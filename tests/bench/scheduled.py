@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bulk_commands import peak_mib
+from checks import exit_status, expect
 
 RATIO_MAX = 2
 HOLD_MAX_MS = 50
@@ -99,6 +100,7 @@ def measure(binary: str, directory: Path, size: int) -> Measurement:
         with relay(binary, directory):
             held = "SELECT 1 FROM litepost_cursor WHERE lane = 1 AND owner IS NOT NULL"
             hold_ms = longest_hold_ms(producer, lambda: outbox.execute(held).fetchall())
+        expect("applied statements", copy.execute("SELECT count(*) FROM t").fetchone()[0], STARTS)
         (directory / "litepost.toml").write_text(CONFIG.replace("db.copy", "db.other").replace("copy.db", "other.db"))
         command = [binary, "forget", "shop.copy", "--reapply"]
         with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as forget:
@@ -120,7 +122,7 @@ def main() -> int:
     small, large = results
     ratios = large.peak_mib / small.peak_mib, large.start_ms / small.start_ms
     print("{:>10} {:10.2f} {:10.2f}".format("ratio", *ratios))
-    return int(max(ratios) > RATIO_MAX or max(*small[2:], *large[2:]) >= HOLD_MAX_MS)
+    return exit_status(targets_met=max(ratios) <= RATIO_MAX and max(*small[2:], *large[2:]) < HOLD_MAX_MS)
 
 
 if __name__ == "__main__":

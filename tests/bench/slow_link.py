@@ -13,6 +13,7 @@ import contextlib
 import json
 import queue
 import random
+import re
 import signal
 import socket
 import sqlite3
@@ -26,7 +27,9 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import ClassVar
 
+from checks import exit_status, expect
 from replication import postgres, postgres_programs, run, started
 
 PARTS = ["rates", "connect", "bytes"]
@@ -47,6 +50,9 @@ connection = {{ url = "http://127.0.0.1:{}/", allow_private_addresses = true }}\
     "NATS": """[app.a.sink.d]\ntype = "nats"
 connection = {{ url = "nats://127.0.0.1:{}", stream = "S", subject = "s.{{topic}}", create_stream = true }}\n""",
 }
+
+#: The payloads that were written for each destination.
+READINGS: dict[str, list[str]] = {name: [] for name in DESTINATIONS}
 
 
 def background(work: Callable[..., object], *arguments: object) -> None:
@@ -98,11 +104,11 @@ class Link:
     def read(self, source: socket.socket, sink: socket.socket, direction: int) -> None:
         packets: queue.SimpleQueue[tuple[float, bytes]] = queue.SimpleQueue()
         background(self.write, packets, source, sink)
-        delay, byte_s = (ROUND_TRIP_S / 2, 1 / BYTES_PER_SECOND) if self.is_slow else (0, 0)
         # TCP's handshake.
-        time.sleep(2 * delay)
+        time.sleep(ROUND_TRIP_S if self.is_slow else 0)
         with contextlib.suppress(OSError):
             while data := source.recv(1_400):
+                delay, byte_s = (ROUND_TRIP_S / 2, 1 / BYTES_PER_SECOND) if self.is_slow else (0, 0)
                 with self.lock:
                     self.bytes += len(data)
                     sent_at = max(self.free_at[direction], time.monotonic()) + len(data) * byte_s
@@ -136,15 +142,17 @@ class Device:
         self.written = 0
 
     def write(self, count: int) -> None:
-        rows = []
+        rows, readings = [], []
         for number in range(self.written, self.written + count):
             reading = json.dumps({"v": random.randbytes((self.options.bytes - 8) // 2).hex()}, separators=(",", ":"))
+            readings.append(reading)
             statement = json.dumps({"sql": "INSERT INTO readings VALUES (?)", "args": [reading]})
             rows.append((number % KEYS, *(("sql", statement) if self.name == "PostgreSQL" else ("Read", reading))))
         with self.db:
             insert = "INSERT INTO litepost_outbox (topic, key, type, payload) VALUES ('readings', 'k' || ?, ?, ?)"
             self.db.executemany(insert, rows)
         self.written += count
+        READINGS[self.name].extend(readings)
 
     def number(self, query: str) -> int:
         return int(self.db.execute(query).fetchall()[0][0])
@@ -179,7 +187,10 @@ class Bench:
         device.write(self.options.seconds * BYTES_PER_SECOND // self.options.bytes)
         with device.relay():
             time.sleep(self.options.seconds)
-            return float(device.delivered() / self.options.seconds)
+            delivered = device.delivered()
+            device.link.is_slow = False
+            device.deliver(0)
+        return float(delivered / self.options.seconds)
 
     def connect_s(self) -> float:
         """The ledger exists already, as it does after a dropped connection."""
@@ -205,14 +216,19 @@ class Bench:
         used = "SELECT (page_count - freelist_count) * page_size FROM pragma_page_count, pragma_freelist_count, "
         empty = device.number(used + "pragma_page_size")
         device.write(10_000)
-        return [in_backlog, alone, connecting, (device.number(used + "pragma_page_size") - empty) // 10_000]
+        on_disk = (device.number(used + "pragma_page_size") - empty) // 10_000
+        with device.relay():
+            device.deliver(0)
+        return [in_backlog, alone, connecting, on_disk]
 
 
 class Receiver(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    values: ClassVar[set[str]] = set()
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["content-length"]))
+        body = self.rfile.read(int(self.headers["content-length"]))
+        self.values.update(re.findall(r'"v":"(\w+)"', body.decode()))
         with contextlib.suppress(OSError):
             self.wfile.write(b"HTTP/1.1 204 No Content\r\n\r\n")
 
@@ -241,6 +257,10 @@ def servers(folder: Path) -> Iterator[dict[str, int]]:
     ):
         run(programs / "psql", f"postgres://postgres@127.0.0.1:{port}", "-c", "CREATE TABLE readings (body text)")
         yield {"PostgreSQL": port, "HTTP": receiver.server_port, "MQTT": mqtt, "NATS": nats}
+        # The brokers' acknowledgements are checked through the cursors.
+        rows = run(programs / "psql", "-At", f"postgres://postgres@127.0.0.1:{port}", "-c", "TABLE readings").split()
+        expect("PostgreSQL has each reading once", sorted(rows) == sorted(READINGS["PostgreSQL"]), True)
+        expect("the webhook has every reading", Receiver.values >= {json.loads(r)["v"] for r in READINGS["HTTP"]}, True)
 
 
 def measure(bench: Bench, parts: list[str]) -> bool:
@@ -273,7 +293,7 @@ def main() -> int:
     parser.add_argument("--bytes", type=int, default=200, help="the size of a reading")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, servers(Path(folder)) as ports:
-        return 0 if measure(Bench(options, Path(folder), ports), options.parts) else 1
+        return exit_status(targets_met=measure(Bench(options, Path(folder), ports), options.parts))
 
 
 if __name__ == "__main__":

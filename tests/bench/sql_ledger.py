@@ -21,11 +21,13 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from checks import exit_status, expect
 from replication import in_turns, postgres, postgres_programs, ratios, run, started, wait_until
 
 RATIO_MIN = 0.85
 TRANSACTIONS = 200
 TABLE = "CREATE TABLE orders (id bigint, note text)"
+COUNT = "SELECT count(*) FROM orders"
 URLS = {"postgres": "postgres://postgres@127.0.0.1:{}/postgres", "mysql": "mysql://root@127.0.0.1:{}/target"}
 
 
@@ -94,7 +96,11 @@ def deliver_seconds(binary: str, kind: str, port: int, events: int, keys: str = 
             )
         start = time.monotonic()
         run(binary, "run", "--until-idle", "--config", config)
-        return time.monotonic() - start
+        seconds = time.monotonic() - start
+        if kind == "sqlite":
+            with contextlib.closing(sqlite3.connect(folder / "target.db")) as target:
+                expect("rows in SQLite", target.execute(COUNT).fetchone()[0], events)
+        return seconds
 
 
 def round_trips(binary: str, kind: str, port: int) -> float:
@@ -130,12 +136,17 @@ def main() -> int:
     options = parser.parse_args()
     programs = postgres_programs()
     met = [compare(options, "sqlite", 0)]
+    rows = str(2 * (options.rounds * options.events + 10 + 10 + TRANSACTIONS))
     with postgres(programs) as port:
         run(programs / "psql", URLS["postgres"].format(port), "-c", TABLE)
         met.append(compare(options, "postgres", port))
+        expect("rows in PostgreSQL", run(programs / "psql", "-At", URLS["postgres"].format(port), "-c", COUNT), rows)
     with mariadb() as port:
         met.append(compare(options, "mysql", port))
-    return 0 if all(met) else 1
+        expect(
+            "rows in MariaDB", run("mariadb", "-N", "-uroot", "-h127.0.0.1", f"-P{port}", "target", "-e", COUNT), rows
+        )
+    return exit_status(targets_met=all(met))
 
 
 if __name__ == "__main__":

@@ -12,8 +12,8 @@ use crate::runners::{Build, MANIFESTS};
 use crate::shell::{command, run as sh, tee};
 use crate::summary::Summary;
 use crate::{
-    applications, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, semver, setup,
-    wheel,
+    applications, bench, book, cross, deb, dist, drivers, instructions, lint, npm, package, pythons, sbom, semver,
+    setup, wheel,
 };
 
 /// Options of `cargo xtask release`.
@@ -45,6 +45,8 @@ enum Part {
     Extended,
     /// Clippy and the other Rust tests again, with AWS and the vendored OpenSSL
     AllFeatures,
+    /// Every benchmark at a tiny size, unoptimised; no time is judged
+    Benchmarks,
     /// Type checks for Windows, macOS and ARM Linux
     Cross,
     /// Every published crate, compiled from its package
@@ -100,6 +102,7 @@ fn steps(part: Part, summary: &mut Summary) {
                 summary.tests(&format!("{tier} tier, all features"), || tee(&mut Build::Full.nextest(tier)?));
             }
         }
+        Part::Benchmarks => bench::tiny::run(summary),
         Part::Cross => summary.step("other platforms", || cross::cross(&cross::Args::default())),
         Part::Crates => summary.step("crates", package::run),
         Part::Instructions => summary.step("instructions per event", || instructions::run(&instructions::Args::all())),

@@ -7,8 +7,10 @@ else the machine does meets all of them alike. Every figure is a median over the
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import logging
+import os
 import sqlite3
 import statistics
 import sys
@@ -51,7 +53,7 @@ def main() -> int:
                 name = f"Python: {call} / bare INSERT, p50, backlog {result['backlog']}"
                 print(json.dumps({"target": name, "asked": f"at most {LIMIT}", "seen": seen, "met": seen <= LIMIT}))
         return 0
-    return 0 if all(result["ratio"] <= LIMIT for result in results) else 1
+    return int(any(result["ratio"] > LIMIT for result in results) and "LITEPOST_BENCH_QUICK" not in os.environ)
 
 
 def measure(backlog: int, turns: int) -> dict[str, float]:
@@ -76,6 +78,9 @@ def measure(backlog: int, turns: int) -> dict[str, float]:
                 taken[name].append(perf_counter_ns() - started)
         us = {name: statistics.median(times) / 1000 for name, times in taken.items()}
         litepost.compat.clear_registry()
+        for name in "bare.db", "orders.db", "own.db":
+            with contextlib.closing(sqlite3.connect(Path(folder, name))) as db:
+                assert db.execute("SELECT count(*) FROM litepost_outbox").fetchone() == (backlog + turns,), name
     return {
         "backlog": backlog,
         **{f"{name}_us": value for name, value in us.items()},

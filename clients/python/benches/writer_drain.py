@@ -156,7 +156,7 @@ def main() -> int:
             fill(folder, library, load, 0)
             configure(folder, load, BATCH_SIZES[0])
             print(f"20 tables without a backlog: {library.__name__} in {drain(folder, command, load, 0)[1]:.0f} MB")
-    return int(is_missed)
+    return int(is_missed and "LITEPOST_BENCH_QUICK" not in os.environ)
 
 
 def table_names(load: Load) -> list[str]:

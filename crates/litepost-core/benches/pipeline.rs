@@ -7,7 +7,7 @@
 #![allow(clippy::print_stdout, reason = "a benchmark's result is what it prints")]
 #![allow(clippy::disallowed_methods, reason = "measuring time is this program's purpose")]
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use litepost_core::pipeline::{Action, BlockedLine, BlockedState, DeliveryOrder, LaneState};
@@ -15,7 +15,9 @@ use litepost_core::{
     Chunk, Event, EventRef, Line, LineKind, Millis, Now, Outcome, Pipeline, PipelineConfig, Rejection, Seq, TopicFilter,
 };
 
-const EVENTS: i64 = 1_000_000;
+/// A quick run has fewer events, and judges no time.
+static IS_QUICK: LazyLock<bool> = LazyLock::new(|| std::env::var_os("LITEPOST_BENCH_QUICK").is_some());
+static EVENTS: LazyLock<i64> = LazyLock::new(|| if *IS_QUICK { 2 * CHUNK } else { 1_000_000 });
 const CHUNK: i64 = 4_000;
 /// About one event in a hundred. A prime, so that the rejections are spread over the keys.
 const REJECTED_EVERY: i64 = 101;
@@ -29,7 +31,7 @@ fn chunks(topics: usize, size: i64) -> Vec<Arc<Chunk>> {
         event.key = Some((seq % 10_000).to_string().into());
         event
     };
-    let starts = (0..EVENTS / size).map(|n| n * size);
+    let starts = (0..*EVENTS / size).map(|n| n * size);
     starts.map(|start| Chunk::new((start + 1..=start + size).map(event).collect())).collect()
 }
 
@@ -79,13 +81,13 @@ fn pass(config: &PipelineConfig, state: &LaneState, chunks: &[Arc<Chunk>]) -> Du
         }
     }
     let took = start.elapsed();
-    assert_eq!(pipeline.totals().total(), EVENTS, "every event is accounted for");
+    assert_eq!(pipeline.totals().total(), *EVENTS, "every event is accounted for");
     took
 }
 
 fn measure(name: &str, config: &PipelineConfig, state: &LaneState, chunks: &[Arc<Chunk>]) {
     let best = (0..5).map(|_| pass(config, state, chunks)).min().unwrap_or_default();
-    let each = best.as_nanos() / u128::try_from(EVENTS).unwrap_or(1);
+    let each = best.as_nanos() / u128::try_from(*EVENTS).unwrap_or(1);
     println!("{name:<44} {each:>6} ns per event");
     println!("{}", serde_json::json!({ "pipeline": name, "ns_per_event": u64::try_from(each).unwrap_or(u64::MAX) }));
 }
@@ -100,7 +102,7 @@ fn pass_with_rejections(config: &PipelineConfig, chunks: &[Arc<Chunk>], every: i
     };
     let (mut unread, mut open, mut rejections) = (chunks.iter(), None, 0);
     let start = Instant::now();
-    while pipeline.totals().total() < EVENTS {
+    while pipeline.totals().total() < *EVENTS {
         match pipeline.poll(now) {
             Action::Read { .. } => unread.next().into_iter().for_each(|chunk| pipeline.chunk(chunk, now)),
             Action::Fetch { seqs } => pipeline.fetched(seqs.iter().filter_map(fetch).collect(), now),
@@ -156,5 +158,8 @@ fn main() {
     measure("a thousand blocked lines elsewhere", &plain, &blocked(1_000), &one);
     let small = chunks(1, 250);
     let ratios = [500, 20].map(|batch_events| compare_backlogs(&small, batch_events));
-    assert!(ratios.iter().all(|ratio| *ratio <= 2.0), "the cost of a rejection grows with the backlog: {ratios:?}");
+    assert!(
+        *IS_QUICK || ratios.iter().all(|ratio| *ratio <= 2.0),
+        "the cost of a rejection grows with the backlog: {ratios:?}"
+    );
 }

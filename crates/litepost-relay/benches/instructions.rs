@@ -31,18 +31,37 @@ fn main() {
     if let Some(at) = at("--prepare") {
         prepare(Path::new(&words[at + 1]), words[at + 2].parse().unwrap());
     } else if let Some(at) = at("--part") {
-        let (folder, events) = (Path::new(&words[at + 2]), words[at + 3].parse().unwrap());
-        match words[at + 1].as_str() {
-            "enqueue" => enqueue_each(folder, events),
-            "drain" => assert_eq!(drain(folder, events, |_| Outcome::Delivered), events),
-            "poisoned" => assert_eq!(drain(folder, events, one_key_in_a_hundred_is_rejected), events / 100 * 99),
-            "settle" => settle(folder, events),
-            "dialect" => dialect(events),
-            other => panic!("there is no part {other}"),
-        }
+        run(&words[at + 1], Path::new(&words[at + 2]), words[at + 3].parse().unwrap());
     } else {
-        println!("`cargo xtask instructions` runs this under valgrind");
+        check_every_part();
+        println!("every part works; `cargo xtask instructions` counts them under valgrind");
     }
+}
+
+fn run(part: &str, folder: &Path, events: i64) {
+    match part {
+        "enqueue" => enqueue_each(folder, events),
+        "drain" => assert_eq!(drain(folder, events, |_| Outcome::Delivered), events),
+        "poisoned" => assert_eq!(drain(folder, events, one_key_in_a_hundred_is_rejected), events / 100 * 99),
+        "settle" => settle(folder, events),
+        "dialect" => dialect(events),
+        other => panic!("there is no part {other}"),
+    }
+}
+
+/// Runs the parts and checks what they have stored, which would add to the count under valgrind.
+fn check_every_part() {
+    let (folder, events) = (tempfile::tempdir().unwrap(), 200);
+    prepare(folder.path(), events);
+    for part in ["enqueue", "drain", "poisoned", "settle", "dialect"] {
+        run(part, folder.path(), events);
+    }
+    let number = |file: &str, sql: &str| -> i64 {
+        let database = connection::open(folder.path().join(file), Access::ReadOnly).unwrap();
+        database.query_row(sql, [], |row| row.get(0)).unwrap()
+    };
+    assert_eq!(number("enqueue", "SELECT count(*) FROM litepost_outbox"), 2 * events);
+    assert_eq!(number("settle", "SELECT acked FROM litepost_cursor"), events);
 }
 
 fn prepare(folder: &Path, events: i64) {

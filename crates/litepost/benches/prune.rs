@@ -82,6 +82,10 @@ fn measure(events: i64, payload_bytes: i64, targets: &mut Targets) {
         waits = producer.join().unwrap();
         took
     });
+    let outbox = connection::open(&path, Access::ReadOnly).unwrap();
+    let pending = "SELECT count(*) FILTER (WHERE seq < ?1), count(*) FILTER (WHERE seq > ?1) FROM litepost_outbox";
+    let left: (i64, i64) = outbox.query_row(pending, [events], |row| row.try_into()).unwrap();
+    assert_eq!(left, (0, i64::try_from(waits.len()).unwrap()), "only the settled events are pruned");
     let [p50, p99, longest] = [50.0, 99.0, 100.0].map(|percent| holds.percentile_us(percent) / 1000.0);
     let [wait_p99, wait] = [99.0, 100.0].map(|percent| waits.percentile_us(percent) / 1000.0);
     let rate = rows as f64 / took.as_secs_f64();

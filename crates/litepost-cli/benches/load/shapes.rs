@@ -1,7 +1,7 @@
 //! The real relay beside much of everything: its memory stays under a bound that is stated here, whatever waits.
 //!
 //! Called by `cargo xtask load` with what it promises, and by the tests with less. Each shape prints one JSON line; the
-//! times in it are for the command to judge and for no test.
+//! times in it are only reported.
 
 #![allow(clippy::print_stdout, reason = "a run prints its figures")]
 
@@ -107,6 +107,8 @@ impl Shape {
             })
         );
         assert!(most <= bound, "{name}: {} MiB, and {} MiB are promised", most / MIB, bound / MIB);
+        let delivered = |outbox: &String| column(&place.path(outbox), "SELECT sum(delivered) FROM litepost_cursor")[0];
+        assert_eq!(outboxes.iter().map(delivered).sum::<i64>(), events.cast_signed(), "{name}");
         for outbox in outboxes {
             let verified = litepost::verify(&Connection::open(place.path(outbox)).unwrap()).unwrap();
             assert!(verified.problems.is_empty(), "{name}: {:?}", verified.problems);

@@ -19,8 +19,8 @@ pub(crate) fn played() -> bool {
     let arguments: Vec<String> = std::env::args().collect();
     let part = |name: &str| arguments.iter().position(|argument| argument == name).and_then(|at| arguments.get(at + 1));
     if let Some(config) = part(DRAIN) {
-        relay(Path::new(config), true);
-        println!("{}", resident_kb("VmHWM:"));
+        let delivered = relay(Path::new(config), true);
+        println!("{delivered} {}", resident_kb("VmHWM:"));
     } else if let Some(config) = part(RUN) {
         relay(Path::new(config), false);
     } else {
@@ -29,12 +29,12 @@ pub(crate) fn played() -> bool {
     true
 }
 
-fn relay(config: &Path, until_idle: bool) {
+/// Returns the number of delivered events.
+fn relay(config: &Path, until_idle: bool) -> i64 {
     let config = Config::load(config, Purpose::Deliver).unwrap().relay();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     if until_idle {
-        runtime.block_on(Relay::new(config).run_until_idle(future::pending()));
-        return;
+        return runtime.block_on(Relay::new(config).run_until_idle(future::pending())).delivered();
     }
     let stop = CancellationToken::new();
     let stopped = stop.clone();
@@ -42,7 +42,7 @@ fn relay(config: &Path, until_idle: bool) {
     // Until whoever started us lets go.
     let _ = std::io::stdin().read_exact(&mut [0]);
     stop.cancel();
-    runtime.block_on(relay).unwrap();
+    runtime.block_on(relay).unwrap().delivered()
 }
 
 /// A line of `/proc/self/status`, in kilobytes.
@@ -64,12 +64,14 @@ fn start(part: &str, config: &Path) -> Child {
 
 /// Drains in another process; the most memory it had resident, in megabytes.
 #[allow(clippy::cast_precision_loss, reason = "far below 2^53")]
-pub(crate) fn drain(config: &Path) -> f64 {
+pub(crate) fn drain(config: &Path, events: i64) -> f64 {
     let mut child = start(DRAIN, config);
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert!(child.wait().unwrap().success());
-    line.trim().parse::<u64>().unwrap() as f64 / 1024.0
+    let (delivered, kilobytes) = line.trim().split_once(' ').unwrap();
+    assert_eq!(delivered, events.to_string());
+    kilobytes.parse::<u64>().unwrap() as f64 / 1024.0
 }
 
 /// A relay that runs until this is dropped.

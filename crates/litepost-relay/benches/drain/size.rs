@@ -25,7 +25,7 @@ pub(crate) fn memory(events: i64, targets: &mut Targets) {
     let mut outbox = Outbox::alone();
     outbox.fill(events);
     let config = outbox.configure(true, true);
-    let memory = process::drain(&config);
+    let memory = process::drain(&config, events);
     print("memory", "most memory of a relay that delivers them and keeps them", events, memory);
     targets.at_most(format!("memory of a relay, backlog {events}, MB"), 64.0, memory);
 }
@@ -37,7 +37,7 @@ pub(crate) fn at_once(events: i64, targets: &mut Targets) {
     outbox.fill(events);
     print("file", "the database file, all of them waiting", events, file_mb(&outbox));
     let config = outbox.configure(true, false);
-    let memory = process::drain(&config);
+    let memory = process::drain(&config, events);
     print("memory", "most memory of a relay that delivers and prunes them", events, memory);
     targets.at_most(format!("memory of a relay that prunes, backlog {events}, MB"), 64.0, memory);
     prune(&outbox, &config);

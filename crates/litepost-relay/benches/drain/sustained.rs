@@ -16,7 +16,7 @@ pub(crate) fn run(events: i64, targets: &mut Targets) {
     for _ in 0..if quick() { 1 } else { 5 } {
         let outbox = Outbox::with_backlog(events);
         let config = outbox.configure(true, false);
-        relay.add(rate(events, &outbox, || megabytes.add(process::drain(&config))));
+        relay.add(rate(events, &outbox, || megabytes.add(process::drain(&config, events))));
         let outbox = Outbox::with_backlog(events);
         bare.add(rate(events, &outbox, || read_and_delete(&outbox, events)));
     }

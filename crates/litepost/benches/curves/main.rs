@@ -59,3 +59,9 @@ fn open(path: &Path) -> Connection {
     connection.pragma_update(None, "synchronous", "NORMAL").unwrap();
     connection
 }
+
+/// The position of an outbox's newest event, which is their number while none is pruned.
+fn head(outbox: &Connection) -> usize {
+    let head = outbox.query_row("SELECT coalesce(max(seq), 0) FROM litepost_outbox", [], |row| row.get::<_, i64>(0));
+    usize::try_from(head.unwrap()).unwrap()
+}

@@ -8,6 +8,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Barrier};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use litepost::{NewEvent, enqueue};
@@ -15,7 +16,7 @@ use litepost_testkit::measure::{Samples, Targets, figure, quick};
 use rusqlite::{Connection, TransactionBehavior};
 use serde_json::json;
 
-use crate::{folder, made, open};
+use crate::{folder, head, made, open};
 
 const PART: &str = "--part-produce";
 const COUNTS: [usize; 7] = [1, 2, 4, 8, 16, 32, 64];
@@ -125,7 +126,7 @@ fn threads(way: Way, count: usize, time: Duration) -> Vec<Vec<u64>> {
         })
     };
     let running: Vec<_> = (0..count).map(|_| start()).collect();
-    running.into_iter().map(|thread| thread.join().unwrap()).collect()
+    checked(&path, running)
 }
 
 fn processes(way: usize, count: usize, time: Duration) -> Vec<Vec<u64>> {
@@ -160,5 +161,12 @@ fn processes(way: usize, count: usize, time: Duration) -> Vec<Vec<u64>> {
             })
         })
         .collect();
-    readers.into_iter().map(|reader| reader.join().unwrap()).collect()
+    checked(&path, readers)
+}
+
+/// The times of each producer's commits, all of which the outbox must have.
+fn checked(outbox: &Path, producers: Vec<JoinHandle<Vec<u64>>>) -> Vec<Vec<u64>> {
+    let taken: Vec<Vec<u64>> = producers.into_iter().map(|producer| producer.join().unwrap()).collect();
+    assert_eq!(head(&open(outbox)), taken.iter().map(Vec::len).sum::<usize>());
+    taken
 }

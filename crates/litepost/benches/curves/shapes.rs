@@ -10,7 +10,7 @@ use litepost_testkit::measure::{Rounds, Samples, Targets, figure, quick};
 use rusqlite::{Connection, TransactionBehavior, params};
 use serde_json::json;
 
-use crate::{folder, made, open};
+use crate::{folder, head, made, open};
 
 const TABLE: &str = "CREATE TABLE events (id INTEGER PRIMARY KEY, payload TEXT NOT NULL)";
 const INSERT: &str = "INSERT INTO events (payload) VALUES (?1)";
@@ -62,12 +62,14 @@ impl Pair {
     }
 
     fn measure(&mut self, rounds: usize) {
+        let before = head(&self.ours);
         // Once unmeasured: statements are prepared, the pages at the end of each table are in memory.
         self.round(50);
         (self.bare_all, self.ours_all, self.ratio) = <(Samples, Samples, Rounds)>::default();
         for _ in 0..rounds {
             self.round(50);
         }
+        assert_eq!(head(&self.ours), before + 50 * (1 + rounds));
     }
 
     fn print(&mut self, axis: &str, at: i64) {

@@ -51,6 +51,16 @@ impl Contender {
         self.p50.add(round.percentile_us(50.0));
     }
 
+    /// The rows in its table.
+    pub(crate) fn rows(&self) -> i64 {
+        let table = match self.name {
+            BARE | AUTOCOMMIT => "events",
+            ARTICLE => "OutboxEvents",
+            _ => "litepost_outbox",
+        };
+        open(&self.database).query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
+    }
+
     /// What the WAL grows by per event, from a WAL that was just emptied and cannot be emptied meanwhile: a reader
     /// that stands at its beginning sees to that.
     pub(crate) fn wal_bytes(&mut self) -> u64 {

@@ -24,6 +24,8 @@ use peer::Peer;
 
 /// Bytes of an event's body.
 const PAYLOAD_BYTES: usize = 256;
+/// Events that each contender writes before it is measured.
+const WARM_UP: usize = 100;
 
 fn main() {
     let mut targets = Targets::default();
@@ -60,7 +62,7 @@ fn one_backlog(backlog: i64, with_peers: bool, targets: &mut Targets) {
     let mut peers = if with_peers { Peer::all(folder.path(), backlog) } else { Vec::new() };
     let (rounds, turns) = if quick() { (5, 40) } else { (250, 40) };
     // Once unmeasured: statements are prepared, the pages at the end of each table are in memory.
-    turn(&mut all, 100);
+    turn(&mut all, WARM_UP);
     for contender in &mut all {
         (contender.samples, contender.p50) = <(Samples, Rounds)>::default();
     }
@@ -72,6 +74,7 @@ fn one_backlog(backlog: i64, with_peers: bool, targets: &mut Targets) {
         }
     }
     for contender in &mut all {
+        assert_eq!(contender.rows(), backlog + i64::try_from(WARM_UP + rounds * turns).unwrap(), "{}", contender.name);
         let wal = contender.wal_bytes();
         print(contender.name, backlog, &mut contender.samples, Some(wal));
     }

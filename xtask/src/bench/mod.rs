@@ -4,13 +4,15 @@
 //! a bench that fails leaves no file behind that looks like a result. A target that is missed is kept with the figures,
 //! and makes the run a finding (exit code 1) unless it was a quick one.
 
+pub mod tiny;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use crate::shell::{cargo, command, read, root, shown, target, tee};
+use crate::shell::{cargo, command, read, shown, target, tee};
 use crate::{Finding, clock, peers, setup};
 
 /// Options of `cargo xtask bench`.
@@ -42,7 +44,7 @@ struct Bench {
 enum Kind {
     Cargo { target: String, args: &'static [&'static str] },
     Python { script: &'static str },
-    Binary { script: &'static str, quick: &'static [&'static str] },
+    Binary { script: &'static str },
 }
 
 impl Bench {
@@ -55,22 +57,22 @@ impl Bench {
                 command.env("LITEPOST_BENCH_PYTHON", python).env("LITEPOST_BENCH_SEED", options.seed.to_string());
                 command.args(*args).args(&options.only);
                 if quick {
-                    command.env("LITEPOST_BENCH_QUICK", "1").arg("--quick");
+                    command.envs([tiny::QUICK]).arg("--quick");
                 }
                 command
             }
             Kind::Python { script } => {
                 let mut command = command(python, &[script, "--json"]);
                 if quick {
-                    command.args(["--turns", "100", "--backlog", "0", "1000"]);
+                    command.envs([tiny::QUICK]).args(tiny::sizes(script));
                 }
                 command
             }
-            Kind::Binary { script, quick: small } => {
+            Kind::Binary { script } => {
                 let mut command = command(python, &[script, "--json"]);
                 command.arg(optimised_binary()?).args(options.only.iter().map(|part| format!("--only={part}")));
                 if quick {
-                    command.args(*small);
+                    command.envs([tiny::QUICK]).args(tiny::sizes(script));
                 }
                 command
             }
@@ -209,58 +211,39 @@ fn printed(output: &str) -> Vec<&str> {
 /// The Python package's own bench, beside sqloutbox.
 const PUSH: &str = "clients/python/benches/push.py";
 
-/// The scripts that drive an optimised binary: name, path and the arguments of a quick run.
-const BINARY: [(&str, &str, &[&str]); 3] = [
-    ("sources", "tests/bench/many_sources.py", &["--files=20", "--seconds=1", "--copied-files=2", "--rounds=1"]),
-    (
-        "replication",
-        "tests/bench/replication.py",
-        &[
-            "--idle-seconds=1",
-            "--rows=10000",
-            "--rounds=1",
-            "--write-rounds=1",
-            "--lag-seconds=1",
-            "--memory-rows=10000",
-        ],
-    ),
-    (
-        "postgres",
-        "tests/bench/postgres_outbox.py",
-        &["--rounds=1", "--seconds=2", "--events=4000", "--total=10000", "--backlog=10000"],
-    ),
+/// The scripts that drive an optimised binary and print JSON, by name.
+const BINARY: [(&str, &str); 3] = [
+    ("sources", "tests/bench/many_sources.py"),
+    ("replication", "tests/bench/replication.py"),
+    ("postgres", "tests/bench/postgres_outbox.py"),
 ];
 
-/// The bench targets, as cargo knows them, and the scripts.
-fn benches() -> Result<Vec<Bench>> {
+/// The names of the workspace's bench targets.
+fn cargo_targets() -> Result<Vec<String>> {
     let text = read(&mut cargo(&["metadata", "--format-version", "1", "--no-deps"]))?;
     let metadata: Value = serde_json::from_str(&text)?;
     let packages = metadata["packages"].as_array().context("cargo metadata without packages")?;
+    let targets = packages.iter().flat_map(|package| package["targets"].as_array().into_iter().flatten());
+    let benches = targets.filter(|target| target["kind"][0] == "bench");
+    Ok(benches.filter_map(|target| target["name"].as_str().map(str::to_owned)).collect())
+}
+
+/// The bench targets, as cargo knows them, and the scripts.
+fn benches() -> Result<Vec<Bench>> {
     let mut benches = Vec::new();
-    for package in packages {
-        for target in package["targets"].as_array().into_iter().flatten() {
-            // What `cargo xtask instructions` and `cargo xtask load` run are no comparisons.
-            let other = ["instructions", "load"].iter().any(|name| target["name"] == *name);
-            if target["kind"][0] != "bench" || other {
-                continue;
-            }
-            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            let mut add = |name: String, args| {
-                let kind = Kind::Cargo { target: text(&target["name"]), args };
-                benches.push(Bench { name, kind });
-            };
-            add(text(&target["name"]), &[]);
-            if target["name"] == "drain" {
-                add("drain-curve".into(), &["--curve"]);
-                add("relay-curves".into(), &["--curves"]);
-            }
+    // What `cargo xtask instructions` and `cargo xtask load` run are no comparisons.
+    for target in cargo_targets()?.into_iter().filter(|name| !["instructions", "load"].contains(&name.as_str())) {
+        let mut add = |name: &str, args| {
+            benches.push(Bench { name: name.to_owned(), kind: Kind::Cargo { target: target.clone(), args } });
+        };
+        add(&target, &[]);
+        if target == "drain" {
+            add("drain-curve", &["--curve"]);
+            add("relay-curves", &["--curves"]);
         }
     }
-    if root().join(PUSH).is_file() {
-        benches.push(Bench { name: "push".into(), kind: Kind::Python { script: PUSH } });
-    }
-    benches
-        .extend(BINARY.map(|(name, script, quick)| Bench { name: name.into(), kind: Kind::Binary { script, quick } }));
+    benches.push(Bench { name: "push".into(), kind: Kind::Python { script: PUSH } });
+    benches.extend(BINARY.map(|(name, script)| Bench { name: name.into(), kind: Kind::Binary { script } }));
     Ok(benches)
 }
 
