@@ -41,7 +41,8 @@ impl Build {
         let mut cargo = cargo(subcommand);
         cargo.arg("--workspace");
         match self {
-            Self::Base => cargo.args(BASE_SELECTION),
+            Self::Base if std::env::var_os(DEBUG_INFORMATION).is_some() => cargo.args(BASE_SELECTION),
+            Self::Base => cargo.args(BASE_SELECTION).env(DEBUG_INFORMATION, "false"),
             Self::Usual if has_openssl() => cargo.arg(USUAL_FEATURES).env("OPENSSL_NO_VENDOR", "1"),
             Self::Usual => cargo.arg(USUAL_FEATURES),
             Self::Full => cargo.arg("--all-features"),
@@ -106,6 +107,9 @@ const BASE_SELECTION: [&str; 4] = [
     "--no-default-features",
     "--features=litepost-cli/failpoints,litepost-cli/mysql,litepost-cli/postgres,litepost-cli/top",
 ];
+
+/// The base tier compiles faster without it. A panic still names its line, but a backtrace only its functions.
+const DEBUG_INFORMATION: &str = "CARGO_PROFILE_DEV_DEBUG";
 
 const USUAL_FEATURES: &str = "--features=litepost-cli/failpoints,litepost-inbox/amqp,litepost-inbox/kafka,litepost-inbox/nats,litepost-inbox/redis";
 
