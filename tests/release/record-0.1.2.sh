@@ -101,6 +101,9 @@ postgres_cancelled() {
   dump postgres outbox
 }
 
+# Later releases reuse the functions.
+[ "${BASH_SOURCE[0]}" = "$0" ] || return 0
+
 fixture sqlite-outbox outbox shop.db
 fixture postgres-outbox postgres_outbox
 fixture sqlite-cancelled cancelled shop.db

@@ -1,4 +1,4 @@
-//! Files written by 0.1.1 and 0.1.2 open with the current code, and delivery finishes with nothing lost or repeated.
+//! Files written by 0.1.1 and later open with the current code, and delivery finishes with nothing lost or repeated.
 //!
 //! `tests/release/record-0.1.1.sh` shows what each installation holds.
 
@@ -9,7 +9,7 @@ use super::data::{deliver, ids, lines, stock, text};
 use super::{execute, installation};
 use crate::support::{Answer, Place, column};
 
-const RELEASES: [&str; 2] = ["0.1.1", "0.1.2"];
+const RELEASES: [&str; 3] = ["0.1.1", "0.1.2", "0.1.3"];
 
 /// Finishes the delivery of the script's `outbox` installation, in either store.
 pub(super) fn finish_outbox(place: &Place) {

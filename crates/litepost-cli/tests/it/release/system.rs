@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use litepost_testkit::release::assert_kept;
+use litepost_testkit::release::{assert_kept, path};
 use litepost_testkit::servers::{MariaDb, Postgres};
 
+use super::fourth::{check_records, finish_left_out};
 use super::interfaces::json_fields;
 use super::second::finish_outbox;
 use super::third::{Warehouse, check_history, finish_cancelled};
 use super::{execute, installation, scenarios};
-use crate::support::Place;
+use crate::support::{Place, column};
 
 /// An installation whose dump is restored into `server`, in place of what was there.
 fn in_postgres(server: &Postgres, name: &str, dump: &str) -> Place {
@@ -53,6 +54,9 @@ fn released_json_fields_remain_in_postgres() {
         let place = scenario.fixture.as_deref().map_or_else(
             || postgres_outbox(&server),
             |name| {
+                if path(&format!("tests/release/{name}/target.sql")).exists() {
+                    return in_postgres(&server, name, "target.sql");
+                }
                 server.psql("DROP SCHEMA public CASCADE; CREATE SCHEMA public");
                 installation(name)
             },
@@ -121,8 +125,8 @@ fn a_postgres_outbox_of_format_2_is_delivered() {
 const ROWS: &str = "SELECT concat(item, n) FROM stock ORDER BY item, id";
 
 impl Warehouse for Postgres {
-    fn install(&self, backup: &str) -> Place {
-        in_postgres(self, "0.1.2/postgres-ledger", &format!("{backup}.sql"))
+    fn install(&self, name: &str, backup: &str) -> Place {
+        in_postgres(self, &name.replace("TYPE", "postgres"), &format!("{backup}.sql"))
     }
 
     fn execute(&self, _: &Place, sql: &str) {
@@ -135,8 +139,8 @@ impl Warehouse for Postgres {
 }
 
 impl Warehouse for MariaDb {
-    fn install(&self, backup: &str) -> Place {
-        let place = installation("0.1.2/mysql-ledger");
+    fn install(&self, name: &str, backup: &str) -> Place {
+        let place = installation(&name.replace("TYPE", "mysql"));
         self.sql("DROP DATABASE litepost; CREATE DATABASE litepost CHARACTER SET utf8mb4");
         self.sql(&std::fs::read_to_string(place.path(&format!("{backup}.sql"))).unwrap());
         place.write(".env", format!("DATABASE_URL={}\n", self.url()));
@@ -160,4 +164,72 @@ fn a_postgres_ledger_keeps_its_history() {
 #[test]
 fn a_mysql_ledger_keeps_its_history() {
     check_history(&MariaDb::start());
+}
+
+#[test]
+fn a_postgres_ledger_keeps_its_records() {
+    check_records(&Postgres::start_with(&["fsync=off"]));
+}
+
+#[test]
+fn a_mysql_ledger_keeps_its_records() {
+    check_records(&MariaDb::start());
+}
+
+#[test]
+fn left_out_events_stay_left_out_in_postgres() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    finish_left_out(&outbox_in_postgres(&server, "0.1.3/postgres-left-out"));
+}
+
+/// A sink whose hash differed would start as a new one, beside the cursor of its old name.
+#[test]
+fn sinks_of_every_type_are_recognised_under_new_names() {
+    let place = installation("0.1.3/receivers");
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("sink.old_", "sink.new_"));
+    let delivered = place.good(&["run", "--until-idle"]);
+    let ids = ["order-1", "email-1", "email-2", "order-2", "email-3"].map(|id| delivered.matches(id).count() > 0);
+    assert_eq!(ids, [false, false, false, true, true], "{delivered}");
+    let cursors = |name| {
+        column(
+            &place.path("shop.db"),
+            &format!("SELECT count(*) FROM litepost_cursor WHERE destination GLOB 'shop.{name}_*'"),
+        )
+    };
+    assert_eq!([cursors("old"), cursors("new")], [[0], [9]]);
+}
+
+#[test]
+fn a_replica_keeps_its_time_zones_and_its_copy() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    let place = in_postgres(&server, "0.1.3/time-zones", "target.sql");
+    // Another copy of the table would undo this.
+    server.psql("UPDATE visits SET note = 'kept'");
+    place.good(&["replicate", "shop.db", &server.url(), "--name", "shop.copy", "--until-idle"]);
+    let visits = "SELECT local AT TIME ZONE 'UTC', created AT TIME ZONE 'UTC', note FROM visits ORDER BY id";
+    assert_eq!(
+        server.psql(visits),
+        "2026-07-01 14:00:00|2026-07-01 09:00:00|kept\n2026-01-01 15:00:00|2026-01-01 09:00:00|second"
+    );
+}
+
+#[test]
+fn sources_keep_their_rows_and_names_in_shared_tables() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    let place = in_postgres(&server, "0.1.3/shared", "target.sql");
+    let rows = || server.psql("SELECT * FROM orders ORDER BY tenant, id").replace('\n', " ");
+    // Another copy of the sources would undo this.
+    server.psql("UPDATE orders SET total = 41 WHERE id = 1");
+    execute(&place, "tenants/acme.db", "UPDATE orders SET currency = 'USD' WHERE id = 2");
+    place.good(&["replicate", "--until-idle"]);
+    let expected = "acme.db|1|41|EUR acme.db|2|50|USD bolt.db|1|41| bolt.db|3|60|";
+    assert_eq!(rows(), expected);
+
+    let refusal = place.bad(1, &["replicate", "device.db", &server.url(), "--name", "shop.device", "--until-idle"]);
+    assert!(refusal.contains("pump-17") && refusal.contains("removed"), "{refusal}");
+    assert_eq!(rows(), expected);
+
+    server.psql("UPDATE orders SET total = 40 WHERE id = 1");
+    place.good(&["replicate", "--verify"]);
 }

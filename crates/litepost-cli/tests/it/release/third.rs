@@ -8,10 +8,13 @@ use crate::support::Place;
 
 const ALL_ROWS: &str = "blocked1 blocked2 bolt1 bolt2 bolt3 bolt4 late1";
 
-/// The destination of an installation that the script's `history` wrote.
+const LEDGER: &str = "0.1.2/TYPE-ledger";
+
+/// The SQL destination of an installation.
 pub(super) trait Warehouse {
-    /// A new copy of the installation, whose destination is restored from `warehouse` or `warehouse-backup`.
-    fn install(&self, backup: &str) -> Place;
+    /// A new copy of an installation, whose destination is restored from `warehouse` or `warehouse-backup`. `TYPE` in the
+    /// installation's name stands for the destination's type.
+    fn install(&self, name: &str, backup: &str) -> Place;
     fn execute(&self, place: &Place, sql: &str);
     /// The rows of `stock` by item, each item's in the order they were applied.
     fn rows(&self, place: &Place) -> String;
@@ -22,7 +25,7 @@ pub(super) fn check_history(warehouse: &impl Warehouse) {
     let unblock = |place: &Place| warehouse.execute(place, "INSERT INTO items VALUES ('blocked')");
 
     // bolt 3 was applied after the cursor was last saved.
-    let place = warehouse.install("warehouse");
+    let place = warehouse.install(LEDGER, "warehouse");
     assert_eq!(warehouse.rows(&place), "bolt1 bolt2 bolt3 late1");
     unblock(&place);
     place.good(&["run", "--until-idle"]);
@@ -30,7 +33,7 @@ pub(super) fn check_history(warehouse: &impl Warehouse) {
     place.good(&["verify", "--remote"]);
 
     // The destination's position is the cursor's, so only the stamp shows that it lacks late 1.
-    let place = warehouse.install("warehouse-backup");
+    let place = warehouse.install(LEDGER, "warehouse-backup");
     warehouse.execute(&place, "INSERT INTO items VALUES ('blocked'), ('late')");
     assert!(place.bad(1, &["run", "--until-idle"]).contains("rewind shop.stock --lost"));
     assert_eq!(warehouse.rows(&place), "bolt1 bolt2");
@@ -40,7 +43,7 @@ pub(super) fn check_history(warehouse: &impl Warehouse) {
 
     // The outbox goes back to before the adoption. The ledger has passed the blocked events without applying them.
     for was_opened_by_a_relay in [true, false] {
-        let place = warehouse.install("warehouse");
+        let place = warehouse.install(LEDGER, "warehouse");
         unblock(&place);
         std::fs::copy(place.path("shop-backup.db"), place.path("shop.db")).unwrap();
         // Otherwise it gets its origin now, and has no adoption to miss.
@@ -66,11 +69,11 @@ pub(super) fn finish_cancelled(place: &Place) {
     place.good(&["verify"]);
 }
 
-struct Sqlite;
+pub(super) struct Sqlite;
 
 impl Warehouse for Sqlite {
-    fn install(&self, backup: &str) -> Place {
-        let place = installation("0.1.2/sqlite-ledger");
+    fn install(&self, name: &str, backup: &str) -> Place {
+        let place = installation(&name.replace("TYPE", "sqlite"));
         std::fs::rename(place.path(&format!("{backup}.db")), place.path("warehouse.db")).unwrap();
         place
     }
