@@ -23,6 +23,30 @@ fn a_column_gets_another_type_only_while_it_has_no_values() {
 }
 
 #[test]
+fn a_date_column_that_meets_a_time_is_converted_to_a_timestamp() {
+    for (declared, value, converted) in [
+        ("DATE", "2026-03-02 10:30:00", "timestamp"),
+        ("DATETIME", "2026-03-02 10:30:00", "timestamp"),
+        ("TIMESTAMPTZ", "2026-03-02 12:30:00+02:00", "timestamptz"),
+    ] {
+        let schema = "CREATE TABLE t (id INTEGER PRIMARY KEY, at DATE); INSERT INTO t VALUES (1, '2026-03-01')";
+        let tenants = Tenants::new(&["a", "b"], schema);
+        tenants.good(&["--until-idle"]);
+        let table =
+            format!("CREATE TABLE t (id INTEGER PRIMARY KEY, at {declared}); INSERT INTO t VALUES (1, '{value}')");
+        tenants.execute("a", &format!("BEGIN IMMEDIATE; DROP TABLE t; {table}; COMMIT"));
+        let refused = tenants.bad(&["--until-idle"]);
+        let statement = refused[refused.find("ALTER TABLE").unwrap()..].split([';', '\n']).next().unwrap();
+        assert!(statement.ends_with(&format!("::{converted}")), "{declared}: {refused}");
+        tenants.server.psql(&statement.replace("\\\"", "\""));
+        tenants.good(&["--repair"]);
+        tenants.good(&["--verify"]);
+        let times = "SELECT to_char(to_timestamp(extract(epoch FROM at)) AT TIME ZONE 'UTC', 'MM-DD\"T\"HH24:MI') FROM t ORDER BY tenant";
+        assert_eq!(tenants.rows(times), "03-02T10:30 03-01T00:00", "{declared}");
+    }
+}
+
+#[test]
 fn a_running_source_notices_a_new_type_and_a_column_that_was_dropped_and_added_again() {
     let schema = "CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT); INSERT INTO t VALUES (1, '1')";
     let tenants = Tenants::new(&["a", "b"], schema);

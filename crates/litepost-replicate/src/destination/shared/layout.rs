@@ -230,10 +230,14 @@ pub(in crate::destination) fn with_remedy(error: Error, engine: &Engine, layouts
     };
     // Only conversions that keep the other sources' values are suggested.
     let to = |sql_type| format!("correct the row, or {}", conversion(engine, layout, &field.name, sql_type));
+    let wanted = other_type(engine, layout, field);
     let hint = match field.codec.kind {
         _ if field.sql_type == "text" => "correct the row, or exclude the column".to_owned(),
-        Kind::Integer { .. } if other_type(engine, layout, field) != Some("text") => {
+        Kind::Integer { .. } if wanted != Some("text") => {
             to("numeric") + "; if the value is not a number, use text instead"
+        }
+        Kind::Date if wanted.is_none_or(|wanted| wanted.starts_with("timestamp")) => {
+            to(wanted.unwrap_or("timestamp")) + "; if the value is not a time, use text instead"
         }
         _ => to("text"),
     };
