@@ -102,7 +102,7 @@ fn pattern(value: &OsStr) -> Option<PathBuf> {
 
 /// As [`OutboxName`], and also accepts a pattern.
 #[derive(Clone)]
-pub(crate) struct OutboxOrPattern;
+struct OutboxOrPattern;
 
 impl TypedValueParser for OutboxOrPattern {
     type Value = Location;
@@ -115,6 +115,11 @@ impl TypedValueParser for OutboxOrPattern {
     ) -> Result<Location, clap::Error> {
         pattern(value).map_or_else(|| OutboxName.parse_ref(command, arg, value), |path| Ok(Location::File(path)))
     }
+}
+
+/// Lets the `--database` of a flattened [`Where`] be a pattern.
+pub(crate) fn accept_pattern(arg: clap::Arg) -> clap::Arg {
+    if arg.get_id() == "database" { arg.value_parser(OutboxOrPattern) } else { arg }
 }
 
 /// An argument that may hold a password.

@@ -5,7 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
-use litepost_relay::config::{Config, OutboxFile, Purpose};
+use litepost::location::Pattern;
+use litepost_relay::config::{Config, Outbox, OutboxFile, Purpose};
 use litepost_relay::stores::Location;
 
 use crate::args::Where;
@@ -129,6 +130,25 @@ impl Place {
             }
         }
         unreadable
+    }
+
+    /// The files that match, if `--database` is a pattern. It is an error if there are none.
+    pub(crate) fn matches(&self) -> Result<Option<Vec<PathBuf>>, Failure> {
+        let Self::Database(Location::File(path)) = self else { return Ok(None) };
+        let files = Pattern::new(Path::new(""), path).map(|pattern| pattern.files());
+        if files.as_ref().is_some_and(Vec::is_empty) {
+            return Err(Failure::user(format!("no file matches {}", path.display()), "check the pattern"));
+        }
+        Ok(files)
+    }
+
+    /// The name and the pattern of each configured app that has one.
+    pub(crate) fn patterns(&self) -> impl Iterator<Item = (&str, &Path)> {
+        let apps = if let Self::Config(config) = self { &config.apps[..] } else { &[] };
+        apps.iter().filter_map(|app| match &app.outbox {
+            Outbox::Database(pattern) if app.is_pattern() => Some((app.name.as_str(), pattern.as_path())),
+            _ => None,
+        })
     }
 
     /// The outbox files.

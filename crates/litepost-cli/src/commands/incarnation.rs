@@ -2,28 +2,38 @@
 //!
 //! Invariant: what is done stands in `litepost_audit`; a dry run tells the same and changes nothing.
 
+mod pattern;
+
+use std::path::Path;
+
 use clap::Args;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_store::operations::{Incarnated, Operation, Outcome};
 use serde::Serialize;
 
-use crate::args::Where;
+use crate::args::{Where, accept_pattern};
 use crate::failure::Failure;
 use crate::hands::{Hands, Taking};
+use crate::hints::quoted;
 use crate::output::{self, Out, harmless};
+use crate::places::Place;
 
 const ADOPT: &str = "\
 Examples:
   litepost adopt --database shop.db --dry-run
   litepost adopt --database shop.db --reason 'restored from the backup of Monday'
+  litepost adopt --database 'tenants/*.db'
 
 Use this for a copy of an outbox (a restored backup, a clone, or a file moved to another disk), or
 when a destination has stopped after a failover. The outbox gets a new epoch, and delivery resumes
 from its cursors. A SQL destination skips what its ledger proves to be applied; events that it may
 have applied become dead letters with the code may_be_applied. Other destinations get the pending
 events again, with the same IDs. Stop the original's relay first, unless both outboxes are meant to
-stay in use.";
+stay in use.
+
+With a pattern, each match that is detected as a copy is adopted, unless another match has the same
+origin. The exit status is 1 if a copy was skipped or a file could not be read or adopted.";
 
 const FAST_FORWARD: &str = "\
 Examples:
@@ -34,9 +44,11 @@ Like `litepost adopt`, but marks all events (or those up to --to) as delivered w
 including events of blocked keys. Use it when the destinations already have them. Dead letters are
 kept.";
 
+const NAME_ONE: &str = "name the restored one with --database";
+
 /// Go on with a restored or copied file, delivered from its cursors on.
 #[derive(Debug, Args)]
-#[command(after_help = ADOPT)]
+#[command(after_help = ADOPT, mut_args = accept_pattern)]
 pub(crate) struct Adopt {
     #[command(flatten)]
     place: Where,
@@ -78,61 +90,84 @@ struct How {
 struct Done {
     database: String,
     dry_run: bool,
+    /// What precedes "adopted" in the text output.
+    #[serde(skip)]
+    verb: &'static str,
     #[serde(flatten)]
     what: Incarnated,
 }
 
 /// Adopts.
-pub(crate) fn adopt(command: &Adopt) -> Result<(), Failure> {
-    run(&command.place, &command.how, &Operation::Adopt { in_place: command.how.in_place })
+pub(crate) fn adopt(Adopt { place, how }: &Adopt) -> Result<(), Failure> {
+    let place = place.load(Purpose::Look)?;
+    if let Some(files) = place.matches()? {
+        return pattern::adopt(&files, how);
+    }
+    let command =
+        |(_, pattern): (_, &Path)| format!("`litepost adopt --database {}`", quoted(&pattern.to_string_lossy()));
+    let commands: Vec<String> = place.patterns().filter(|_| !how.in_place).map(command).collect();
+    let hint = if commands.is_empty() {
+        NAME_ONE.to_owned()
+    } else {
+        format!("{NAME_ONE}, or adopt every copy with {}", commands.join(" and "))
+    };
+    run(&only(&place, &hint)?, how, &Operation::Adopt { in_place: how.in_place })
 }
 
 /// Fast-forwards.
 pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
-    let files = [only(&command.place)?];
+    let files = [only(&command.place.load(Purpose::Look)?, NAME_ONE)?];
     let to = command.to.as_deref().map(|name| crate::event_name::resolve(name, &files, None)).transpose()?;
     let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
-    run(&command.place, &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
+    run(&files[0], &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
 }
 
-/// One file at a time: which one was restored is for the operator to say.
-fn only(place: &Where) -> Result<Location, Failure> {
-    let mut files = place.load(Purpose::Look)?.files();
+/// The only outbox of `place`. Among several, only the operator knows which one was restored.
+fn only(place: &Place, hint: &str) -> Result<Location, Failure> {
+    let mut files = place.files();
     match files.pop() {
         Some(location) if files.is_empty() => Ok(location),
-        _ => Err(Failure::user("the configuration names several outboxes", "name the restored one with --database")),
+        _ => Err(Failure::user("the configuration names several outboxes", hint)),
     }
 }
 
-fn run(place: &Where, how: &How, operation: &Operation) -> Result<(), Failure> {
-    let location = only(place)?;
-    let mut printed = Ok(());
-    how.hands.run(&location, how.taking, operation, |outcome| match outcome {
-        Outcome::Adopted(what) => {
-            printed = tell(&location, how, what, if how.hands.dry_run { "would be" } else { "was" });
+fn run(location: &Location, how: &How, operation: &Operation) -> Result<(), Failure> {
+    match how.apply(location, operation)? {
+        Some(done) if how.json => output::json(&done),
+        Some(done) => done.print(),
+        None => Ok(()),
+    }
+}
+
+impl How {
+    fn apply(&self, location: &Location, operation: &Operation) -> Result<Option<Done>, Failure> {
+        let (mut done, dry_run) = (None, self.hands.dry_run);
+        self.hands.run(location, self.taking, operation, |outcome| {
+            let (what, verb) = match outcome {
+                Outcome::Adopted(what) => (what, self.hands.would("was", "would be")),
+                Outcome::AlreadyAdopted(what) => (what, "was already"),
+                _ => return,
+            };
+            done = Some(Done { database: location.to_string(), dry_run, verb, what });
+        })?;
+        Ok(done)
+    }
+}
+
+impl Done {
+    fn print(&self) -> Result<(), Failure> {
+        let mut out = Out::new();
+        out.line(format_args!("{}: {} adopted as epoch {}", self.database, self.verb, self.what.epoch))?;
+        for lane in &self.what.lanes {
+            out.line(format_args!(
+                "{} lane {}: from {} to {}, {} marked as delivered",
+                harmless(&lane.destination),
+                lane.lane,
+                lane.from,
+                lane.to,
+                output::count(lane.taken_for_delivered, "event")
+            ))?;
         }
-        Outcome::AlreadyAdopted(what) => printed = tell(&location, how, what, "was already"),
-        _ => {}
-    })?;
-    printed
-}
-
-fn tell(location: &Location, how: &How, what: Incarnated, words: &str) -> Result<(), Failure> {
-    let done = Done { database: location.to_string(), dry_run: how.hands.dry_run, what };
-    if how.json {
-        return output::json(&done);
+        out.flush()
     }
-    let mut out = Out::new();
-    out.line(format_args!("{}: {words} adopted as epoch {}", done.database, done.what.epoch))?;
-    for lane in &done.what.lanes {
-        out.line(format_args!(
-            "{} lane {}: from {} to {}, {} marked as delivered",
-            harmless(&lane.destination),
-            lane.lane,
-            lane.from,
-            lane.to,
-            output::count(lane.taken_for_delivered, "event")
-        ))?;
-    }
-    out.flush()
 }

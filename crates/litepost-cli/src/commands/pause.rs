@@ -3,12 +3,13 @@
 //! Invariant: when `pause` has answered, nothing of what it names leaves until `resume`, whatever restarts in between.
 
 use clap::Args;
+use litepost_relay::config::Purpose;
 use litepost_store::operations::{Operation, Outcome, Scope};
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Of, Taking};
-use crate::output;
+use crate::{output, report};
 
 const PAUSE: &str = "\
 Examples:
@@ -59,6 +60,10 @@ struct Flow {
 pub(crate) fn pause(Pause { flow: command }: &Pause) -> Result<(), Failure> {
     let (place, scope) = (&command.place, command.of.scope());
     let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
+    let own_app = command.destination.split_once('.').map(|(app, _)| app);
+    if let Some((_, pattern)) = place.load(Purpose::Look)?.patterns().find(|(app, _)| Some(*app) == own_app) {
+        report::say(&format!("note: files of {} that are created later are not paused", pattern.display()));
+    }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "paused": true, "new": new }));
     }

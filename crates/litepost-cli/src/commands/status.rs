@@ -19,7 +19,7 @@ use litepost_store::status::{Condition, Growth};
 use self::patterns::Unread;
 use self::stuck::StuckRow;
 use super::import::unimported::{self, Unimported};
-use crate::args::{OutboxOrPattern, Secret, Where};
+use crate::args::{Secret, Where, accept_pattern};
 use crate::capture::{self, Incomplete};
 use crate::failure::Failure;
 use crate::output::{self, Out};
@@ -55,10 +55,6 @@ pub(crate) struct Status {
     /// Print JSON
     #[arg(long)]
     json: bool,
-}
-
-fn accept_pattern(arg: clap::Arg) -> clap::Arg {
-    if arg.get_id() == "database" { arg.value_parser(OutboxOrPattern) } else { arg }
 }
 
 /// Shows it.

@@ -39,6 +39,7 @@ mod logging;
 mod masking;
 mod migrate;
 mod operate;
+mod patterns;
 mod readme_configs;
 mod receiver;
 mod recovery;

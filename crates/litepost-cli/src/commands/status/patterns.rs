@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
-use litepost::location::Pattern;
 use litepost_relay::stores::Location;
 
 use crate::failure::Failure;
@@ -36,13 +35,8 @@ impl Unread {
                 }
                 all.push((Some(app.name.clone()), rows));
             }
-        } else if let Place::Database(Location::File(path)) = place
-            && let Some(pattern) = Pattern::new(Path::new(""), path)
-        {
-            let (mut files, mut rows) = (pattern.files(), Vec::new());
-            if files.is_empty() {
-                return Err(Failure::user(format!("no file matches {}", path.display()), "check the pattern"));
-            }
+        } else if let Some(mut files) = place.matches()? {
+            let mut rows = Vec::new();
             files.retain(|path| unread(path).map(|row| rows.push(row)).is_none());
             all.push((None, rows));
             *place = Place::Folder(files, Vec::new());
