@@ -19,6 +19,7 @@ use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Relay, RelayConfig};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_testkit::disk::{self, Failure, Refusal};
+use litepost_testkit::until;
 use rusqlite::Connection;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
@@ -99,6 +100,10 @@ fn run(runtime: &Runtime, fault: Failure) -> u64 {
     let relay = Relay::new(config(folder.path(), &arrived));
     let running = runtime.spawn(relay.run(stop.clone().cancelled_owned()));
     let committed = produce(&mut outbox);
+    // On a busy machine the relay may not have made any of its calls yet.
+    until("the fault is met, or the events arrive", || {
+        disk::calls() >= fault.nth || committed.iter().all(|n| arrived.lock().unwrap().contains(n))
+    });
     std::thread::sleep(Duration::from_millis(40));
     let calls = disk::calls();
     disk::fail(None);
