@@ -48,7 +48,8 @@ pub fn clippy_commands() -> Vec<Command> {
     // The adapters use litepost without its driver, which must leave no unused code.
     let driverless =
         cargo(&["clippy", "--package", "litepost", "--no-default-features", "--lib", "--", "-D", "warnings"]);
-    vec![clippy_on(Build::Usual), clippy_on(Build::Adapters), driverless]
+    // The adapters come first, because in the background the others lock the target directory that nextest is about to read.
+    vec![clippy_on(Build::Adapters), clippy_on(Build::Usual), driverless]
 }
 
 pub fn clippy_on(build: Build) -> Command {
