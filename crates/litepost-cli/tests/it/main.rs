@@ -6,7 +6,6 @@ mod admin;
 mod admin_config;
 mod aside;
 mod backup;
-mod broken_configs;
 mod check_connect;
 mod check_predicts;
 mod crash;

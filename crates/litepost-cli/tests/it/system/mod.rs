@@ -1,6 +1,7 @@
 //! The tests of the system tier, which need servers, root or other programs.
 
 mod bench;
+mod broken_configs;
 mod bulk;
 mod escaping;
 #[cfg(feature = "failpoints")]
