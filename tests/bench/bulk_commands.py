@@ -47,7 +47,7 @@ SEQUENCES = [
     },
     {
         "rewind shop.audit --to 1": "SELECT :size - acked FROM litepost_cursor",
-        "skip shop.audit --all": "SELECT acked FROM litepost_cursor",
+        "skip shop.audit --all": "SELECT count(*) FROM litepost_skip",
     },
 ]
 

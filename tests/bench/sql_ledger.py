@@ -114,10 +114,11 @@ def round_trips(binary: str, kind: str, port: int) -> float:
 
 
 def compare(options: argparse.Namespace, kind: str, port: int) -> bool:
-    seconds: dict[str, list[float]] = {binary: [] for binary in options.binaries}
+    seconds: dict[str, list[float]] = {"earlier": [], "later": []}
+    binaries = dict(zip(seconds, options.binaries, strict=True))
     for number in range(options.rounds):
-        for binary in in_turns(number, options.binaries):
-            seconds[binary].append(deliver_seconds(binary, kind, port, options.events))
+        for build in in_turns(number, list(seconds)):
+            seconds[build].append(deliver_seconds(binaries[build], kind, port, options.events))
     rates = ratios(*seconds.values())
     trips = [round_trips(binary, kind, port) if port else 0 for binary in options.binaries]
     rate = statistics.median(rates)
