@@ -44,7 +44,7 @@ Like `litepost adopt`, but marks all events (or those up to --to) as delivered w
 including events of blocked keys. Use it when the destinations already have them. Dead letters are
 kept.";
 
-const NAME_ONE: &str = "name the restored one with --database";
+const NAME_ONE: &str = "name only the restored one, with --database FILE";
 
 /// Go on with a restored or copied file, delivered from its cursors on.
 #[derive(Debug, Args)]
@@ -99,13 +99,14 @@ struct Done {
 
 /// Adopts.
 pub(crate) fn adopt(Adopt { place, how }: &Adopt) -> Result<(), Failure> {
+    let in_directory = place.directory_or_file().map(|directory| directory.join("*.db"));
     let place = place.load(Purpose::Look)?;
     if let Some(files) = place.matches()? {
         return pattern::adopt(&files, how);
     }
-    let command =
-        |(_, pattern): (_, &Path)| format!("`litepost adopt --database {}`", quoted(&pattern.to_string_lossy()));
-    let commands: Vec<String> = place.patterns().filter(|_| !how.in_place).map(command).collect();
+    let patterns = place.patterns().map(|(_, pattern)| pattern).chain(in_directory.as_deref());
+    let command = |pattern: &Path| format!("`litepost adopt --database {}`", quoted(&pattern.to_string_lossy()));
+    let commands: Vec<String> = patterns.filter(|_| !how.in_place).map(command).collect();
     let hint = if commands.is_empty() {
         NAME_ONE.to_owned()
     } else {
@@ -125,9 +126,11 @@ pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
 /// The only outbox of `place`. Among several, only the operator knows which one was restored.
 fn only(place: &Place, hint: &str) -> Result<Location, Failure> {
     let mut files = place.files();
+    let subject = if matches!(place, Place::Config(_)) { "the configuration names" } else { "the directory has" };
     match files.pop() {
         Some(location) if files.is_empty() => Ok(location),
-        _ => Err(Failure::user("the configuration names several outboxes", hint)),
+        Some(_) => Err(Failure::user(format!("{subject} several outboxes"), hint)),
+        None => Err(Failure::user(format!("{subject} no outbox"), "name the restored one with --database FILE")),
     }
 }
 

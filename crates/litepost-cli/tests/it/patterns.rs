@@ -50,7 +50,9 @@ fn adopt_takes_each_copy_and_leaves_the_other_matches() {
     rusqlite::Connection::open(place.path(&file("new"))).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
     let epoch = |name| column(&place.path(&file(name)), "SELECT value + 0 FROM litepost_meta WHERE name = 'epoch'")[0];
 
-    assert!(place.bad(1, &["adopt"]).contains("`litepost adopt --database 'tenants/*.db'`"));
+    for several in [&["adopt"][..], &["adopt", "--database", "tenants"]] {
+        assert!(place.bad(1, several).contains("`litepost adopt --database 'tenants/*.db'`"));
+    }
     assert!(place.bad(1, &[&ADOPT[..], &["--in-place"]].concat()).contains("one file"));
     assert!(place.bad(1, &["adopt", "--database", "absent/*.db"]).contains("no file matches"));
     assert!(place.good(&[&ADOPT[..], &["--dry-run"]].concat()).contains("2 would be adopted"));

@@ -10,7 +10,7 @@ use litepost_store::StoreError;
 use litepost_store::operations::Operation;
 use serde::Serialize;
 
-use super::{Done, How};
+use super::{Done, How, NAME_ONE};
 use crate::failure::Failure;
 use crate::{output, report};
 
@@ -39,7 +39,7 @@ impl Report {
 /// Adopts the copies among `files`, and continues after an error.
 pub(super) fn adopt(files: &[PathBuf], how: &How) -> Result<(), Failure> {
     if how.in_place {
-        return Err(Failure::user("--in-place takes one file, not a pattern", "name the restored one with --database"));
+        return Err(Failure::user("--in-place takes one file, not a pattern", NAME_ONE));
     }
     let mut report = Report { dry_run: how.hands.dry_run, ..Report::default() };
     let mut matches = Vec::new();
