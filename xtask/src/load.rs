@@ -35,7 +35,9 @@ pub fn run(args: &Args) -> Result<()> {
     if !fine {
         return Err(Finding("a shape failed".to_owned()).into());
     }
-    let shapes: Vec<Value> = output.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    // A test's figures follow its name on the same line.
+    let figures = |line: &str| serde_json::from_str(&line[line.find('{')?..]).ok();
+    let shapes: Vec<Value> = output.lines().filter_map(figures).collect();
     if shapes.is_empty() {
         bail!("nothing was run");
     }
