@@ -21,7 +21,8 @@ use self::renames::{Renames, Waiting};
 pub use self::tasks::failed_lanes;
 use self::tasks::{Running, Tasks, unstarted_lanes};
 use crate::destination::{DestinationConfig, pipeline_of, split_of};
-use crate::lane::{LaneTask, Shared, filters_of, stop_within_ms};
+use crate::lane::{LaneTask, LaneTurns, Shared, filters_of, stop_within_ms};
+use crate::memory::LaneMemory;
 use crate::meter::Meter;
 use crate::orders::{Order, Orders};
 use crate::outbox::OpenOutbox;
@@ -53,6 +54,10 @@ pub struct Settings {
     pub max_pending: Option<i64>,
     /// Whether the outbox is the file of one table in a `db_dir`.
     pub is_table_file: bool,
+    /// Kept between the turns of the outbox.
+    pub memory: LaneMemory,
+    /// Whether the outbox is closed as soon as its lanes have saved their progress. They then do so without delay.
+    pub is_brief: bool,
 }
 
 /// Runs the lanes of one outbox.
@@ -298,13 +303,17 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn lane(&self, destination: &DestinationConfig, lane: Lane, shared: Shared, stop: CancellationToken) -> LaneTask {
+        let mut config = pipeline_of(destination, lane, self.settings.max_pending);
+        if self.settings.is_brief {
+            config.save_idle_ms = 0;
+        }
         LaneTask {
             adoptions: 0.into(),
             outbox: Arc::clone(&self.open.outbox),
             destination: Arc::clone(&destination.name),
             configured: self.configured.subscribe(),
             lane,
-            config: pipeline_of(destination, lane, self.settings.max_pending),
+            config,
             factory: Arc::clone(&destination.factory),
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,
@@ -325,6 +334,7 @@ impl<'a> Dispatcher<'a> {
             final_drain: self.settings.final_drain,
             meter: Meter::new(&destination.name, lane),
             beat: self.settings.pulse.lane(&destination.name),
+            turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.orders.sleeps),
         }
     }
 

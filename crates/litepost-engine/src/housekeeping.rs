@@ -41,6 +41,18 @@ const ROWS_BEHIND: u32 = RECEIPT_ROWS / 4;
 /// So many such rounds in a row are no burst any more: about two seconds.
 const PATIENCE: u32 = 12;
 
+/// A file that takes turns is pruned at most this often, unless it stays open or reaches `cleanup_every`.
+const TURNS_EVERY_MS: i64 = 60_000;
+
+/// What a turn leaves to the housekeeping of later ones.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Unpruned {
+    /// The events that were settled since the last round.
+    pub events: i64,
+    /// No round is needed before this time.
+    pub until: Millis,
+}
+
 /// The housekeeping of one file.
 pub struct Housekeeping {
     keep: Retention,
@@ -65,6 +77,8 @@ pub struct Housekeeping {
     until_idle: bool,
     /// What kept rounds from being done last.
     trouble: String,
+    /// The last rounds are left out before this time, unless another round has run.
+    deferred_until: Option<Millis>,
 }
 
 impl Housekeeping {
@@ -84,7 +98,18 @@ impl Housekeeping {
             shared_until: Millis(0),
             until_idle,
             trouble: String::new(),
+            deferred_until: None,
         }
+    }
+
+    /// Continues from an earlier turn, so that a short turn soon after it does not prune.
+    #[must_use]
+    pub fn after(self, earlier: Unpruned) -> Self {
+        let now = clock::mono();
+        if now >= earlier.until {
+            return self;
+        }
+        Self { settled: earlier.events, due_at: now.plus(EVERY_MS), deferred_until: Some(earlier.until), ..self }
     }
 
     /// Turns on the records that `retain` needs, before the first settlement.
@@ -158,24 +183,30 @@ impl Housekeeping {
 
     /// A relay that runs now and then and drains must not leave its housekeeping to the next for ever. When it was told to stop
     /// somebody waits for its end.
-    pub(crate) fn last_rounds(&mut self, connection: &mut dyn LaneConnection, stop: &CancellationToken) {
+    pub(crate) fn last_rounds(&mut self, connection: &mut dyn LaneConnection, stop: &CancellationToken) -> Unpruned {
         let begun = clock::mono();
+        let may_defer = self.settled < self.cleanup_every && !stop.is_cancelled();
+        if let Some(until) = self.deferred_until.filter(|until| may_defer && begun < *until) {
+            return Unpruned { events: self.settled, until };
+        }
         while self.round(connection) {
             if clock::mono().since(begun) < LAST_ROUNDS_MS {
                 continue;
             }
             if stop.is_cancelled() || !self.until_idle {
-                return;
+                return Unpruned::default();
             }
             connection.maintain(true);
             if !self.is_alone() {
                 std::thread::sleep(REST_BEHIND);
             }
         }
+        Unpruned { events: 0, until: begun.plus(TURNS_EVERY_MS) }
     }
 
     /// Receipts first, since only what has one is pruned. True when another round should follow.
     fn round(&mut self, connection: &mut dyn LaneConnection) -> bool {
+        self.deferred_until = None;
         if connection.leaves_housekeeping() {
             return false;
         }

@@ -16,38 +16,39 @@ mod quotation;
 mod recheck;
 mod renewal;
 mod routing;
+mod standing;
 mod traceback;
+mod turns;
 
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::pipeline::LaneState;
-use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq, Stop, StopReason, Unavailable};
-use litepost_store::Loaded;
-use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim};
-use litepost_store::lineage::Lineage;
+use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Stop};
+use litepost_store::lanes::{Lease, LeaseClaim};
 use litepost_store::routing::Configured;
 use tokio::sync::{Mutex, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::lease_session::LeaseSession;
+pub(crate) use self::notices::LoggedOutage;
 use self::notices::Notices;
 pub use self::routing::filters_of;
+use self::standing::Standing;
+pub(crate) use self::turns::LaneTurns;
 use crate::coverage::Coverage;
 use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
 use crate::meter::Meter;
-use crate::out_of_order::Unrecorded;
 use crate::outbox::Outbox;
 use crate::pace::Pace;
 use crate::pulse::Beat;
 use crate::rate::RateLimit;
 use crate::reader::{Identity, ReaderHandle};
 use crate::report::{Drained, LaneReport};
-use crate::sink::{LogPeek, Passed, SinkContext, SinkFactory};
+use crate::sink::{LogPeek, SinkContext, SinkFactory};
 use crate::writer::WriterHandle;
 use crate::{clock, slot};
 
@@ -135,43 +136,9 @@ pub(crate) struct LaneTask {
     pub(crate) final_drain: Option<Duration>,
     pub(crate) meter: Meter,
     pub(crate) beat: Beat,
+    pub(crate) turns: LaneTurns,
     /// How often the lane has tried to adopt the outbox since it last connected.
     pub(crate) adoptions: AtomicU32,
-}
-
-/// What the file said of a lane when it was taken.
-pub(crate) struct Standing {
-    /// Settled for certain.
-    settled: Seq,
-    settled_by_all: Seq,
-    generation: i64,
-    state_name: Arc<str>,
-    restarts: i64,
-    lineage: Arc<Lineage>,
-    passed: Passed,
-    pub(crate) unrecorded: Unrecorded,
-    former: Arc<[FormerSplit]>,
-    /// What the destination is known to remember, if it is one that keeps positions itself.
-    pub(crate) reached: Seq,
-    /// The newest event that is known of. There may be others by now.
-    pub(crate) head: Seq,
-    /// Scheduled events that are due after this time were not loaded.
-    horizon: Millis,
-    /// Whether there are any.
-    has_distant: bool,
-    /// Whether a `where` has ever left an event out.
-    has_left_out: bool,
-}
-
-impl Standing {
-    /// Tells the destination's connections which events the next delivery passes.
-    fn share_passed(&self, pipeline: &mut Pipeline) {
-        let mut passed = pipeline.passed_after(self.reached).clone();
-        if self.reached < self.lineage.filter_changed_at {
-            passed.insert_range(self.reached.next(), self.lineage.filter_changed_at);
-        }
-        *self.passed.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(passed);
-    }
 }
 
 impl LaneTask {
@@ -257,6 +224,7 @@ impl LaneTask {
         notices.begin();
         let held = AssertUnwindSafe(self.hold(lease, doubt, notices, report)).catch_unwind().await;
         self.beat.within(lease.lease_ms);
+        self.turns.leave();
         held.unwrap_or_else(|_| {
             *doubt = true;
             End::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
@@ -333,48 +301,6 @@ impl LaneTask {
         }
     }
 
-    /// The lane's durable state, synced.
-    pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
-        let destination = Arc::clone(&self.destination);
-        let may_leave_out = !self.config.statements_only;
-        let names = self.writer.call(move |store| {
-            let state_name = store.state_name(&destination)?;
-            let has_left_out = may_leave_out && store.left_out_among(&state_name, &[])?.is_some();
-            Ok((state_name, has_left_out, store.restarts(&destination)?, store.lineage(&destination)?))
-        });
-        let (state_name, has_left_out, restarts, lineage) = names.await?;
-        let horizon = Pipeline::horizon_at(clock::wall());
-        let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
-        let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
-        // What this lane is about to act on, its token included, must not be undone by a power cut: a destination with
-        // a ledger remembers the token, and forgets what the file calls settled.
-        let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
-        if head < loaded.acked {
-            let acked = loaded.acked;
-            let cause = format!(
-                "the log ends at event {head}, but event {acked} was settled: the outbox was restored from an older copy"
-            );
-            return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
-        }
-        let standing = Standing {
-            settled,
-            settled_by_all: row.settled_by_all,
-            generation: row.generation,
-            state_name: state_name.into(),
-            restarts,
-            lineage: Arc::new(Lineage { is_local: self.outbox.is_local(), ..lineage }),
-            passed: Passed::default(),
-            unrecorded: Unrecorded::default(),
-            former: row.former,
-            reached: row.reached,
-            head,
-            horizon,
-            has_distant: first_blocked.is_some(),
-            has_left_out,
-        };
-        Ok((loaded, identity, standing))
-    }
-
     /// Renews the lease while `work` runs, and moves `renewed` along. Loading many lanes from a distant server can take longer
     /// than a lease, and lanes that then start over would keep each other from ever finishing.
     async fn renewing<T>(&self, lease: &Lease, renewed: &mut Millis, work: impl Future<Output = T>) -> T {
@@ -431,6 +357,10 @@ impl LaneTask {
         if self.factory.extra_settings().is_keyed {
             pipeline.order_only_keyed();
         }
+        if standing.is_healthy {
+            notices.found_healthy();
+        }
+        let resumed = self.turns.resume(&standing, &mut pipeline, notices);
         let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken, notices);
         tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
         let end = session.drive().await;
@@ -441,7 +371,11 @@ impl LaneTask {
             End::Stopped(Drained::Blocked { lines }) => lines,
             _ => session.pipeline.blocked_lines(),
         };
-        report.add(session.pipeline.totals(), blocked);
+        let pipeline = session.into_pipeline();
+        report.add(pipeline.totals(), blocked);
+        if matches!(end, End::Stopped(_)) && !self.until_idle {
+            self.turns.remember(lease, &resumed, pipeline, notices);
+        }
         end
     }
 
@@ -468,6 +402,7 @@ impl LaneTask {
                 async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
             })
             .with_tenant(self.factory.extra_settings().tenant)
+            .with_sharing(self.turns.sharing(standing))
             .with_restarts(standing.restarts)
             .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
             .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed), standing.unrecorded.clone())

@@ -17,6 +17,8 @@ use litepost_store::lineage::Lineage;
 
 pub use self::peek::LogPeek;
 pub(crate) use self::peek::Passed;
+#[doc(hidden)]
+pub use self::peek::Sharing;
 use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
@@ -154,6 +156,16 @@ pub trait SinkFactory: Send + Sync {
             }
             self.connect(context).await?.close().await;
             Ok(Vec::new())
+        })
+    }
+
+    /// Gracefully ends what its sinks have shared, after the last of them was closed. See [`Sharing`].
+    #[doc(hidden)]
+    fn close_shared(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(inner) = self.wrapped_factory() {
+                inner.close_shared().await;
+            }
         })
     }
 
@@ -390,6 +402,13 @@ impl SinkContext {
     #[must_use]
     pub fn tenant(&self) -> Option<&Arc<str>> {
         self.log.tenant.as_ref()
+    }
+
+    /// Set if the outbox is a file of a pattern, or takes turns with others.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sharing(&self) -> Option<Sharing> {
+        self.log.sharing
     }
 
     /// Changes when the destination is rewound or forgotten, and so is meant to get events again.

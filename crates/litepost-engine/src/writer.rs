@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::heartbeat::Heartbeats;
-use crate::housekeeping::Housekeeping;
+use crate::housekeeping::{Housekeeping, Unpruned};
 use crate::out_of_order::Unrecorded;
 use crate::outbox::{LaneConnection, Outbox};
 use crate::{clock, explain};
@@ -207,10 +207,13 @@ impl WriterHandle {
     }
 }
 
+/// What the thread returns, unless the outbox was replaced.
+type Finished = Option<(Box<dyn LaneConnection>, Unpruned)>;
+
 /// The writer's thread. Dropping it waits for the last rounds of pruning.
 pub struct Writer {
     handle: WriterHandle,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<JoinHandle<Finished>>,
 }
 
 impl Writer {
@@ -233,14 +236,23 @@ impl Writer {
     pub fn handle(&self) -> WriterHandle {
         self.handle.clone()
     }
+
+    /// Ends the thread, and returns its connection as the type that it was started with. `None` if the outbox was replaced. Blocks.
+    pub fn finish<C: LaneConnection>(mut self) -> Option<(Box<C>, Unpruned)> {
+        let (connection, unpruned) = self.stop()?;
+        let connection: Box<dyn Any> = connection;
+        Some((connection.downcast().ok()?, unpruned))
+    }
+
+    fn stop(&mut self) -> Finished {
+        let _ = self.handle.messages.send(Message::Stop);
+        self.thread.take()?.join().ok()?
+    }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        let _ = self.handle.messages.send(Message::Stop);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        self.stop();
     }
 }
 
@@ -255,7 +267,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self) {
+    fn run(mut self) -> Finished {
         self.house.start(&mut *self.connection);
         let mut maintain_at = clock::mono().plus(MAINTAIN_AFTER_MS);
         loop {
@@ -267,7 +279,7 @@ impl Worker {
             let wait = u64::try_from(maintain_at.since(clock::mono())).unwrap_or(0);
             let message = self.inbox.recv_timeout(Duration::from_millis(wait));
             if self.outbox.is_replaced() {
-                return;
+                return None;
             }
             self.renew();
             match message {
@@ -287,7 +299,8 @@ impl Worker {
             }
         }
         self.connection.closing();
-        self.house.last_rounds(&mut *self.connection, &self.give_up);
+        let unpruned = self.house.last_rounds(&mut *self.connection, &self.give_up);
+        Some((self.connection, unpruned))
     }
 
     /// Serves the renewals that are waiting now.

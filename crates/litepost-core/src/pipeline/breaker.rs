@@ -108,6 +108,19 @@ impl Breaker {
         }
     }
 
+    /// Forgets the probes in flight. Another one is then due.
+    pub(super) fn abandon_probes(&mut self) {
+        while let Some(&Probe { id, sent_at, .. }) = self.probes.last() {
+            self.unsent(id, sent_at);
+        }
+    }
+
+    pub(super) fn set_until(&mut self, at: Millis) {
+        if let Health::Open { until, .. } = &mut self.health {
+            *until = at;
+        }
+    }
+
     /// The destination was asked for its watermark.
     pub(super) fn opened(&mut self, unavailable: Option<&Unavailable>, now: Millis, chance: f64) {
         match unavailable {

@@ -16,6 +16,7 @@
 
 mod admit;
 mod answers;
+mod backoff;
 mod bisection;
 mod blocked;
 mod breaker;
@@ -42,6 +43,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use backoff::Backoff;
 use blocked::BlockedLines;
 use breaker::Breaker;
 use congestion::Congestion;

@@ -83,6 +83,11 @@ impl Suspects {
         Self { blamed, ..Self::default() }
     }
 
+    /// Takes over what an earlier pipeline knew, except for the count that the outbox provides.
+    pub(super) fn resume(&mut self, earlier: Self) {
+        *self = Self { blamed: self.blamed, untried: true, ..earlier };
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }

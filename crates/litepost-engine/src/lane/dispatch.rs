@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use litepost_core::pipeline::Delivery;
 use litepost_core::{Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
 
 use super::{LaneTask, Standing};
 use crate::rate::RateLimit;
-use crate::reader::ReaderHandle;
+use crate::reader::{Identity, ReadError, ReaderHandle};
 use crate::sink::{PerEvent, SinkContext, SinkFactory};
-use crate::slot::{self, Answer, Call, Connection};
+use crate::slot::{self, Answer, Call, Connection, Opened};
 use crate::transform::{Repeats, Screen, Screened};
 use crate::verdicts::Inherited;
 use crate::writer::WriterHandle;
@@ -52,6 +53,24 @@ pub(super) fn screen(task: &LaneTask, standing: &Standing) -> Option<Screen> {
         .has_left_out
         .then(|| Inherited::new(task.writer.clone(), Arc::clone(&standing.state_name), task.config.watermark));
     (transform.is_some() || inherited.is_some()).then(|| Screen::new(transform, &task.config, standing.head, inherited))
+}
+
+/// Yields a new connection, and the end of the log after it was made.
+pub(super) type Opening = BoxFuture<'static, (Opened, Result<Seq, ReadError>)>;
+
+/// Connects, and asks the destination what it has applied. `is_fresh` if `context` knows what is settled.
+pub(super) fn open(task: &LaneTask, identity: &Identity, mut context: SinkContext, is_fresh: bool) -> Opening {
+    let (factory, deadline) = (Arc::clone(&task.factory), task.deadline);
+    let (reader, writer) = (task.reader.of(identity), task.writer.clone());
+    let connecting = factory.is_long_running().then(|| task.coverage.connecting_replica());
+    let open = async move {
+        if !is_fresh && slot::asks_what_is_settled(&*factory) {
+            slot::look_up_settled(&mut context, &writer, &reader).await;
+        }
+        let opened = slot::open_for_delivery(factory, context, deadline).await;
+        (opened, reader.head().await)
+    };
+    open.inspect(move |_| drop(connecting)).boxed()
 }
 
 /// Everything that a delivery needs, so that it borrows nothing from its lane.

@@ -1,7 +1,7 @@
 //! When a lane that runs until it is idle gives up, and how it reports its end.
 
-use litepost_core::Millis;
 use litepost_core::pipeline::Health;
+use litepost_core::{Millis, Seq};
 
 use crate::report::Drained;
 
@@ -45,5 +45,20 @@ impl Outages {
             Health::Open { until, .. } => self.in_a_row += u32::from(self.counted_pause.replace(until) != Some(until)),
             _ => self.in_a_row = 0,
         }
+    }
+}
+
+impl super::LaneTask {
+    /// Whether the log ends at `read`. Updates `head`, the newest known position, if the lane has reached it.
+    pub(super) async fn ends_at(&self, read: Seq, head: &mut Seq) -> Result<bool, String> {
+        // The question has to wait for the reader's current read.
+        if *head <= read {
+            let outbox = std::sync::Arc::clone(&self.outbox);
+            let extended = tokio::task::spawn_blocking(move || outbox.extend_log(read)).await;
+            extended.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;
+            let Ok(newest) = self.reader.head().await else { return Ok(false) };
+            *head = newest;
+        }
+        Ok(*head <= read)
     }
 }

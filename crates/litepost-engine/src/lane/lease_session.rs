@@ -60,7 +60,7 @@ pub(crate) struct LeaseSession<'a> {
     fetching: Option<Fetching>,
     cancellations: Poller,
     settling: Option<Settling>,
-    opening: Option<BoxFuture<'static, (Opened, Result<Seq, ReadError>)>>,
+    opening: Option<dispatch::Opening>,
     deliveries: FuturesUnordered<BoxFuture<'static, (Answer, Screened)>>,
     underway: HashMap<DeliveryId, Underway>,
     /// The last event of the delivery that was answered last, since the last settlement.
@@ -174,6 +174,7 @@ impl<'a> LeaseSession<'a> {
             if self.behind.is_none() {
                 self.notices.health(self.lease, self.pipeline.health(), self.opening.is_some());
             }
+            self.report_activity();
             if self.task.until_idle && self.stop_at.is_none() {
                 match self.has_drained().await {
                     Ok(false) => {}
@@ -193,23 +194,19 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
+    fn report_activity(&self) {
+        let is_calling = self.opening.is_some() || !self.underway.is_empty();
+        let is_busy = is_calling || self.fetching.is_some() || self.settling.is_some();
+        let has_read = self.reading.is_none() || self.pipeline.read_position() >= self.standing.head;
+        self.task.turns.report(&self.pipeline, self.notices, is_busy, has_read);
+    }
+
     fn start(&mut self, action: Action) {
         match action {
             Action::Open => {
-                let factory = Arc::clone(&self.task.factory);
-                let mut context = self.task.context(self.lease, &self.identity, &self.standing, 0);
-                let (reader, writer, deadline) =
-                    (self.task.reader.of(&self.identity), self.task.writer.clone(), self.task.deadline);
-                let fresh = std::mem::take(&mut self.fresh);
-                let connecting = factory.is_long_running().then(|| self.task.coverage.connecting_replica());
-                let open = async move {
-                    if !fresh && slot::asks_what_is_settled(&*factory) {
-                        slot::look_up_settled(&mut context, &writer, &reader).await;
-                    }
-                    let opened = slot::open_for_delivery(factory, context, deadline).await;
-                    (opened, reader.head().await)
-                };
-                self.opening = Some(open.inspect(move |_| drop(connecting)).boxed());
+                let context = self.task.context(self.lease, &self.identity, &self.standing, 0);
+                self.opening =
+                    Some(dispatch::open(self.task, &self.identity, context, std::mem::take(&mut self.fresh)));
             }
             Action::Read { after } => {
                 let (reader, pace, looked) = (self.task.reader.of(&self.identity), self.task.pace, self.looked);
@@ -392,9 +389,9 @@ impl<'a> LeaseSession<'a> {
         if self.fence.is_some() && self.task.adopts_when_fenced(self.lease, &self.standing.lineage) {
             self.behind = Some(super::FENCED_BY_A_COPY.to_owned());
         }
+        self.notices.connected(applied.is_ok());
         if applied.is_ok() {
             self.task.adoptions.store(0, Ordering::Relaxed);
-            self.notices.reached();
             self.slots[0] = opened.connection;
             self.standing.reached = self.standing.reached.max(opened.reached.unwrap_or_default());
         }
@@ -456,16 +453,7 @@ impl<'a> LeaseSession<'a> {
         if !self.pipeline.is_decided() || (self.pipeline.has_distant() && self.settling.is_some()) {
             return Ok(false);
         }
-        let read = self.pipeline.read_position();
-        // Whoever asks waits for what the reader is reading.
-        if self.standing.head <= read {
-            let outbox = Arc::clone(&self.task.outbox);
-            let extended = tokio::task::spawn_blocking(move || outbox.extend_log(read)).await;
-            extended.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;
-            let Ok(head) = self.task.reader.head().await else { return Ok(false) };
-            self.standing.head = head;
-        }
-        self.has_caught_up = self.standing.head <= read;
+        self.has_caught_up = self.task.ends_at(self.pipeline.read_position(), &mut self.standing.head).await?;
         if self.has_caught_up {
             self.cancellations.catch_up(&mut self.pipeline).await;
             self.task.load_scheduled(&mut self.pipeline).await?;
@@ -481,6 +469,10 @@ impl<'a> LeaseSession<'a> {
     /// Whether something may have been delivered that is not settled, now that the session has come to its `end`.
     pub(crate) fn may_have_delivered(&self, end: &End) -> bool {
         !self.underway.is_empty() || !matches!(end, End::Stopped(_) | End::Wanted)
+    }
+
+    pub(crate) fn into_pipeline(self) -> Pipeline {
+        self.pipeline
     }
 
     pub(crate) async fn close(&mut self) {

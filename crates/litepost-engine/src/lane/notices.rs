@@ -34,7 +34,8 @@ enum Cause {
     Outbox,
 }
 
-struct Outage {
+/// What was last logged of an outage.
+pub(crate) struct LoggedOutage {
     cause: Cause,
     began: Millis,
     logged_at: Millis,
@@ -45,7 +46,7 @@ pub(crate) struct Notices {
     destination: Arc<str>,
     lane: u32,
     writer: WriterHandle,
-    outage: Option<Outage>,
+    outage: Option<LoggedOutage>,
     /// The error in the outbox, once this lease has written its state.
     stored: Option<Result<(), String>>,
     /// The end of the pause that is stored with that error.
@@ -54,6 +55,10 @@ pub(crate) struct Notices {
     trusted_from: Millis,
     /// The event that last met an unavailable destination.
     failed: Option<EventRef>,
+    /// Whether an attempt has ended under this lease.
+    has_answer: bool,
+    /// Whether the lease began in an outage that was reported before.
+    is_resumed: bool,
 }
 
 impl Notices {
@@ -67,12 +72,41 @@ impl Notices {
             stored_until: None,
             trusted_from: Millis(0),
             failed: None,
+            has_answer: false,
+            is_resumed: false,
         }
     }
 
     /// A session begins. Its breaker is closed, which proves nothing yet.
     pub(super) fn begin(&mut self) {
         (self.stored, self.trusted_from) = (None, clock::mono().plus(QUIET_MS));
+        (self.has_answer, self.is_resumed) = (false, false);
+    }
+
+    /// The outbox shows no outage, so that need not be written.
+    pub(super) fn found_healthy(&mut self) {
+        self.stored = Some(Ok(()));
+    }
+
+    /// Continues the outage of an earlier turn. Nothing is reported until the next attempt has ended.
+    pub(super) fn resume(&mut self, outage: Option<LoggedOutage>) {
+        (self.outage, self.is_resumed) = (outage, true);
+    }
+
+    pub(super) fn take_outage(&mut self) -> Option<LoggedOutage> {
+        self.outage.take()
+    }
+
+    pub(super) fn has_answer(&self) -> bool {
+        self.has_answer
+    }
+
+    /// An attempt to connect has ended.
+    pub(super) fn connected(&mut self, is_reached: bool) {
+        self.has_answer = true;
+        if is_reached {
+            self.trusted_from = Millis(i64::MIN);
+        }
     }
 
     /// When the end of an outage may have to be reported.
@@ -80,15 +114,10 @@ impl Notices {
         Some(self.trusted_from).filter(|at| self.outage.is_some() && *at > now)
     }
 
-    /// The destination has answered.
-    pub(super) fn reached(&mut self) {
-        self.trusted_from = Millis(i64::MIN);
-    }
-
     pub(super) fn answered<'e>(&mut self, outcomes: &[Outcome], events: impl FnOnce() -> &'e [EventRef]) {
         match outcomes.iter().position(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
             Some(at) => {
-                self.failed = events().get(at).cloned();
+                (self.failed, self.has_answer) = (events().get(at).cloned(), true);
                 if let (Some(event), Outcome::Unavailable(trouble)) = (&self.failed, &outcomes[at])
                     && trouble.kind == UnavailableKind::Timeout
                 {
@@ -97,7 +126,7 @@ impl Notices {
                 }
             }
             None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
-            None => self.reached(),
+            None => self.connected(true),
         }
     }
 
@@ -106,6 +135,7 @@ impl Notices {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
             Health::Closed if is_connecting => {}
             Health::Closed => self.working(lease),
+            Health::Open { .. } | Health::HalfOpen { .. } if self.is_resumed && !self.has_answer => {}
             Health::Open { error, until, .. } => {
                 self.store_pause(lease, error, *until);
                 self.unavailable(lease, error);
@@ -173,7 +203,7 @@ impl Notices {
         }
         let cause = if Stop::read(error).is_some() { Cause::Conflict } else { cause };
         let now = clock::mono();
-        let is_due = |outage: &Outage| {
+        let is_due = |outage: &LoggedOutage| {
             let interval = if outage.logged_error == error { REMIND_EVERY_MS } else { CHANGE_EVERY_MS };
             outage.cause != cause || now.since(outage.logged_at) >= interval
         };
@@ -182,7 +212,7 @@ impl Notices {
         }
         let began = self.outage.as_ref().map(|outage| outage.began);
         self.outage =
-            Some(Outage { cause, began: began.unwrap_or(now), logged_at: now, logged_error: error.to_owned() });
+            Some(LoggedOutage { cause, began: began.unwrap_or(now), logged_at: now, logged_error: error.to_owned() });
         let (destination, lane, event) = (&self.destination, self.lane, self.failed.as_deref());
         let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
         let message = match cause {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Seq, SeqRanges};
+use litepost_core::{EventRef, Millis, Seq, SeqRanges};
 use litepost_store::lanes::Lease;
 use litepost_store::lineage::Lineage;
 
@@ -25,11 +25,21 @@ pub struct LogPeek {
     /// These belong to [`super::SinkContext`], which cannot get another field without breaking its literals.
     pub(super) state_name: Option<Arc<str>>,
     pub(super) tenant: Option<Arc<str>>,
+    pub(super) sharing: Option<Sharing>,
     pub(super) restarts: i64,
     pub(super) lineage: Arc<Lineage>,
     pub(super) passed: Passed,
     pub(crate) unrecorded: Unrecorded,
     pub(super) uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
+}
+
+/// How a destination keeps processes and clients that outlive its connections, and serve all of its files.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sharing {
+    /// Whether `sleep` is set, so that they should soon be closed too.
+    pub sleeps: bool,
+    /// The wall time of the last command for the destination. Processes that are older must be replaced.
+    pub operated_at: Option<Millis>,
 }
 
 /// See [`super::SinkContext::passed`]. The lane replaces it before each delivery.
@@ -51,6 +61,10 @@ impl LogPeek {
 
     pub(crate) fn with_tenant(self, tenant: Option<Arc<str>>) -> Self {
         Self { tenant, ..self }
+    }
+
+    pub(crate) fn with_sharing(self, sharing: Option<Sharing>) -> Self {
+        Self { sharing, ..self }
     }
 
     /// Adds a way to read the newest position.

@@ -203,18 +203,26 @@ struct Factory {
 
 /// The client of all connections, which is costly to build. It is replaced after a connection has failed.
 #[derive(Clone, Default)]
-struct SharedClient(Arc<Mutex<Weak<Client>>>);
+struct SharedClient(Arc<Mutex<Clients>>);
+
+#[derive(Default)]
+struct Clients {
+    current: Weak<Client>,
+    /// The same, if it outlives the connections.
+    kept: Option<Arc<Client>>,
+}
 
 impl SharedClient {
-    fn get(&self, endpoint: &Endpoint) -> Result<Arc<Client>, Unavailable> {
+    fn get(&self, endpoint: &Endpoint, keep: bool) -> Result<Arc<Client>, Unavailable> {
         let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let client = shared.upgrade().map_or_else(|| client(endpoint, |builder| builder).map(Arc::new), Ok)?;
-        *shared = Arc::downgrade(&client);
+        let client = shared.current.upgrade().map_or_else(|| client(endpoint, |builder| builder).map(Arc::new), Ok)?;
+        *shared = Clients { current: Arc::downgrade(&client), kept: keep.then(|| Arc::clone(&client)) };
         Ok(client)
     }
 
     fn discard(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Weak::new();
+        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        (shared.current, shared.kept) = (Weak::new(), None);
     }
 }
 
@@ -380,7 +388,7 @@ impl SinkFactory for Factory {
             let timeout_alone = endpoint.timeout.map_or(limit, |timeout| timeout.min(limit));
             // One request must not take the answers of the others with it: beside others it ends before the delivery does.
             let timeout = timeout_alone.min(context.deadline * 3 / 4);
-            let client = self.client.get(endpoint)?;
+            let client = self.client.get(endpoint, context.sharing().is_some_and(|sharing| !sharing.sleeps))?;
             let mapping = request::mapping(endpoint, &context.origin);
             let limited = endpoint.limits.parallel.is_some() || endpoint.limits.per_second.is_some();
             Ok(Box::new(HttpSink {

@@ -1,23 +1,25 @@
 //! `handler`: calls a Python or Node.js function for each event, or for each batch.
 //!
-//! The client packages provide the programs, and `host.rs` runs them. Invariant: an exit or a timeout costs only the event
+//! The client packages provide the programs, `host.rs` runs them, and `pool.rs` assigns them to calls. Invariant: an exit or a timeout costs only the event
 //! that caused it an attempt.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
-use litepost_core::{EventRef, InlineStr, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_engine::extra::ExtraSettings;
+use litepost_engine::inspect::Finding;
 use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
 use serde::Deserialize;
 
 use super::host::{Host, Reply};
+use super::pool::{Loan, Pool, Recipe};
 use super::wire::Argument;
 use super::{Launch, wire, writer};
 use crate::shared::encode::{self, Format};
@@ -131,61 +133,11 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         statements: false,
     };
     let code = super::code::directories(&launch, key == "python", &name);
-    let shared = (0..shared.unwrap_or(0)).map(|_| tokio::sync::Mutex::default()).collect();
-    let pool = Pool {
-        launch,
-        takes_batches: batch,
-        shared,
-        interrupted: Mutex::default(),
-        alone: tokio::sync::Mutex::default(),
-    };
-    Ok(ExtraSettings::attach(Arc::new(Factory(Arc::new(pool))), |extra| {
+    let destination = settings.destination.to_string();
+    let pool = Pool::of(Recipe { destination, launch, takes_batches: batch, shared: shared.unwrap_or(0) });
+    Ok(ExtraSettings::attach(Arc::new(Factory(pool)), |extra| {
         (extra.code, extra.calls_with_batches) = (code.into(), batch);
     }))
-}
-
-/// The processes of a destination.
-struct Pool {
-    launch: Launch,
-    takes_batches: bool,
-    /// The places of the shared processes; empty if each connection has its own process.
-    shared: Vec<tokio::sync::Mutex<Weak<Host>>>,
-    /// The ids of events whose process has ended during several calls. Each runs alone next, to find the cause.
-    interrupted: Mutex<HashSet<InlineStr>>,
-    /// Held during such a call.
-    alone: tokio::sync::Mutex<()>,
-}
-
-impl Pool {
-    async fn start(&self, context: &SinkContext) -> Result<Host, Unavailable> {
-        let host = Host::start(&self.launch, context).await?;
-        let key = if self.takes_batches && !host.takes_lists {
-            "batch"
-        } else if !self.shared.is_empty() && !host.is_current {
-            "processes"
-        } else {
-            return Ok(host);
-        };
-        let message = format!("connection.{key} requires a newer litepost package in the application; upgrade it");
-        Err(Unavailable::new(UnavailableKind::Connect, message))
-    }
-
-    async fn host_for(&self, context: &SinkContext) -> Result<Arc<Host>, Unavailable> {
-        let Some(at) = (context.lane.index as usize + context.slot).checked_rem(self.shared.len()) else {
-            return self.start(context).await.map(Arc::new);
-        };
-        let mut place = self.shared[at].lock().await;
-        if let Some(host) = place.upgrade().filter(|host| host.is_usable()) {
-            return Ok(host);
-        }
-        let host = Arc::new(self.start(context).await?);
-        *place = Arc::downgrade(&host);
-        Ok(host)
-    }
-
-    fn interrupted(&self) -> MutexGuard<'_, HashSet<InlineStr>> {
-        self.interrupted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 struct Factory(Arc<Pool>);
@@ -197,19 +149,26 @@ impl SinkFactory for Factory {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let host = Some(self.0.host_for(context).await?);
-            Ok(Box::new(Handler {
-                pool: Arc::clone(&self.0),
-                host,
-                context: context.clone(),
-                attempt: 1,
-                retries: Vec::new(),
-            }) as Box<dyn Sink>)
+            let process = self.0.connect(context).await?.map_or(Process::PerCall(None), Process::Own);
+            let (pool, context) = (Arc::clone(&self.0), context.clone());
+            Ok(Box::new(Handler { pool, process, context, attempt: 1, retries: Vec::new() }) as Box<dyn Sink>)
         })
     }
 
+    /// A running process would not show whether the present code can be imported.
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move {
+            self.0.start(context).await?.close().await;
+            Ok(Vec::new())
+        })
+    }
+
+    fn close_shared(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.close())
+    }
+
     fn per_event(&self) -> Option<PerEvent> {
-        (!self.0.takes_batches).then_some(PerEvent { parallel: 1, limits_time: true })
+        (!self.0.recipe.takes_batches).then_some(PerEvent { parallel: 1, limits_time: true })
     }
 
     fn survives_outages(&self) -> bool {
@@ -217,10 +176,17 @@ impl SinkFactory for Factory {
     }
 }
 
+/// Where a connection's calls run.
+enum Process {
+    Own(Loan),
+    /// Each delivery borrows a process, or fails to.
+    PerCall(Option<Result<Loan, Unavailable>>),
+    Closed,
+}
+
 struct Handler {
     pool: Arc<Pool>,
-    /// `None` once it is closed.
-    host: Option<Arc<Host>>,
+    process: Process,
     context: SinkContext,
     attempt: u32,
     retries: Vec<(Seq, u32)>,
@@ -242,10 +208,11 @@ impl Handler {
 
     async fn call(&self, argument: Argument<'_>) -> Outcome {
         let was_interrupted = matches!(argument.events(), [event] if self.pool.interrupted().contains(&event.id));
-        let outcome = match &self.host {
-            Some(_) if was_interrupted => self.call_alone(argument).await,
-            Some(host) => self.call_in(host, argument).await,
-            None => Outcome::Deferred,
+        let outcome = match &self.process {
+            Process::Own(_) | Process::PerCall(Some(Ok(_))) if was_interrupted => self.call_alone(argument).await,
+            Process::Own(loan) | Process::PerCall(Some(Ok(loan))) => self.call_in(&loan.host, argument).await,
+            Process::PerCall(Some(Err(trouble))) => Outcome::Unavailable(trouble.clone().unsent()),
+            Process::PerCall(None) | Process::Closed => Outcome::Deferred,
         };
         if matches!(outcome, Outcome::Delivered | Outcome::Unavailable(Unavailable { unsent: false, .. })) {
             self.pool.interrupted().retain(|id| argument.events().iter().all(|event| event.id != *id));
@@ -287,29 +254,46 @@ impl Handler {
         let Ok(_turn) = tokio::time::timeout(TURN_WITHIN, self.pool.alone.lock()).await else {
             return Outcome::Deferred;
         };
-        let started = tokio::time::timeout(self.context.deadline, self.pool.start(&self.context)).await;
-        let late = || Err(Unavailable::new(UnavailableKind::Timeout, "the handler's process did not start in time"));
-        match started.unwrap_or_else(|_| late()) {
+        match self.pool.start_in_time(&self.context).await {
             Ok(host) => self.call_in(&host, argument).await,
             Err(trouble) => Outcome::Unavailable(trouble.unsent()),
         }
+    }
+
+    async fn borrow(&mut self) {
+        if let Process::PerCall(loan @ None) = &mut self.process {
+            *loan = Some(self.pool.borrow(&self.context).await);
+        }
+    }
+
+    async fn call_each(&self, events: &[EventRef]) -> Vec<Outcome> {
+        let mut outcomes = vec![Outcome::Deferred; events.len()];
+        // The relay sends one event, unless an embedding program has wrapped the factory.
+        let until = crate::clock::instant() + TURN_WITHIN;
+        for (event, outcome) in events.iter().zip(&mut outcomes) {
+            *outcome = self.call(Argument::Event(event, self.attempt)).await;
+            if *outcome != Outcome::Delivered || crate::clock::instant() >= until {
+                break;
+            }
+        }
+        outcomes
     }
 }
 
 impl Sink for Handler {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            if self.pool.takes_batches {
-                return vec![self.call_with_list(&batch.events).await; batch.events.len()];
-            }
-            let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
-            // The relay sends one event, unless an embedding program has wrapped the factory.
-            let until = crate::clock::instant() + TURN_WITHIN;
-            for (event, outcome) in batch.events.iter().zip(&mut outcomes) {
-                *outcome = self.call(Argument::Event(event, self.attempt)).await;
-                if *outcome != Outcome::Delivered || crate::clock::instant() >= until {
-                    break;
-                }
+            self.borrow().await;
+            let outcomes = if self.pool.recipe.takes_batches {
+                vec![self.call_with_list(&batch.events).await; batch.events.len()]
+            } else {
+                self.call_each(&batch.events).await
+            };
+            match &mut self.process {
+                // A new connection reads rotated secrets.
+                Process::PerCall(Some(Err(_))) => self.process = Process::Closed,
+                Process::PerCall(loan) => *loan = None,
+                Process::Own(_) | Process::Closed => {}
             }
             outcomes
         })
@@ -317,7 +301,7 @@ impl Sink for Handler {
 
     fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
         self.attempt = attempt;
-        Box::pin(async {})
+        Box::pin(self.borrow())
     }
 
     fn note_retries(&mut self, attempts: &[(Seq, u32)]) {
@@ -325,13 +309,17 @@ impl Sink for Handler {
     }
 
     fn is_closed(&mut self) -> bool {
-        self.host.as_ref().is_none_or(|host| !host.is_usable())
+        match &self.process {
+            Process::Own(loan) => !self.pool.is_usable(&loan.host),
+            Process::PerCall(_) => false,
+            Process::Closed => true,
+        }
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Some(host) = self.host.take().and_then(Arc::into_inner) {
-                host.close().await;
+            if let Process::Own(loan) = std::mem::replace(&mut self.process, Process::Closed) {
+                loan.close().await;
             }
         })
     }

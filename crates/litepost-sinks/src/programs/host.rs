@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use litepost_core::{Outcome, Rejection, TRACEBACK_MARK, Unavailable, split_traceback};
+use litepost_core::{Millis, Outcome, Rejection, TRACEBACK_MARK, Unavailable, split_traceback};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -58,6 +58,8 @@ pub(super) struct Host {
     reloads: watch::Receiver<()>,
     is_retired: Arc<AtomicBool>,
     started: Instant,
+    /// The wall time before its code was loaded.
+    pub(super) launched_at: Millis,
     /// See [`wire::Ready::confirms_late_calls`].
     confirms_late_calls: bool,
     /// Whether the process knows [`wire::HANDLER_REVISION`].
@@ -68,7 +70,7 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) async fn start(launch: &Launch, context: &SinkContext) -> Result<Self, Unavailable> {
-        let reloads = RELOADS.subscribe();
+        let (reloads, launched_at) = (RELOADS.subscribe(), litepost_engine::clock::wall());
         let mut program = Program::start(launch, &context.destination)?;
         let group = program.id();
         let wire::Ready { revision, confirms_late_calls, takes_lists, .. } =
@@ -92,6 +94,7 @@ impl Host {
             reloads,
             is_retired,
             started,
+            launched_at,
             confirms_late_calls,
             is_current,
             takes_lists,
@@ -100,7 +103,12 @@ impl Host {
 
     /// Whether it takes calls.
     pub(super) fn is_usable(&self) -> bool {
-        !self.is_outdated() && !self.is_retired.load(Ordering::Relaxed)
+        !self.is_outdated() && !self.is_retired.load(Ordering::Relaxed) && !self.requests.is_closed()
+    }
+
+    /// Whether the process has ended by itself before it got a call.
+    pub(super) fn has_failed_unused(&self) -> bool {
+        !self.is_usable() && !self.is_outdated() && self.calls.load(Ordering::Relaxed) == 0
     }
 
     pub(super) fn is_outdated(&self) -> bool {

@@ -8,6 +8,7 @@
 mod code;
 mod handler;
 mod host;
+mod pool;
 mod process;
 mod shared;
 mod wire;
@@ -21,7 +22,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
-use secrecy::SecretString;
+use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use crate::shared::encode::{self, Format};
@@ -71,6 +72,17 @@ struct Launch {
     options: Hidden<serde_json::Value>,
     /// Whether it is the Python host, which outlives the relay to record the results of its last call.
     statements: bool,
+}
+
+impl PartialEq for Launch {
+    fn eq(&self, other: &Self) -> bool {
+        let same_variable = |((a, x), (b, y)): ((&String, &SecretString), (&String, &SecretString))| {
+            a == b && x.expose_secret() == y.expose_secret()
+        };
+        (&self.program, &self.arguments, &self.folder, self.options.expose(), self.env.len())
+            == (&other.program, &other.arguments, &other.folder, other.options.expose(), other.env.len())
+            && self.env.iter().zip(&other.env).all(same_variable)
+    }
 }
 
 struct Factory {

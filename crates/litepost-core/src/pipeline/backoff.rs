@@ -1,0 +1,65 @@
+//! Passes what a pipeline knows of an outage to the next pipeline of the same lane.
+//!
+//! Invariant: it holds no event, and affects only when and in which order lines are probed.
+
+use super::Pipeline;
+use super::breaker::Breaker;
+use super::suspect::Suspects;
+use super::throttle::Throttle;
+use super::types::Health;
+use crate::Millis;
+
+/// The breaker of a stopped pipeline, and the events that it suspected.
+#[derive(Debug)]
+pub struct Backoff {
+    breaker: Breaker,
+    suspects: Suspects,
+    throttle: Throttle,
+}
+
+impl Backoff {
+    /// The end of the breaker's pause; `None` if it is closed.
+    #[must_use]
+    pub fn until(&self) -> Option<Millis> {
+        match self.breaker.health() {
+            Health::Open { until, .. } => Some(*until),
+            _ => None,
+        }
+    }
+
+    /// Changes the end of the pause, if there is one.
+    pub fn set_until(&mut self, until: Millis) {
+        self.breaker.set_until(until);
+    }
+
+    /// Whether an event of an untried line would be sent during the pause.
+    #[must_use]
+    pub fn has_early_probes(&self) -> bool {
+        self.suspects.early_probes > 0
+    }
+}
+
+impl Pipeline {
+    /// Ends the pipeline. `None` if it has no outage and no suspect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_backoff(self) -> Option<Backoff> {
+        let Self { mut breaker, suspects, throttle, .. } = self;
+        breaker.abandon_probes();
+        (*breaker.health() != Health::Closed || !suspects.is_empty()).then_some(Backoff { breaker, suspects, throttle })
+    }
+
+    /// Continues the backoff of an earlier pipeline with the same configuration. To be called before the first poll.
+    #[doc(hidden)]
+    pub fn resume_backoff(&mut self, Backoff { breaker, suspects, throttle }: Backoff) {
+        (self.breaker, self.throttle) = (breaker, throttle);
+        self.suspects.resume(suspects);
+    }
+
+    /// Whether the breaker is open and allows no request at `now`, whatever is read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_pausing(&self, now: Millis) -> bool {
+        self.suspects.early_probes == 0 && matches!(self.breaker.health(), Health::Open { until, .. } if now < *until)
+    }
+}

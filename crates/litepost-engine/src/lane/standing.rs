@@ -1,0 +1,102 @@
+//! Loads the stored state of a lane when its lease is taken.
+
+use std::sync::{Arc, PoisonError};
+
+use litepost_core::pipeline::LaneState;
+use litepost_core::{Millis, Pipeline, Seq, StopReason, Unavailable};
+use litepost_store::Loaded;
+use litepost_store::breaker::BreakerState;
+use litepost_store::lanes::{FormerSplit, Lease};
+use litepost_store::lineage::Lineage;
+
+use super::{LaneTask, RESTORED_REMEDY};
+use crate::out_of_order::Unrecorded;
+use crate::reader::Identity;
+use crate::sink::Passed;
+use crate::{clock, slot};
+
+/// What the file said of a lane when it was taken.
+pub(crate) struct Standing {
+    /// Settled for certain.
+    pub(super) settled: Seq,
+    pub(super) settled_by_all: Seq,
+    pub(super) generation: i64,
+    pub(super) state_name: Arc<str>,
+    pub(super) restarts: i64,
+    pub(super) lineage: Arc<Lineage>,
+    pub(super) passed: Passed,
+    pub(crate) unrecorded: Unrecorded,
+    pub(super) former: Arc<[FormerSplit]>,
+    /// What the destination is known to remember, if it is one that keeps positions itself.
+    pub(crate) reached: Seq,
+    /// The newest event that is known of. There may be others by now.
+    pub(crate) head: Seq,
+    /// Scheduled events that are due after this time were not loaded.
+    pub(super) horizon: Millis,
+    /// Whether there are any.
+    pub(super) has_distant: bool,
+    /// Whether a `where` has ever left an event out.
+    pub(super) has_left_out: bool,
+    /// Whether the stored state shows no outage.
+    pub(super) is_healthy: bool,
+    /// See [`litepost_store::LaneWrite::last_operation`].
+    pub(super) operation: Option<(i64, Millis)>,
+}
+
+impl Standing {
+    /// Tells the destination's connections which events the next delivery passes.
+    pub(super) fn share_passed(&self, pipeline: &mut Pipeline) {
+        let mut passed = pipeline.passed_after(self.reached).clone();
+        if self.reached < self.lineage.filter_changed_at {
+            passed.insert_range(self.reached.next(), self.lineage.filter_changed_at);
+        }
+        *self.passed.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(passed);
+    }
+}
+
+impl LaneTask {
+    /// The lane's durable state, synced.
+    pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
+        let destination = Arc::clone(&self.destination);
+        let (may_leave_out, shares) = (!self.config.statements_only, self.turns.shares());
+        let names = self.writer.call(move |store| {
+            let state_name = store.state_name(&destination)?;
+            let has_left_out = may_leave_out && store.left_out_among(&state_name, &[])?.is_some();
+            let operation = if shares { store.last_operation(&destination)? } else { None };
+            Ok((state_name, has_left_out, operation, store.restarts(&destination)?, store.lineage(&destination)?))
+        });
+        let (state_name, has_left_out, operation, restarts, lineage) = names.await?;
+        let horizon = Pipeline::horizon_at(clock::wall());
+        let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
+        let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
+        // What this lane is about to act on, its token included, must not be undone by a power cut: a destination with
+        // a ledger remembers the token, and forgets what the file calls settled.
+        let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
+        if head < loaded.acked {
+            let acked = loaded.acked;
+            let cause = format!(
+                "the log ends at event {head}, but event {acked} was settled: the outbox was restored from an older copy"
+            );
+            return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
+        }
+        let standing = Standing {
+            settled,
+            settled_by_all: row.settled_by_all,
+            generation: row.generation,
+            state_name: state_name.into(),
+            restarts,
+            lineage: Arc::new(Lineage { is_local: self.outbox.is_local(), ..lineage }),
+            passed: Passed::default(),
+            unrecorded: Unrecorded::default(),
+            former: row.former,
+            reached: row.reached,
+            head,
+            horizon,
+            has_distant: first_blocked.is_some(),
+            has_left_out,
+            is_healthy: BreakerState::of(&row.state) == BreakerState::Closed && row.state_since.is_some(),
+            operation,
+        };
+        Ok((loaded, identity, standing))
+    }
+}

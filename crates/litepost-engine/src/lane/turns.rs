@@ -1,0 +1,115 @@
+//! A lane's part in the turns of its file: it reports its activity, and keeps its backoff for the next turn.
+
+use std::sync::Arc;
+
+use litepost_core::pipeline::Health;
+use litepost_core::{Millis, Pipeline, Seq, Stop};
+use litepost_store::lanes::Lease;
+
+use super::Standing;
+use super::notices::Notices;
+use crate::clock;
+use crate::destination::DestinationConfig;
+use crate::memory::{Activity, LaneId, LaneMemory, Outage, Times};
+use crate::sink::Sharing;
+
+/// Opening a file costs more than a request. So turns are at least as far apart as their outage is old, up to this time.
+const TURNS_APART_MS: i64 = 10_000;
+
+pub(crate) struct LaneTurns {
+    memory: LaneMemory,
+    lane: LaneId,
+    settings: DestinationConfig,
+    is_tenant: bool,
+    sleeps: bool,
+}
+
+/// What a lease began with.
+pub(super) struct Resumed {
+    operation: Option<(i64, Millis)>,
+    head: Seq,
+    outage: Option<Times>,
+}
+
+impl LaneTurns {
+    pub(crate) fn new(memory: &LaneMemory, settings: &DestinationConfig, lane: u32, sleeps: bool) -> Self {
+        let (lane, is_tenant) =
+            ((Arc::clone(&settings.name), lane), settings.factory.extra_settings().tenant.is_some());
+        Self { memory: memory.clone(), lane, settings: settings.clone(), is_tenant, sleeps }
+    }
+
+    /// Whether the destination's processes and clients outlive the lane.
+    pub(super) fn shares(&self) -> bool {
+        self.is_tenant || self.memory.takes_turns()
+    }
+
+    pub(super) fn sharing(&self, standing: &Standing) -> Option<Sharing> {
+        self.shares().then_some(Sharing { sleeps: self.sleeps, operated_at: standing.operation.map(|(_, at)| at) })
+    }
+
+    /// Continues the last turn's backoff, unless the settings have changed, a command has run, or another relay has ended the outage.
+    pub(super) fn resume(&self, standing: &Standing, pipeline: &mut Pipeline, notices: &mut Notices) -> Resumed {
+        let mut resumed = Resumed { operation: standing.operation, head: standing.head, outage: None };
+        if let Some(Outage { settings, operation, backoff: Some(backoff), logged, times, .. }) =
+            self.memory.recall(&self.lane)
+            && settings.is_same(&self.settings)
+            && operation == standing.operation
+            && (backoff.until().is_none() || !standing.is_healthy)
+        {
+            if backoff.until().is_some() {
+                notices.resume(logged);
+                resumed.outage = Some(times);
+            }
+            pipeline.resume_backoff(backoff);
+        }
+        resumed
+    }
+
+    /// `is_busy`: a request or a write is under way. `has_read`: the log is read as far as it is known, or as the window allows.
+    pub(super) fn report(&self, pipeline: &Pipeline, notices: &Notices, is_busy: bool, has_read: bool) {
+        if !self.memory.takes_turns() {
+            return;
+        }
+        let activity = match pipeline.health() {
+            Health::Closed if has_read && pipeline.is_idle() => Activity::Idle,
+            Health::Open { .. } if !is_busy && (has_read || pipeline.is_pausing(clock::mono())) => Activity::Waiting,
+            _ if is_busy && !notices.has_answer() => Activity::Trying,
+            _ => Activity::Busy,
+        };
+        self.memory.set_activity(&self.lane, Some(activity));
+    }
+
+    /// The lane no longer holds its lease.
+    pub(super) fn leave(&self) {
+        self.memory.set_activity(&self.lane, None);
+    }
+
+    /// Keeps the backoff of a lane that has stopped gracefully. A stop that needs an operator has none.
+    pub(super) fn remember(&self, lease: &Lease, resumed: &Resumed, pipeline: Pipeline, notices: &mut Notices) {
+        if !self.memory.takes_turns() {
+            return;
+        }
+        if notices.has_answer() {
+            // The last answer may have arrived during the stop.
+            notices.health(lease, pipeline.health(), false);
+        }
+        if matches!(pipeline.health(), Health::Open { error, .. } if Stop::read(error).is_some()) {
+            return;
+        }
+        let (now, head) = (clock::mono(), resumed.head.max(pipeline.read_position()));
+        let earlier = resumed.outage.filter(|_| pipeline.totals().delivered == 0);
+        let Some(backoff) = pipeline.into_backoff() else { return };
+        let (began, until) = (earlier.map_or(now, |times| times.began), backoff.until().unwrap_or(now));
+        let times = Times { began, until, next_turn: until.max(now.plus(now.since(began).min(TURNS_APART_MS))) };
+        let outage = Outage {
+            settings: self.settings.clone(),
+            operation: resumed.operation,
+            backoff: Some(backoff),
+            logged: notices.take_outage(),
+            times: earlier.filter(|_| !notices.has_answer()).unwrap_or(times),
+            head,
+            woken_at: None,
+        };
+        self.memory.remember(self.lane.clone(), outage);
+    }
+}

@@ -1,0 +1,183 @@
+//! What the lanes of a file that takes turns are doing, and the outages that they remember between turns.
+//!
+//! Invariant: it only delays attempts. It is never stored, and an operator's command or a changed setting ends a pause.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use litepost_core::pipeline::Backoff;
+use litepost_core::{Millis, Seq};
+use litepost_store::{LaneWrite, StoreError};
+use tokio::sync::Notify;
+
+use crate::clock;
+use crate::destination::DestinationConfig;
+use crate::lane::LoggedOutage;
+
+/// How long an attempt is postponed in a turn that may not retry.
+const POSTPONED_MS: i64 = 3_000;
+
+/// A destination and one of its lanes.
+pub type LaneId = (Arc<str>, u32);
+
+/// What a lane that holds its lease is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Busy,
+    /// It has saved everything that it has read.
+    Idle,
+    /// Its first attempt of the turn has not ended.
+    Trying,
+    /// It sends nothing until its breaker's pause is over, or another event arrives.
+    Waiting,
+}
+
+/// What a lane knew when its turn ended.
+pub(crate) struct Outage {
+    pub(crate) settings: DestinationConfig,
+    /// See [`LaneWrite::last_operation`].
+    pub(crate) operation: Option<(i64, Millis)>,
+    /// `None` once the pause was ended.
+    pub(crate) backoff: Option<Backoff>,
+    pub(crate) logged: Option<LoggedOutage>,
+    pub(crate) times: Times,
+    /// The newest event that the lane knew of.
+    pub(crate) head: Seq,
+    /// When a newer one was noticed that may be sent during the pause.
+    pub(crate) woken_at: Option<Millis>,
+}
+
+/// The times of an outage, on the monotonic clock.
+#[derive(Clone, Copy)]
+pub(crate) struct Times {
+    pub(crate) began: Millis,
+    /// The end of the breaker's pause.
+    pub(crate) until: Millis,
+    /// When the file is opened for the next attempt.
+    pub(crate) next_turn: Millis,
+}
+
+impl Outage {
+    fn due_at(&self) -> Millis {
+        self.woken_at.map_or(self.times.next_turn, |at| at.min(self.times.next_turn))
+    }
+
+    fn end_pause(&mut self) {
+        if self.backoff.take().is_some() {
+            self.woken_at = Some(clock::mono());
+        }
+    }
+}
+
+/// Shared by the lanes of one file and the task that opens and closes it. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct LaneMemory(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    takes_turns: Arc<AtomicBool>,
+    state: Mutex<State>,
+    settled: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    outages: Vec<(LaneId, Outage)>,
+    activities: Vec<(LaneId, Activity)>,
+    may_retry: bool,
+}
+
+impl LaneMemory {
+    /// It has no effect unless `takes_turns` is set.
+    #[must_use]
+    pub fn new(takes_turns: Arc<AtomicBool>) -> Self {
+        Self(Arc::new(Inner { takes_turns, ..Inner::default() }))
+    }
+
+    /// Ends the pauses of the destinations that have other settings now.
+    pub fn follow(&self, destinations: &[DestinationConfig]) {
+        for (_, outage) in &mut self.state().outages {
+            if !destinations.iter().any(|destination| destination.is_same(&outage.settings)) {
+                outage.end_pause();
+            }
+        }
+    }
+
+    /// Ends the pauses that a command has ended, and notes a new event that may be sent during one. Blocks.
+    pub fn refresh(&self, store: &dyn LaneWrite, head: Seq) -> Result<(), StoreError> {
+        for ((destination, _), outage) in &mut self.state().outages {
+            if store.last_operation(destination)? != outage.operation {
+                outage.end_pause();
+            } else if head > outage.head && outage.backoff.as_ref().is_some_and(Backoff::has_early_probes) {
+                outage.woken_at.get_or_insert(clock::mono());
+            }
+        }
+        Ok(())
+    }
+
+    /// Unless `may_retry`, attempts that are due are postponed for a moment.
+    pub fn begin_turn(&self, may_retry: bool) {
+        let mut state = self.state();
+        state.outages.retain(|(_, outage)| outage.backoff.is_some());
+        state.may_retry = may_retry;
+    }
+
+    /// The earliest time, from `from` on, at which a remembered outage needs a turn.
+    #[must_use]
+    pub fn next_attempt(&self, from: Millis) -> Option<Millis> {
+        self.state().outages.iter().map(|(_, outage)| outage.due_at()).filter(|at| *at >= from).min()
+    }
+
+    /// The lanes that send nothing for now, because their destination is unavailable.
+    #[must_use]
+    pub fn waiting(&self) -> Vec<LaneId> {
+        let (state, now) = (self.state(), clock::mono());
+        let closed = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
+        let open = state.activities.iter().filter(|(_, activity)| *activity == Activity::Waiting).map(|(lane, _)| lane);
+        closed.chain(open).cloned().collect()
+    }
+
+    /// Whether a lane has yet to learn if its destination is back.
+    #[must_use]
+    pub fn is_trying(&self) -> bool {
+        self.state().activities.iter().any(|(_, activity)| *activity == Activity::Trying)
+    }
+
+    /// Waits until a lane has become idle, or has begun to wait.
+    pub async fn settled(&self) {
+        self.0.settled.notified().await;
+    }
+
+    pub(crate) fn takes_turns(&self) -> bool {
+        self.0.takes_turns.load(Ordering::Relaxed)
+    }
+
+    /// `None` when the lane gives up its lease.
+    pub(crate) fn set_activity(&self, lane: &LaneId, activity: Option<Activity>) {
+        let mut state = self.state();
+        let before = state.activities.iter().position(|(known, _)| known == lane);
+        let before = before.map(|at| state.activities.swap_remove(at).1);
+        state.activities.extend(activity.map(|activity| (lane.clone(), activity)));
+        if activity != before && matches!(activity, Some(Activity::Idle | Activity::Waiting)) {
+            self.0.settled.notify_one();
+        }
+    }
+
+    pub(crate) fn remember(&self, lane: LaneId, outage: Outage) {
+        self.state().outages.push((lane, outage));
+    }
+
+    /// Takes the lane's outage, with the pause that applies in this turn.
+    pub(crate) fn recall(&self, lane: &LaneId) -> Option<Outage> {
+        let mut state = self.state();
+        let at = state.outages.iter().position(|(known, _)| known == lane)?;
+        let (_, mut outage) = state.outages.swap_remove(at);
+        let earliest = if state.may_retry { Millis(0) } else { clock::mono().plus(POSTPONED_MS) };
+        outage.backoff.as_mut()?.set_until(outage.times.until.max(earliest));
+        Some(outage)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
