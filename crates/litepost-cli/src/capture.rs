@@ -1,12 +1,11 @@
 //! Reports the captured tables whose change events are incomplete. Called by `status` and `doctor`. Invariant: only reads.
 
-use litepost::connection::{self, Access};
-use litepost_relay::stores::Location;
 use litepost_replicate::changes::{self, Lack};
 use serde::Serialize;
 
 use crate::hints;
 use crate::output::harmless;
+use crate::store::ReadOnly;
 
 /// One such table.
 #[derive(Serialize)]
@@ -20,11 +19,10 @@ pub(crate) struct Incomplete {
 }
 
 /// A file that cannot be read is reported with its destinations.
-pub(crate) fn incomplete(location: &Location) -> Vec<Incomplete> {
-    let connection = location.file().and_then(|path| connection::open(path, Access::ReadOnly).ok());
-    let lacks = connection.and_then(|connection| changes::lacks(&connection).ok()).unwrap_or_default();
+pub(crate) fn incomplete(file: &ReadOnly) -> Vec<Incomplete> {
+    let lacks = file.connection().ok().flatten().and_then(|open| changes::lacks(open).ok()).unwrap_or_default();
     let describe = |(table, lack): (String, Lack)| {
-        let database = location.to_string();
+        let database = file.location.to_string();
         let next_step = if lack == Lack::Gap {
             let (table, database) = (hints::quoted(&table), hints::quoted(&database));
             harmless(&format!(

@@ -8,10 +8,10 @@ use std::sync::Once;
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
-#[doc(hidden)]
-pub use litepost_replicate::Summary;
 use litepost_replicate::destination::Address;
 pub use litepost_replicate::{Error, Options, Progress, Replication, is_fenced};
+#[doc(hidden)]
+pub use litepost_replicate::{Summary, summaries as summaries_of};
 
 use crate::relay::SourceConfig;
 
@@ -29,7 +29,7 @@ pub fn summaries(database: &Path) -> Result<Vec<Summary>, Error> {
     if !database.is_file() {
         return Ok(Vec::new());
     }
-    litepost_replicate::summaries(&connection::open(database, Access::ReadOnly)?)
+    summaries_of(&connection::open(database, Access::ReadOnly)?)
 }
 
 /// The name of a replica that the user has not named. It depends on where the target is, and not on how to log in.

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "postgres")]
 mod server;
+pub mod stamps;
 
 use std::ffi::OsStr;
 use std::fmt;

@@ -138,6 +138,11 @@ pub trait LaneWrite: Send {
     /// See [`crate::routing::restarts`].
     fn restarts(&self, destination: &str) -> Result<i64, StoreError>;
 
+    /// The id and time of the newest audit entry of an operation on the destination. Only an outbox that takes turns needs it.
+    fn last_operation(&self, _destination: &str) -> Result<Option<(i64, Millis)>, StoreError> {
+        Ok(None)
+    }
+
     /// See [`crate::lineage::record_dispute`].
     fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError>;
 

@@ -5,6 +5,8 @@
 //! machine, this boot and this PID namespace, that the kernel says is not there; in any doubt the answer is no, and the
 //! lease time decides. Were it wrong all the same, the fencing token would still hold.
 
+use std::sync::OnceLock;
+
 use serde::{Deserialize, Serialize};
 
 use crate::platform::{Process, boot_id, host_name, pid_namespace, process};
@@ -31,6 +33,13 @@ impl HolderInfo {
     /// This process.
     #[must_use]
     pub fn current() -> Self {
+        static FIRST: OnceLock<HolderInfo> = OnceLock::new();
+        let first = FIRST.get_or_init(Self::read_current);
+        // A forked child is another process.
+        if first.pid == std::process::id() { first.clone() } else { Self::read_current() }
+    }
+
+    fn read_current() -> Self {
         let pid = std::process::id();
         Self {
             host: host_name().unwrap_or_default(),

@@ -14,18 +14,26 @@ use rusqlite::{Connection, ffi};
 
 use crate::cached::Cached as _;
 use crate::error::StoreError;
+use crate::failpoint::{self, Point};
 use crate::platform;
 
 const DOING: &str = "making the log durable";
 
 /// Syncs what `make_durable` found committed.
 #[derive(Debug, Default)]
-pub(crate) struct Durable {
+pub struct Durable {
     /// The directory was synced once under WAL: the -wal file stays the same file from then on.
     directory_synced: bool,
 }
 
 impl Durable {
+    /// Makes the events and rows that `connection` can see durable, before they leave this machine.
+    pub fn sync_read(&mut self, connection: &Connection) -> Result<(), StoreError> {
+        failpoint::pass(Point::ReadBeforeSync, DOING)?;
+        self.sync(connection)?;
+        failpoint::pass(Point::ReadAfterSync, DOING)
+    }
+
     /// Makes everything that `connection` can see durable.
     ///
     /// Under WAL that is one sync of the -wal. What has left the WAL already was synced by the checkpoint that moved it

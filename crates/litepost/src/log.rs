@@ -17,9 +17,9 @@ use rusqlite::{Connection, OptionalExtension as _};
 use crate::aside;
 use crate::cached::Cached as _;
 use crate::connection::{self, Access};
-use crate::durable::Durable;
+#[doc(hidden)]
+pub use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
-use crate::failpoint::{self, Point};
 use crate::schema;
 use crate::snapshot::SqliteSnapshot;
 use decode::{Decoder, columns};
@@ -273,9 +273,7 @@ impl LogReader {
         let sql = "SELECT seq, id FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1";
         let newest =
             self.connection.row(DOING, sql, [], |row| Ok((Seq(row.get(0)?), row.get_ref(1)?.as_bytes()?.to_vec())))?;
-        failpoint::pass(Point::ReadBeforeSync, DOING)?;
-        self.durable.sync(&self.connection)?;
-        failpoint::pass(Point::ReadAfterSync, DOING)?;
+        self.durable.sync_read(&self.connection)?;
         self.synced = newest;
         Ok(())
     }

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use litepost_store::admin::Admin;
 use litepost_store::routing::RouteState;
-use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
+use litepost_store::{LaneWrite, LogRead, Reader, Snapshot, Store, StoreError};
 
 use crate::admin::SqliteAdmin;
 use crate::aside::Routes;
 use crate::connection::{self, Access};
 use crate::lanes::LaneStore;
 use crate::log::LogReader;
-use crate::snapshot::SqliteReader;
+use crate::snapshot::{SqliteReader, SqliteSnapshot};
 
 /// The outbox in a SQLite database.
 #[derive(Clone, Debug)]
@@ -23,6 +23,15 @@ impl SqliteStore {
     /// Names the database; nothing is opened yet.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
+    }
+
+    /// Runs `read` in one snapshot of a connection that is open already.
+    #[doc(hidden)]
+    pub fn read_through<T>(
+        connection: &rusqlite::Connection,
+        read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        read(&SqliteSnapshot::begin_checked(connection)?)
     }
 
     /// The database file.

@@ -182,6 +182,12 @@ impl Watch {
         self.is_mounted_alone
     }
 
+    /// Whether another process is known to have the database open in WAL mode.
+    #[must_use]
+    pub fn has_other_user(&self) -> bool {
+        self.database.is_some_and(Descriptor::has_other_reader)
+    }
+
     /// Whether [`Watch::check`] has found a conflict.
     #[must_use]
     pub fn has_conflict(&self) -> bool {

@@ -146,6 +146,7 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")?;
     let files = Files::default();
     files.set(&relay);
+    allow_warm_files(&relay);
     let reloads = match config.source.path.clone().filter(|_| !command.until_idle) {
         Some(path) => Some((path, runtime.block_on(accept_reloads(&config))?)),
         None => None,
@@ -249,6 +250,13 @@ fn check_files(
 fn lacks_outbox(path: &Path) -> bool {
     let state = connection::open(path, Access::ReadOnly).and_then(|found| litepost::schema::version(&found));
     matches!(state, Ok(SchemaState::Absent))
+}
+
+/// Raises the soft limit on descriptors for a relay whose files take turns. It stays moderate, because handlers inherit it.
+pub(super) fn allow_warm_files(relay: &RelayConfig) {
+    if let Some(wanted) = relay.descriptors_wanted() {
+        platform::raise_descriptor_limit(Some(wanted));
+    }
 }
 
 /// Warns once. Only the first files are opened, so that thousands of them do not delay the start.

@@ -16,11 +16,14 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use super::Request;
 use crate::filesystem::Mounted;
 
-/// Allows as many open files as the system does.
-pub(crate) fn raise_descriptor_limit() {
+/// Allows `wanted` open files, or as many as the system does.
+pub(crate) fn raise_descriptor_limit(wanted: Option<u64>) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = wanted.into_iter().chain(maximum).min();
+    if current.is_some_and(|current| raised.is_none_or(|raised| raised > current)) {
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum });
+    }
 }
 
 /// Writes a file that only its owner may read.

@@ -143,4 +143,4 @@ pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
 }
 
 /// Windows has no such limit.
-pub(crate) fn raise_descriptor_limit() {}
+pub(crate) fn raise_descriptor_limit(_: Option<u64>) {}

@@ -16,6 +16,7 @@ use litepost_engine::{Coverage, IDLE_POLL, WriterHandle};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::connection::FileConnection;
 use super::notifier::Notifier;
 use super::sqlite::SqliteLanes;
 use crate::clock;
@@ -41,13 +42,18 @@ pub(super) struct OldQueue {
 }
 
 impl OldQueue {
-    /// Opens the store of a file, and looks for a queue. A file that holds one gets litepost's tables; an error while
-    /// sqloutbox's own daemon drains the folder.
-    pub(super) fn open(path: &Path, in_db_dir: bool, coverage: Coverage) -> Result<(Self, LaneStore), StoreError> {
-        let (store, lock) = match LaneStore::open(path) {
-            Ok(store) => {
-                let lock = if store.has_sqloutbox()? { Some(DrainLock::shared(directory(path))?) } else { None };
-                (store, lock)
+    /// Connects to a file unless `connection` is given, and looks for a queue. A file that holds one gets litepost's tables; an error
+    /// while sqloutbox's own daemon drains the folder.
+    pub(super) fn open(
+        path: &Path,
+        connection: Option<FileConnection>,
+        in_db_dir: bool,
+        coverage: Coverage,
+    ) -> Result<(Self, FileConnection), StoreError> {
+        let (opened, lock) = match connection.map_or_else(|| FileConnection::open(path), Ok) {
+            Ok(opened) => {
+                let lock = opened.has_sqloutbox.then(|| DrainLock::shared(directory(path))).transpose()?;
+                (opened, lock)
             }
             Err(error @ StoreError::NotMigrated) => {
                 if !is_present(&connection::open(path, Access::ReadOnly)?)? {
@@ -55,7 +61,7 @@ impl OldQueue {
                 }
                 let lock = DrainLock::shared(directory(path))?;
                 schema::install(&mut connection::open(path, Access::ReadWrite)?)?;
-                (LaneStore::open(path)?, Some(lock))
+                (FileConnection::open(path)?, Some(lock))
             }
             Err(error) => return Err(error),
         };
@@ -63,7 +69,7 @@ impl OldQueue {
             let (dead_to, statements) = coverage.of(namespace);
             (!dead_to.is_empty()).then_some(Route { dead_to, statements })
         });
-        Ok((Self { bridge, path: path.to_owned(), lock, in_db_dir, bases: Vec::new() }, store))
+        Ok((Self { bridge, path: path.to_owned(), lock, in_db_dir, bases: Vec::new() }, opened))
     }
 
     /// Keeps sqloutbox's sequence above the numbers that destinations have written, so that it can take the file back.

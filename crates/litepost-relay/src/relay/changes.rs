@@ -3,20 +3,45 @@
 //! Invariant: a failure here is logged once and retried, and never stops delivery.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost::connection::{self, Access};
 use litepost_replicate::Error;
 use litepost_replicate::changes::snapshot::{self, Step};
 use litepost_replicate::changes::{self, Declaration, Follower, Report};
 
+use super::connection::{FileConnection, SchemaMark};
 use super::unrouted::UnroutedRetention;
 
 /// Polls run on the thread that saves cursors, so they do not wait long for the application's lock.
 const BUSY_TIMEOUT_MS: u32 = 1_000;
 
+/// The declaration that was last applied to a file, and the schema that it was checked against. Outlives a turn.
+#[derive(Clone, Default)]
+pub(super) struct AppliedChanges(Arc<Mutex<Option<(Declaration, SchemaMark)>>>);
+
+impl AppliedChanges {
+    /// Whether a closed file must be opened although it has no events: a rebuilt table or a requested snapshot produces none.
+    pub(super) fn is_outdated(&self, opened: &mut FileConnection, declaration: Option<Declaration>) -> bool {
+        let Some(declaration) = declaration.filter(|declaration| !declaration.tables.is_empty()) else { return false };
+        let (is_known, connection) = (self.covers(&declaration, &opened.schema), opened.store.connection());
+        (!is_known && changes::is_applied(connection, &declaration).is_ok_and(|is_applied| !is_applied))
+            || snapshot::unfinished(connection).is_ok_and(|tables| !tables.is_empty())
+    }
+
+    fn covers(&self, declaration: &Declaration, schema: &SchemaMark) -> bool {
+        self.lock().as_ref().is_some_and(|applied| applied.0 == *declaration && applied.1 == *schema)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(Declaration, SchemaMark)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 pub(super) struct ChangeCapture {
     path: PathBuf,
     settings: UnroutedRetention,
+    applied: AppliedChanges,
     declaration: Option<Declaration>,
     state: State,
     last_error: String,
@@ -24,23 +49,31 @@ pub(super) struct ChangeCapture {
 
 enum State {
     Unopened,
+    /// An earlier turn has applied the declaration, so no connection is needed until the schema changes.
+    Applied,
     Following(Box<Follower>),
     /// Nothing is declared and nothing is left to remove, so no connection is kept.
     Unused,
 }
 
 impl ChangeCapture {
-    pub(super) fn new(path: &Path, settings: UnroutedRetention) -> Self {
-        Self { path: path.to_owned(), settings, declaration: None, state: State::Unopened, last_error: String::new() }
+    pub(super) fn new(path: &Path, settings: UnroutedRetention, applied: AppliedChanges, schema: &SchemaMark) -> Self {
+        let declaration = settings.changes(path);
+        let state = match declaration.as_ref().filter(|declaration| applied.covers(declaration, schema)) {
+            Some(declaration) if declaration.tables.is_empty() => State::Unused,
+            Some(_) => State::Applied,
+            None => State::Unopened,
+        };
+        Self { path: path.to_owned(), settings, applied, declaration, state, last_error: String::new() }
     }
 
     /// Installs, repairs or removes triggers as needed. True if the next poll should come soon.
-    pub(super) fn poll(&mut self) -> bool {
+    pub(super) fn poll(&mut self, opened: &FileConnection) -> bool {
         let declaration = self.settings.changes(&self.path);
         if declaration != self.declaration {
             (self.declaration, self.state) = (declaration, State::Unopened);
         }
-        match self.follow() {
+        match self.follow(opened) {
             Ok(report) => {
                 self.last_error.clear();
                 self.log(&report);
@@ -52,19 +85,26 @@ impl ChangeCapture {
                 tracing::warn!(%database, %error, hint, "cannot update the capture of changes; retrying");
             }
         }
-        self.last_error.is_empty() && matches!(self.state, State::Following(_))
+        self.last_error.is_empty() && matches!(self.state, State::Following(_) | State::Applied)
     }
 
     /// Appends the next rows of an unfinished snapshot.
-    pub(super) fn continue_snapshot(&mut self) -> Result<Step, Error> {
+    pub(super) fn continue_snapshot(&mut self, opened: &mut FileConnection) -> Result<Step, Error> {
+        if matches!(self.state, State::Applied) && !snapshot::unfinished(opened.store.connection())?.is_empty() {
+            self.state = State::Unopened;
+            self.poll(opened);
+        }
         match &mut self.state {
             State::Following(follower) => follower.continue_snapshot(),
-            State::Unopened | State::Unused => Ok(Step::Idle),
+            State::Unopened | State::Applied | State::Unused => Ok(Step::Idle),
         }
     }
 
-    fn follow(&mut self) -> Result<Report, Error> {
+    fn follow(&mut self, opened: &FileConnection) -> Result<Report, Error> {
         let Some(declaration) = &self.declaration else { return Ok(Report::default()) };
+        if matches!(self.state, State::Applied) && opened.store.schema_version()? != opened.schema.version {
+            self.state = State::Unopened;
+        }
         if matches!(self.state, State::Unopened) {
             let connection =
                 connection::Options::new(Access::ReadWrite).busy_timeout_ms(BUSY_TIMEOUT_MS).open(&self.path)?;
@@ -72,6 +112,9 @@ impl ChangeCapture {
         }
         let State::Following(follower) = &mut self.state else { return Ok(Report::default()) };
         let report = follower.poll()?;
+        if !self.applied.covers(declaration, &opened.schema) {
+            *self.applied.lock() = Some((declaration.clone(), opened.schema.clone()));
+        }
         if declaration.tables.is_empty() {
             self.state = State::Unused;
         }
@@ -93,14 +136,4 @@ impl ChangeCapture {
             tracing::error!(%database, "{error}");
         }
     }
-}
-
-/// Whether a closed file must be opened although it has no events: a rebuilt table or a requested snapshot produces none.
-pub(super) fn is_outdated(path: &Path, settings: &UnroutedRetention) -> bool {
-    let Some(declaration) = settings.changes(path).filter(|declaration| !declaration.tables.is_empty()) else {
-        return false;
-    };
-    let Ok(mut connection) = connection::open(path, Access::ReadOnly) else { return false };
-    changes::is_applied(&mut connection, &declaration).is_ok_and(|is_applied| !is_applied)
-        || snapshot::unfinished(&connection).is_ok_and(|tables| !tables.is_empty())
 }

@@ -15,6 +15,15 @@ pub struct RelayConfig {
     pub sources: Vec<SourceConfig>,
 }
 
+impl RelayConfig {
+    /// The limit on descriptors that lets its files stay warm between turns; `None` if they take no turns.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn descriptors_wanted(&self) -> Option<u64> {
+        super::source::Turns::descriptors_wanted(&self.sources)
+    }
+}
+
 /// One outbox file and where its events go.
 #[derive(Clone)]
 pub struct SourceConfig {

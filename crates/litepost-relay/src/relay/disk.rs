@@ -25,7 +25,8 @@ impl Disk {
         Self { database: database.to_owned(), warn_at: Millis(0) }
     }
 
-    pub(super) fn keep_reserve(&mut self, store: &mut LaneStore) {
+    /// True if the disk has little free space.
+    pub(super) fn keep_reserve(&mut self, store: &mut LaneStore) -> bool {
         let is_low = store.keep_reserve().unwrap_or_else(|error| {
             tracing::debug!(error = %explain(&error), "cannot keep disk space in reserve; retrying");
             true
@@ -36,5 +37,6 @@ impl Disk {
             let database = self.database.display();
             tracing::warn!(%database, "the disk is full; the application's writes fail until pruning or an operator frees space");
         }
+        is_low
     }
 }

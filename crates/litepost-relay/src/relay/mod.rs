@@ -8,6 +8,7 @@ mod capture;
 mod changes;
 mod commits;
 mod config;
+mod connection;
 mod copies;
 mod disk;
 mod notifier;
@@ -136,6 +137,6 @@ impl Relay {
                 () = fleet.one_ended(), if !fleet.is_empty() => {}
             }
         }
-        fleet.report()
+        fleet.finish().await
     }
 }

@@ -54,6 +54,11 @@ impl Notifier {
         Box::new(Watch { notifier: Arc::clone(self), directory, names, hint })
     }
 
+    /// Whether every write has a notification, so that polling is only a precaution.
+    pub(super) fn is_reliable(&self) -> bool {
+        cfg!(target_os = "linux") && self.warned.get().is_none() && self.watcher().is_some()
+    }
+
     fn watcher(&self) -> MutexGuard<'_, Option<RecommendedWatcher>> {
         lock(self.watcher.get_or_init(|| Mutex::new(start(Arc::clone(&self.routes)))))
     }
@@ -90,6 +95,10 @@ impl Routes {
         // Reading the file must not wake its reader again.
         if matches!(event.kind, EventKind::Access(_)) {
             return;
+        }
+        // The system's queue has overflowed.
+        if event.need_rescan() {
+            return self.0.values().flat_map(HashMap::values).flatten().for_each(|hint| hint());
         }
         let hints = |path: &PathBuf| self.0.get(path.parent()?)?.get(path.file_name()?);
         event.paths.iter().filter_map(hints).flatten().for_each(|hint| hint());

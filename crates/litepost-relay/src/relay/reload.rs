@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use litepost_engine::{DestinationConfig, LaneReport, Order, Orders, Pulse, RunReport, Shares, rng};
+use litepost_engine::{DestinationConfig, LaneMemory, LaneReport, Order, Orders, Pulse, RunReport, Shares, rng};
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::{RelayConfig, SourceConfig};
 use super::notifier::Notifier;
-use super::source::{Awakened, Source, Turns};
+use super::source::{Awakened, Between, Source, Turns};
 use super::starts;
 use super::unrouted::UnroutedRetention;
+use crate::sink::SinkFactory;
 
 /// A stop waits for the deliveries in flight, and a start may ask another relay for its lanes. Both go on after this time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
@@ -105,6 +106,8 @@ pub(super) struct Fleet {
     waiting: Vec<(SourceConfig, oneshot::Sender<()>)>,
     next_id: usize,
     reports: Vec<(usize, Vec<LaneReport>)>,
+    /// One for each destination.
+    factories: Vec<Arc<dyn SinkFactory>>,
 }
 
 impl Fleet {
@@ -131,14 +134,14 @@ impl Fleet {
             waiting: Vec::new(),
             next_id: 0,
             reports: Vec::new(),
+            factories: Vec::new(),
         }
     }
 
     /// Starts all; the future ends when they are under way.
     pub(super) fn start(&mut self, mut sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
         starts::backdate(&mut sources, |_| false);
-        self.turns.count(&sources);
-        self.unrouted.configure(&sources);
+        self.configure(&sources);
         let mut started = Vec::with_capacity(sources.len());
         for source in sources {
             let (sender, receiver) = oneshot::channel();
@@ -149,6 +152,15 @@ impl Fleet {
             // One that was dropped is a file that cannot be opened yet.
             future::join_all(started).await;
         }
+    }
+
+    fn configure(&mut self, sources: &[SourceConfig]) {
+        self.turns.count(sources);
+        self.unrouted.configure(sources);
+        let destinations = sources.iter().flat_map(|source| &source.destinations);
+        let by_name: HashMap<_, _> =
+            destinations.map(|destination| (&destination.name, &destination.factory)).collect();
+        self.factories = by_name.into_values().cloned().collect();
     }
 
     fn spawn(&mut self, config: SourceConfig, waiting: Vec<oneshot::Sender<()>>) {
@@ -175,6 +187,8 @@ impl Fleet {
                 sleeps: config.sleep_ms().is_some(),
             },
             woken: Awakened::default(),
+            memory: LaneMemory::new(self.turns.limited_for(&config)),
+            between: Between::default(),
         };
         self.tasks.spawn(async move { (id, source.run().await) });
         self.running.push(Running { id, config, stop, orders: self.reloads.then_some(sender), ended: Vec::new() });
@@ -228,8 +242,7 @@ impl Fleet {
         };
         // What waited for its turn waits in vain: the new configuration decides.
         self.waiting.clear();
-        self.turns.count(&config.sources);
-        self.unrouted.configure(&config.sources);
+        self.configure(&config.sources);
         let wanted = by_path(config.sources.iter());
         for running in &mut self.running {
             let kept = wanted.get(&*running.config.path).copied().filter(|source| source.is_same_file(&running.config));
@@ -288,7 +301,9 @@ impl Fleet {
         reloaded
     }
 
-    pub(super) fn report(mut self) -> RunReport {
+    /// To be called when all files have ended.
+    pub(super) async fn finish(mut self) -> RunReport {
+        future::join_all(self.factories.iter().map(|factory| factory.close_shared())).await;
         self.reports.sort_by_key(|(id, _)| *id);
         RunReport { lanes: self.reports.into_iter().flat_map(|(_, lanes)| lanes).collect() }
     }

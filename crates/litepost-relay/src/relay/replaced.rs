@@ -8,21 +8,14 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
-use std::time::SystemTime;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use litepost::ownership::wal_files;
 use litepost::platform::{self, FileId, file_id};
 use litepost::wal_sharing::{self, Watch};
 use tokio_util::sync::CancellationToken;
 
-/// The identity, size and modification time of a file that has content.
-pub(super) type Stamp = Option<(FileId, u64, SystemTime)>;
-
-pub(super) fn stamp(path: &Path) -> Stamp {
-    let found = path.metadata().ok().filter(|found| found.len() > 0)?;
-    Some((file_id(path).ok()?, found.len(), found.modified().ok()?))
-}
+use crate::stores::stamps::{Stamp, stamp};
 
 /// The database that a relay has open.
 pub(super) struct OpenFile {
@@ -37,35 +30,58 @@ pub(super) struct OpenFile {
     /// Held while the old files are removed.
     handled: Mutex<bool>,
     /// Cancelled when the file is found to be replaced.
-    session: CancellationToken,
+    session: Mutex<CancellationToken>,
 }
 
 impl OpenFile {
     /// To be called before the database is opened.
-    pub(super) fn new(path: &Path, session: CancellationToken) -> Self {
+    pub(super) fn new(path: &Path) -> Self {
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let (id, pinned, wal_files) = (file_id(&path).ok(), platform::pin(&path), wal_files(&path));
-        let (sharing, handled) = (Mutex::default(), Mutex::default());
+        let (sharing, handled, session) = (Mutex::default(), Mutex::default(), Mutex::default());
         Self { path, id, pinned, wal_files, wal_ids: OnceLock::new(), sharing, handled, session }
     }
 
     /// To be called as soon as the database is open.
     pub(super) fn watch_sharing(&self, watch: Watch) {
-        if watch.is_mounted_alone() {
+        *self.sharing() = Some(watch);
+    }
+
+    /// A turn begins, which `session` ends.
+    pub(super) fn begin(&self, session: CancellationToken) {
+        if self.sharing().as_ref().is_some_and(Watch::is_mounted_alone) {
             tracing::warn!(database = %self.path.display(), hint = wal_sharing::HINT, "{}", wal_sharing::MOUNTED_ALONE);
         }
-        *self.sharing.lock().unwrap_or_else(PoisonError::into_inner) = Some(watch);
+        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = session;
+    }
+
+    fn end_session(&self) {
+        self.session.lock().unwrap_or_else(PoisonError::into_inner).cancel();
+    }
+
+    fn sharing(&self) -> MutexGuard<'_, Option<Watch>> {
+        self.sharing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The path of its -wal, if it is in WAL mode.
+    pub(super) fn wal(&self) -> Option<&Path> {
+        self.wal_ids.get().map(|_| &*self.wal_files[0])
+    }
+
+    /// Whether its -wal has content that would be checkpointed and removed if this process closed the file.
+    pub(super) fn keeps_wal_alone(&self) -> bool {
+        stamp(&self.wal_files[0]).is_some() && !self.sharing().as_ref().is_some_and(Watch::has_other_user)
     }
 
     /// Whether another process uses the file with a different -wal and -shm. That ends the session. May block.
     pub(super) fn has_wal_conflict(&self) -> bool {
-        let mut sharing = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sharing = self.sharing();
         let Some(watch) = sharing.as_mut() else { return false };
         let was_known = watch.has_conflict();
         if !was_known && !self.has_lost(&self.path) && watch.check() {
             let (database, error, hint) = (self.path.display(), wal_sharing::CONFLICT, wal_sharing::HINT);
             tracing::error!(%database, error, hint, "stopping delivery to protect the database");
-            self.session.cancel();
+            self.end_session();
         }
         watch.has_conflict()
     }
@@ -99,7 +115,7 @@ impl OpenFile {
             *handled = true;
             self.clear_wal();
         }
-        self.session.cancel();
+        self.end_session();
         true
     }
 

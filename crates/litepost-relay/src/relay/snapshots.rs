@@ -69,8 +69,7 @@ impl Snapshots {
         let mut has_appended = false;
         loop {
             let began = clock::instant();
-            let step = match self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.changes.continue_snapshot())).await
-            {
+            let step = match self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.continue_snapshot())).await {
                 Ok(step) => step.map_err(|error| error.to_string()),
                 Err(error) => Err(error),
             };

@@ -2,6 +2,8 @@
 
 mod backlogs;
 mod closed;
+mod monitor;
+mod probe;
 mod replicas;
 #[cfg(feature = "postgres")]
 mod server;
@@ -9,17 +11,19 @@ mod session;
 #[cfg(feature = "postgres")]
 mod sleep;
 mod turns;
+mod warm;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use litepost::connection::{self, Access};
 use litepost_engine::{
-    Dispatcher, Drained, LaneReport, OpenOutbox, Order, Orders, Pulse, Settings, Share, failed_lanes,
+    Dispatcher, Drained, LaneMemory, LaneReport, OpenOutbox, Order, Orders, Pulse, Settings, Share, failed_lanes,
 };
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::replicas::Awakened;
+pub(super) use self::session::Between;
 pub(super) use self::turns::Turns;
 use super::bridge::Bridging;
 use super::config::SourceConfig;
@@ -45,6 +49,8 @@ pub(super) struct Source {
     pub(super) final_drain: Option<std::time::Duration>,
     pub(super) orders: Orders,
     pub(super) woken: Awakened,
+    pub(super) memory: LaneMemory,
+    pub(super) between: Between,
 }
 
 impl Source {
@@ -77,11 +83,13 @@ impl Source {
             final_drain: self.final_drain,
             max_pending: self.config.max_pending,
             is_table_file: self.config.may_be_missing,
+            memory: self.memory.clone(),
+            is_brief: false,
         }
     }
 
-    async fn deliver(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {
-        let settings = self.settings();
+    async fn deliver(&mut self, open: &OpenOutbox, is_brief: bool) -> Vec<LaneReport> {
+        let settings = Settings { is_brief, ..self.settings() };
         let registered = Dispatcher::register(open, &mut self.config.destinations, &mut self.orders, settings).await;
         let mut lanes = match registered {
             Ok(lanes) => lanes,

@@ -12,15 +12,18 @@ use litepost::sqloutbox::Step;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::Seq;
 use litepost_engine::{
-    Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Writer, explain,
+    Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Unpruned, Writer,
+    explain,
 };
+use litepost_replicate::changes::snapshot;
 use litepost_store::{LaneWrite, Store};
 use tokio_util::sync::CancellationToken;
 
 use super::bridge::OldQueue;
 use super::capture::ReplicaCapture;
-use super::changes::ChangeCapture;
+use super::changes::{AppliedChanges, ChangeCapture};
 use super::config::SourceConfig;
+use super::connection::FileConnection;
 use super::disk::Disk;
 use super::notifier::Notifier;
 use super::replaced::OpenFile;
@@ -35,66 +38,104 @@ const READER_PAGES_KIB: usize = 256;
 pub(super) struct Opened {
     pub(super) outbox: OpenOutbox,
     pub(super) file: Arc<OpenFile>,
+    pub(super) origin: Option<String>,
+    /// Whether it has captured tables.
+    pub(super) captures: bool,
 }
 
-/// Opens the file and starts its threads. `session` is cancelled if the file is found to be replaced. Blocks.
-pub(super) fn open(
-    config: &SourceConfig,
-    notifier: Arc<Notifier>,
-    share: Share,
-    unrouted: UnroutedRetention,
-    stop: CancellationToken,
-    session: CancellationToken,
-    until_idle: bool,
-) -> Result<Opened, StoreError> {
-    let path = &config.path;
-    let file = Arc::new(OpenFile::new(path, session));
-    let coverage = Coverage::default();
-    coverage.set(&config.destinations);
-    crate::replica::create_outbox(config)?;
-    let (queue, mut store) = OldQueue::open(path, config.may_be_missing, coverage.clone())?;
-    file.note_wal();
-    file.watch_sharing(store.watch_wal_sharing(path));
-    let mut disk = Disk::of(path);
-    disk.keep_reserve(&mut store);
+impl Opened {
+    /// Waits for the threads. Returns the writing connection if it can be used again. Blocks.
+    pub(super) fn close(self) -> Option<(FileConnection, Unpruned)> {
+        let OpenOutbox { reader, writer, .. } = self.outbox;
+        drop(reader);
+        let (lanes, unpruned) = writer.finish::<SqliteLanes>()?;
+        let SqliteLanes { mut opened, mut disk, path, changes, .. } = *lanes;
+        drop(changes);
+        if opened.file.has_wal_conflict() || opened.file.has_lost(&path) {
+            return None;
+        }
+        // The last rounds of pruning may have freed pages for the application.
+        disk.keep_reserve(&mut opened.store);
+        Some((opened, unpruned))
+    }
+}
+
+/// What is needed to open a file.
+pub(super) struct Opening {
+    pub(super) config: SourceConfig,
+    /// The connection that has found work, if there was one.
+    pub(super) connection: Option<FileConnection>,
+    pub(super) applied: AppliedChanges,
+    pub(super) unpruned: Unpruned,
+    pub(super) notifier: Arc<Notifier>,
+    pub(super) share: Share,
+    pub(super) unrouted: UnroutedRetention,
+    /// Stops the relay.
+    pub(super) stop: CancellationToken,
+    /// Cancelled if the file is found to be replaced.
+    pub(super) session: CancellationToken,
+    pub(super) until_idle: bool,
+}
+
+impl Opening {
+    /// Opens the file and starts its threads. Blocks.
+    pub(super) fn open(self) -> Result<Opened, StoreError> {
+        let Self { config, connection, applied, unpruned, notifier, share, unrouted, stop, session, until_idle } = self;
+        let (path, coverage) = (&config.path, Coverage::default());
+        coverage.set(&config.destinations);
+        if connection.is_none() {
+            crate::replica::create_outbox(&config)?;
+        }
+        let (queue, mut opened) = OldQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
+        let (file, mut disk) = (Arc::clone(&opened.file), Disk::of(path));
+        file.begin(session);
+        let is_disk_low = disk.keep_reserve(&mut opened.store);
+        opened.store.keep_pages(share.pages_kib())?;
+        claim(&config, &mut opened.store)?;
+        unrouted.apply(path, &mut opened.store)?;
+        let mut changes = ChangeCapture::new(path, unrouted.clone(), applied, &opened.schema);
+        let (captures, origin) = (changes.poll(&opened), opened.store.origin().ok());
+        let mut log = LogReader::open(path)?;
+        log.keep_pages(READER_PAGES_KIB)?;
+        log.set_default_source(config.tenant().as_deref());
+
+        let outbox: Arc<dyn Outbox> =
+            Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
+        let lanes = SqliteLanes {
+            changes,
+            queue,
+            wal: Wal::of(path),
+            disk,
+            unrouted,
+            path: path.clone(),
+            coverage: coverage.clone(),
+            capture: ReplicaCapture::default(),
+            opened,
+        };
+        let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle);
+        let house = if is_disk_low { house } else { house.after(unpruned) };
+        let no_thread =
+            |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
+        let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
+        let reader =
+            Reader::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
+        Ok(Opened { outbox: OpenOutbox { reader, writer, coverage, outbox }, file, origin, captures })
+    }
+}
+
+/// Stores the limit on pending events, and marks the file as the one that is delivered from.
+fn claim(config: &SourceConfig, store: &mut LaneStore) -> Result<(), StoreError> {
     if config.may_be_missing {
         store.count_blocked_as_pending()?;
     }
     if config.max_pending.is_some() || config.unlimited {
         store.set_max_pending(config.max_pending)?;
     }
-    store.keep_pages(share.pages_kib())?;
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
     config.claim(|| match config.tenant() {
-        Some(tenant) => store.claim_tenant_file(path, &tenant),
-        None => store.claim_file(path),
-    })?;
-    unrouted.apply(path, &mut store)?;
-    let mut changes = ChangeCapture::new(path, unrouted.clone());
-    changes.poll();
-    let mut log = LogReader::open(path)?;
-    log.keep_pages(READER_PAGES_KIB)?;
-    log.set_default_source(config.tenant().as_deref());
-
-    let outbox: Arc<dyn Outbox> =
-        Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
-    let lanes = SqliteLanes {
-        store,
-        changes,
-        queue,
-        wal: Wal::of(path),
-        disk,
-        unrouted,
-        path: path.clone(),
-        coverage: coverage.clone(),
-        capture: ReplicaCapture::default(),
-        file: Arc::clone(&file),
-    };
-    let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle);
-    let no_thread = |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
-    let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
-    let reader = Reader::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
-    Ok(Opened { outbox: OpenOutbox { reader, writer, coverage, outbox }, file })
+        Some(tenant) => store.claim_tenant_file(&config.path, &tenant),
+        None => store.claim_file(&config.path),
+    })
 }
 
 struct SqliteOutbox {
@@ -125,10 +166,9 @@ impl Outbox for SqliteOutbox {
     }
 }
 
-/// The relay's only writing connection to the file.
+/// The relay's only writing connection to the file, with the state of its maintenance.
 pub(super) struct SqliteLanes {
-    pub(super) store: LaneStore,
-    pub(super) changes: ChangeCapture,
+    changes: ChangeCapture,
     queue: OldQueue,
     wal: Wal,
     disk: Disk,
@@ -136,39 +176,42 @@ pub(super) struct SqliteLanes {
     path: PathBuf,
     coverage: Coverage,
     capture: ReplicaCapture,
-    /// Last, because it must outlive the connections.
-    file: Arc<OpenFile>,
-}
-
-impl Drop for SqliteLanes {
-    fn drop(&mut self) {
-        // Closing checkpoints the WAL, unless a conflict is known.
-        if !self.file.has_wal_conflict() && !self.file.has_lost(&self.path) {
-            // The last rounds of pruning may have freed pages for the application.
-            self.disk.keep_reserve(&mut self.store);
-        }
-    }
+    /// Last, because it must outlive the other connections.
+    opened: FileConnection,
 }
 
 impl SqliteLanes {
+    pub(super) fn store(&mut self) -> &mut LaneStore {
+        &mut self.opened.store
+    }
+
+    /// See [`ChangeCapture::poll`].
+    pub(super) fn follow_changes(&mut self) -> bool {
+        self.changes.poll(&self.opened)
+    }
+
+    pub(super) fn continue_snapshot(&mut self) -> Result<snapshot::Step, litepost_replicate::Error> {
+        self.changes.continue_snapshot(&mut self.opened)
+    }
+
     /// Imports the next rows of sqloutbox's queue; `None` if the file has no such queue.
     pub(super) fn import(&mut self) -> Result<Option<Step>, StoreError> {
-        self.queue.step(&mut self.store)
+        self.queue.step(&mut self.opened.store)
     }
 }
 
 impl LaneConnection for SqliteLanes {
     fn lanes(&mut self) -> &mut dyn LaneWrite {
-        &mut self.store
+        &mut self.opened.store
     }
 
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
         // A checkpoint may need the space that pruning would borrow.
-        self.disk.keep_reserve(&mut self.store);
+        self.disk.keep_reserve(&mut self.opened.store);
         // Capture needs the events of a migration to judge it.
-        self.changes.poll();
-        let dropped = self.store.drop_stale_statistics();
-        self.unrouted.apply(&self.path, &mut self.store)?;
+        self.follow_changes();
+        let dropped = self.opened.store.drop_stale_statistics();
+        self.unrouted.apply(&self.path, &mut self.opened.store)?;
         if dropped? {
             tracing::info!("removed outdated ANALYZE statistics for litepost's tables");
         }
@@ -176,7 +219,7 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn leaves_housekeeping(&mut self) -> bool {
-        self.coverage.has_only_replicas() && self.store.has_event_destination().unwrap_or(true)
+        self.coverage.has_only_replicas() && self.opened.store.has_event_destination().unwrap_or(true)
     }
 
     fn writes_rarely(&self) -> bool {
@@ -184,15 +227,15 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn maintain(&mut self, busy: bool) -> bool {
-        if self.file.has_wal_conflict() {
+        if self.opened.file.has_wal_conflict() {
             return false;
         }
-        self.disk.keep_reserve(&mut self.store);
-        self.capture.poll(&self.path, &self.coverage);
-        let written = self.wal.look(&mut self.store);
+        self.disk.keep_reserve(&mut self.opened.store);
+        self.capture.poll(&self.path, &mut self.opened.store, &self.coverage);
+        let written = self.wal.look(&mut self.opened.store);
         if !written
             && !busy
-            && let Err(error) = self.queue.reserve_numbers(&mut self.store)
+            && let Err(error) = self.queue.reserve_numbers(&mut self.opened.store)
         {
             tracing::debug!(error = %explain(&error), "cannot advance sqloutbox's sequence; retrying");
         }
@@ -202,11 +245,11 @@ impl LaneConnection for SqliteLanes {
     fn record_base(&mut self, table: String, base: i64) {
         self.queue.bases.push((table, base));
         // `maintain` tries again.
-        let _ = self.queue.reserve_numbers(&mut self.store);
+        let _ = self.queue.reserve_numbers(&mut self.opened.store);
     }
 
     fn closing(&mut self) {
-        if let Err(error) = self.queue.reserve_numbers(&mut self.store) {
+        if let Err(error) = self.queue.reserve_numbers(&mut self.opened.store) {
             tracing::warn!(error = %explain(&error), "run `litepost run --until-idle` before going back to sqloutbox");
         }
         if let Err(error) = self.before_housekeeping() {

@@ -5,9 +5,7 @@
 //! `schema_version` that is stored with them, so a reader that sees a migration cannot overlook it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
-use litepost::connection::{self, Access};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -30,44 +28,38 @@ const SEAL: &str = "litepost_replica_seal";
 /// Raised when the text of the triggers changes, so that those of an earlier release are replaced.
 const FORMAT: u32 = 1;
 
-/// Watches one database for schema changes.
-#[derive(Debug)]
+/// Watches one database for schema changes. It need not have a replica or an outbox.
+#[derive(Debug, Default)]
 pub struct Capture {
-    connection: Connection,
     checked: Option<i64>,
     quiet: Quiet,
 }
 
 impl Capture {
-    /// Opens the database, which need not have a replica or an outbox.
-    pub fn open(database: &Path) -> Result<Self, Error> {
-        Ok(Self { connection: connection::open(database, Access::ReadWrite)?, checked: None, quiet: Quiet::default() })
-    }
-
     /// Whether the schema has changed since the triggers were checked. Only reads.
-    pub fn is_outdated(database: &Path) -> Result<bool, Error> {
-        Ok(!is_current(&*connection::open(database, Access::ReadOnly)?.unchecked_transaction()?)?)
+    pub fn is_outdated(connection: &Connection) -> Result<bool, Error> {
+        Ok(!is_current(&*connection.unchecked_transaction()?)?)
     }
 
     /// Whether the database has a replica, and triggers that were checked against its schema. Only reads.
-    pub fn is_installed(database: &Path) -> Result<bool, Error> {
-        let connection = connection::open(database, Access::ReadOnly)?;
+    pub fn is_installed(connection: &Connection) -> Result<bool, Error> {
         let snapshot = connection.unchecked_transaction()?;
         Ok(is_wanted(&snapshot)? && is_current(&snapshot)?)
     }
 
     /// Appends an event that stays pending for each replica until it has connected and caught up.
-    pub fn wake_replicas(&self) -> Result<(), Error> {
-        log::commit_marker(&self.connection).map(drop)
+    pub fn wake_replicas(connection: &Connection) -> Result<(), Error> {
+        log::commit_marker(connection).map(drop)
     }
 
-    /// Reinstalls triggers once a migration seems over, and wakes the replicas. Returns whether it wrote anything.
-    pub fn poll(&mut self) -> Result<bool, Error> {
-        let version = schema_version(&self.connection)?;
-        if self.checked == Some(version) || (self.checked.is_some() && !self.quiet.has_come(&self.connection)?) {
+    /// Reinstalls triggers once a migration seems over, and wakes the replicas. Returns whether it wrote anything. All calls must use
+    /// the same connection.
+    pub fn poll(&mut self, connection: &Connection) -> Result<bool, Error> {
+        let version = schema_version(connection)?;
+        if self.checked == Some(version) || (self.checked.is_some() && !self.quiet.has_come(connection)?) {
             return Ok(false);
         }
-        let wrote = refresh(&self.connection)?;
+        let wrote = refresh(connection)?;
         self.checked = Some(version);
         Ok(wrote)
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use litepost::incarnation::{self, Marked};
-use litepost::log::LogReader;
+use litepost::log::Durable;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::StoreError;
 use tokio_util::sync::CancellationToken;
@@ -34,8 +34,7 @@ const TIMEOUT_FACTOR_MAX: u32 = 256;
 pub struct Replicator {
     replication: Replication,
     source: Source,
-    /// Only syncs the source.
-    durable: LogReader,
+    durable: Durable,
     reporter: Reporter,
     /// The relay's fencing token; `None` without a relay.
     token: Option<i64>,
@@ -72,12 +71,13 @@ impl std::fmt::Debug for Replicator {
 impl Replicator {
     pub(super) fn open(replication: &Replication, token: Option<i64>, stop: CancellationToken) -> Result<Self, Error> {
         let source = Source::open(replication, token.map(|_| stop.clone()))?;
+        litepost::schema::require_known(&source.connection)?;
         if incarnation::marked(&source.connection, &replication.database)? == Marked::Copy {
             return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
         }
         Ok(Self {
             source,
-            durable: LogReader::open(&replication.database)?,
+            durable: Durable::default(),
             reporter: Reporter::new(&replication.destination),
             replication: replication.clone(),
             token,
@@ -266,8 +266,8 @@ impl Replicator {
             batch = next;
             reads += 1;
         }
-        let durable = &mut self.durable;
-        overlap(|| Ok(durable.make_durable()?), || batch.apply(target.as_mut()))?;
+        let (durable, source) = (&mut self.durable, &mut self.source);
+        overlap(move || Ok(durable.sync_read(&source.connection)?), || batch.apply(target.as_mut()))?;
         state.is_live |= batch.is_last;
         target.commit(&state.to_ledger())?;
         target.yield_tables();

@@ -15,6 +15,7 @@ use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
 
 use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use crate::aside::Routes;
+use crate::cached::Cached as _;
 use crate::error::Doing as _;
 use crate::log::LogReader;
 
@@ -130,6 +131,12 @@ impl LaneWrite for LaneStore {
 
     fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
         routing::restarts(&Routes(&self.connection), destination)
+    }
+
+    fn last_operation(&self, destination: &str) -> Result<Option<(i64, Millis)>, StoreError> {
+        let sql = "SELECT audit_id, at FROM main.litepost_audit WHERE coalesce(destination, ?1) = ?1 AND action <> 'reload' \
+            ORDER BY audit_id DESC LIMIT 1";
+        self.connection.row("reading the audit log", sql, [destination], |row| Ok((row.get(0)?, Millis(row.get(1)?))))
     }
 
     fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {

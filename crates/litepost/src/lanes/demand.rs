@@ -2,6 +2,8 @@
 //!
 //! Invariant: asking takes no write lock.
 
+use std::sync::Arc;
+
 use litepost_core::{Millis, Seq, Split};
 use litepost_store::lanes::Routing;
 use litepost_store::routing::{self, LanePosition};
@@ -16,9 +18,19 @@ use crate::log;
 impl LaneStore {
     /// What the relay named `owner` has to do for `destinations`.
     pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
+        self.pending(destinations, owner, now_wall, &[])
+    }
+
+    fn pending(
+        &self,
+        destinations: &[String],
+        owner: &str,
+        now_wall: Millis,
+        waiting: &[(Arc<str>, u32)],
+    ) -> Result<Demand, StoreError> {
         let doing = "checking for pending events";
         let head = self.head()?;
-        let sql = "SELECT acked, acked + delivered + dead, state = 'closed' OR coalesce(owner, ?2) <> ?2, \
+        let sql = "SELECT lane, acked, acked + delivered + dead, state = 'closed', coalesce(owner, ?2) <> ?2, \
                  state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_pause \
                      WHERE destination = ?1 AND kind = 'destination'), \
                  (SELECT min(iif(b.state = 'releasing', 0, next_attempt)) FROM main.litepost_blocked AS b \
@@ -26,15 +38,15 @@ impl LaneStore {
                  FROM main.litepost_cursor AS c WHERE destination = ?1";
         let mut demand = Demand::default();
         for destination in destinations {
-            let rows: Vec<(i64, i64, bool, bool, Option<i64>)> =
+            let rows: Vec<(u32, i64, i64, bool, bool, bool, Option<i64>)> =
                 self.connection.rows(doing, sql, params![destination, owner], |row| row.try_into())?;
             demand.ready |= rows.is_empty();
-            for (acked, progress, usable, stopped, due) in rows {
+            for (lane, acked, progress, is_closed, is_held_elsewhere, stopped, due) in rows {
                 demand.progress = demand.progress.wrapping_add(progress);
-                if stopped {
+                if stopped || (!is_closed && contains(waiting, destination, lane)) {
                     continue;
                 }
-                let due = due.map(Millis);
+                let (due, usable) = (due.map(Millis), is_closed || is_held_elsewhere);
                 if Seq(acked) != head || due.is_some_and(|due| due <= now_wall) {
                     demand.ready |= usable;
                     demand.obstructed |= !usable;
@@ -47,11 +59,18 @@ impl LaneStore {
     }
 
     /// As [`LaneStore::demand`], with the work that no pending event shows: giving the destinations these filters and splits,
-    /// settling a skipped event, and finding out whether a stopped lane can continue.
+    /// settling a skipped event, and finding out whether a stopped lane can continue. The `waiting` lanes have no work while their
+    /// outage lasts.
     #[doc(hidden)]
-    pub fn demand_of(&self, wanted: &[(Routing, Split)], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
+    pub fn demand_of(
+        &self,
+        wanted: &[(Routing, Split)],
+        owner: &str,
+        now_wall: Millis,
+        waiting: &[(Arc<str>, u32)],
+    ) -> Result<Demand, StoreError> {
         let names: Vec<String> = wanted.iter().map(|(routing, _)| routing.destination.clone()).collect();
-        let mut demand = self.demand(&names, owner, now_wall)?;
+        let mut demand = self.pending(&names, owner, now_wall, waiting)?;
         let changing = routing::lanes_to_change(&Routes(&self.connection), wanted)?;
         let sql = "SELECT lane, state = 'closed' AND coalesce(owner, ?2) = ?2, \
                  EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination'), \
@@ -65,6 +84,7 @@ impl LaneStore {
                 let change = changing.iter().find(|at| at.destination == *name && at.lane == lane);
                 // A change of lanes pauses the destination itself.
                 let is_paused = is_paused && !change.is_some_and(LanePosition::is_changing_lanes);
+                let has_work = has_work && (is_usable || !contains(waiting, name, lane));
                 if !is_paused && (has_work || change.is_some()) {
                     demand.ready |= is_usable;
                     demand.obstructed |= !is_usable;
@@ -85,9 +105,20 @@ impl LaneStore {
         self.connection.one(doing, sql, [self.head()?.0], |row| row.get(0))
     }
 
+    /// Makes the following releases record the watcher too, so that a lane never appears to have no relay.
+    #[doc(hidden)]
+    pub fn release_to_watcher(&mut self, holder_json: String) {
+        self.watcher = Some(holder_json);
+    }
+
     /// Records which process watches the free lanes of `destinations` while it has the file closed, for `status` and `reload`.
     pub fn note_watcher(&mut self, destinations: &[String], holder_json: &str) -> Result<(), StoreError> {
         let doing = "recording the relay that watches the file";
+        let sql = "SELECT destination FROM main.litepost_cursor WHERE owner IS NULL AND holder IS NOT ?1";
+        let unwatched: Vec<String> = self.connection.rows(doing, sql, [holder_json], |row| row.get(0))?;
+        if !unwatched.iter().any(|destination| destinations.contains(destination)) {
+            return Ok(());
+        }
         let tx = self.write(doing)?;
         for destination in destinations {
             let sql = "UPDATE main.litepost_cursor SET holder = ?2 WHERE destination = ?1 AND owner IS NULL";
@@ -100,4 +131,8 @@ impl LaneStore {
     pub fn origin(&self) -> Result<String, StoreError> {
         log::meta(&self.connection, "origin")
     }
+}
+
+fn contains(lanes: &[(Arc<str>, u32)], destination: &str, lane: u32) -> bool {
+    lanes.iter().any(|(name, index)| **name == *destination && *index == lane)
 }

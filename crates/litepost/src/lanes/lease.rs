@@ -135,21 +135,24 @@ impl LaneStore {
         self.on_leases(
             [Point::RenewBeforeCommit, Point::RenewAfterCommit],
             "renewing a lease",
-            "UPDATE main.litepost_cursor SET beat = beat + 1, renewed_at = ?5 \
+            "UPDATE main.litepost_cursor SET holder = coalesce(?8, holder), beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
             &leases,
+            None,
         )
     }
 
     /// Gives the lane back, so that another process need not wait. False when the lease was gone.
     pub fn release(&mut self, lease: &Lease) -> Result<bool, StoreError> {
+        let watcher = self.watcher.clone();
         // Whatever pulse it has: what is ours by its token is nobody's afterwards.
         self.on_leases(
             [Point::ReleaseBeforeCommit, Point::ReleaseAfterCommit],
             "releasing a lease",
-            "UPDATE main.litepost_cursor SET owner = NULL, holder = NULL, beat = beat + 1, renewed_at = ?5 \
+            "UPDATE main.litepost_cursor SET owner = NULL, holder = ?8, beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
             &[(lease, (i64::MIN, i64::MAX))],
+            watcher.as_deref(),
         ).map(|released| released == [true])
     }
 
@@ -159,6 +162,7 @@ impl LaneStore {
         doing: &'static str,
         sql: &str,
         leases: &[(&Lease, (i64, i64))],
+        holder: Option<&str>,
     ) -> Result<Vec<bool>, StoreError> {
         let now = clock::wall();
         let mut after_this = self.shown.clone();
@@ -166,7 +170,8 @@ impl LaneStore {
         let tx = self.write(doing)?;
         let mut found = Vec::with_capacity(leases.len());
         for (lease, shown) in leases {
-            let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, now.0, shown.0, shown.1];
+            let whose =
+                params![&*lease.destination, lease.lane, lease.token, &*lease.owner, now.0, shown.0, shown.1, holder];
             let beat: Option<i64> = tx.row(doing, sql, whose, |row| row.get(0))?;
             if let Some(beat) = beat {
                 after_this.set(lease, beat);

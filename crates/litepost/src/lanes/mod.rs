@@ -15,6 +15,7 @@ mod pace;
 mod prune;
 pub(crate) mod receipts;
 mod register;
+mod reuse;
 mod settle;
 mod space;
 mod statistics;
@@ -77,6 +78,8 @@ pub struct LaneStore {
     inspected_upto: i64,
     /// When [`LaneStore::keep_reserve`] tries again to truncate the WAL.
     truncate_at: Option<Instant>,
+    /// See [`LaneStore::release_to_watcher`].
+    watcher: Option<String>,
 }
 
 impl LaneStore {
@@ -118,6 +121,7 @@ impl LaneStore {
             analyzed_small: BTreeSet::new(),
             inspected_upto: 0,
             truncate_at: None,
+            watcher: None,
         })
     }
 

@@ -13,7 +13,9 @@ use unix as files;
 #[cfg(windows)]
 use windows as files;
 
-pub use files::{check_writable, file_id, free_bytes, is_deleted, open_file_id, pin, sync_directory, try_lock};
+pub use files::{
+    check_writable, descriptor_limit, file_id, free_bytes, is_deleted, open_file_id, pin, sync_directory, try_lock,
+};
 pub(crate) use files::{
     copy_group, copy_owner, downgrade_lock, file_mark, inherit_owner, make_writable, open_unless_link, share_like,
     shared_access, sync_file, try_lock_shared,

@@ -122,6 +122,11 @@ pub fn pin(path: &Path) -> Option<File> {
     }
 }
 
+/// How many descriptors this process may have open.
+pub fn descriptor_limit() -> Option<u64> {
+    Some(rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX))
+}
+
 /// Whether the file has no name any more.
 pub fn is_deleted(file: &File) -> bool {
     file.metadata().is_ok_and(|found| found.nlink() == 0)

@@ -155,6 +155,11 @@ pub fn pin(_: &Path) -> Option<File> {
     None
 }
 
+/// Windows has no such limit.
+pub fn descriptor_limit() -> Option<u64> {
+    None
+}
+
 /// See [`pin`].
 pub fn is_deleted(_: &File) -> bool {
     false

@@ -8,9 +8,10 @@ use litepost_relay::config::{App, Config};
 use litepost_relay::relay::{RelayConfig, Reloader};
 
 use crate::commands::run_admin::Monitoring;
-use crate::report;
+use crate::{places, report};
 
-const POLL: Duration = Duration::from_secs(1);
+/// How long a reload is awaited.
+const RELOAD_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) fn files(relay: &RelayConfig) -> BTreeSet<PathBuf> {
     relay.sources.iter().map(|source| source.path.clone()).collect()
@@ -20,7 +21,7 @@ pub(super) fn files(relay: &RelayConfig) -> BTreeSet<PathBuf> {
 pub(super) async fn follow(config: Config, mut known: BTreeSet<PathBuf>, reloader: Reloader, monitoring: Monitoring) {
     let mut matched = None;
     loop {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(places::listing_pause(known.len())).await;
         let found: Vec<PathBuf> = config.apps.iter().flat_map(App::candidates).collect();
         if matched.replace(found) == matched {
             continue;
@@ -33,9 +34,10 @@ pub(super) async fn follow(config: Config, mut known: BTreeSet<PathBuf>, reloade
         for gone in before.difference(&known) {
             report::say(&format!("note: {} is gone; the target keeps its rows until --remove-source", gone.display()));
         }
+        crate::commands::run::allow_warm_files(&relay);
         monitoring.update(&relay, &config);
         // A reload is complete only when each new file has had its turn, which must not delay the next one.
-        if let Ok(None) = tokio::time::timeout(POLL, reloader.reload(relay)).await {
+        if let Ok(None) = tokio::time::timeout(RELOAD_WAIT, reloader.reload(relay)).await {
             return;
         }
     }

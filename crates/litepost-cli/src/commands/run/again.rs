@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use litepost_relay::config::{App, Config, ConfigError, Purpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
@@ -20,10 +20,7 @@ use super::{check_files, names_nobody};
 use crate::commands::run_admin;
 use crate::failure::Failure;
 use crate::platform::Requests;
-use crate::workdir;
-
-/// Between two looks for new files of a `db_dir`.
-const LOOK_FOR_FILES: Duration = Duration::from_secs(1);
+use crate::{places, workdir};
 
 /// How the deed is called in the audit trail.
 pub(crate) const RELOAD: &str = "reload";
@@ -61,7 +58,7 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
         tokio::select! {
             asked = asked.recv() => if asked.is_none() { return },
             () = asked_for.watch.changed() => {}
-            () = tokio::time::sleep(LOOK_FOR_FILES) => {
+            () = tokio::time::sleep(places::listing_pause(matched.len())) => {
                 let changed = asked_for.matches_changed(&mut matched);
                 if (asked_for.has_newcomers(&files, &mut looked) || changed)
                     && asked_for.take_newcomers(&reloader, &files).await.is_none()
@@ -123,6 +120,7 @@ impl Asked {
     /// Gives the relay what it works on from now on; `None` when it has ended.
     async fn carry_out(&self, relay: RelayConfig, reloader: &Reloader, files: &Files) -> Option<Reloaded> {
         files.set(&relay);
+        super::allow_warm_files(&relay);
         self.unrouted.set(self.config.retain_unrouted());
         self.unrouted.set_byte_limits(self.config.byte_limits());
         self.unrouted.set_changes(self.config.changes());

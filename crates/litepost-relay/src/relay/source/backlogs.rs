@@ -32,7 +32,7 @@ impl BacklogLimiter {
     }
 
     pub(super) async fn check(&mut self) {
-        let rows = self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store.replicated_log_rows()).await;
+        let rows = self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store().replicated_log_rows()).await;
         if rows.unwrap_or(0) < Backlogs::EVENTS_MIN {
             return;
         }

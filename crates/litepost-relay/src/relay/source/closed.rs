@@ -1,34 +1,35 @@
 //! Waiting while a file is closed: for it to appear, for its turn, or for something to deliver.
 //!
-//! Invariant: a closed file is not written to and holds no descriptor. A change is noticed from its metadata.
+//! Invariant: a closed file is not written to, and holds no descriptor unless it is warm. A change is noticed from its metadata.
 
-use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::lanes::{Demand, LaneStore};
-use litepost::ownership::wal_files;
+use futures_util::FutureExt as _;
+use litepost::lanes::Demand;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
-use litepost_replicate::{Backlogs, Capture};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 
 use super::Source;
+use super::probe::{Probe, Work};
+use super::turns::{Place, Queued};
 use crate::clock;
-use crate::relay::changes;
-use crate::relay::replaced::{Stamp, stamp};
+use crate::relay::connection::FileConnection;
 use crate::relay::unrouted::FileSettings;
+use crate::stores::stamps::{Stamps, wal_of};
 
 /// Between two checks of the metadata, without and with notifications.
 const POLL_MS: i64 = 250;
 const WATCHED_POLL_MS: i64 = 5_000;
+/// Where notifications are reliable, that pause is added for each further such number of files.
+const FILES_PER_POLL: usize = 1_000;
 /// A notification comes with a transaction's first write, and its commit a moment later.
 const COMMIT_DELAY: Duration = Duration::from_millis(20);
 /// A commit can become visible well after it changed the metadata, so the file is read again after growing pauses.
 const RECHECK_MS: i64 = 1_000;
 const RECHECK_MS_MAX: i64 = 3_600_000;
-/// Before a file whose destination is unavailable is opened again.
+/// Before a file is opened again for a stopped lane, or for its chores.
 const OBSTRUCTED_MS: i64 = 10_000;
 /// An idle file is opened this often for pruning.
 const HOUSEKEEPING_MS: i64 = 6 * 3_600_000;
@@ -37,13 +38,6 @@ const SLEEP_MS_MIN: i64 = 3_600_000;
 
 /// Limits the descriptors and threads used for reading closed files.
 static READING: Semaphore = Semaphore::const_new(8);
-
-/// The metadata of a database and of its -wal.
-pub(super) type Stamps = [Stamp; 2];
-
-pub(super) fn stamps(path: &Path) -> Stamps {
-    [stamp(path), stamp(&wal_files(path)[0])]
-}
 
 /// Runs `read`, which opens a file outside its turn.
 pub(super) async fn read_closed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
@@ -60,13 +54,24 @@ pub(super) enum Woken {
     Interrupted,
 }
 
+/// What a file brings to its next turn.
+#[derive(Default)]
+pub(super) struct Call {
+    /// Set if only the lanes have work. Otherwise the file is opened for another reason, or for an unknown one.
+    pub(super) demand: Option<Demand>,
+    /// A new connection that has found this, and a place that was free.
+    pub(super) opened: Option<(FileConnection, Place)>,
+    /// Set if the turn only retries.
+    pub(super) retry: Option<Place>,
+}
+
 impl Source {
     /// Waits until the file may be opened; `None` if it needs no turn, or the relay stops.
-    pub(super) async fn wait_for_turn(&mut self) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn wait_for_turn(&mut self) -> Option<Place> {
         if self.config.may_be_missing {
             return None;
         }
-        let mut turn = pin!(Arc::clone(&self.turns).take());
+        let mut turn = self.turns.open.take();
         loop {
             tokio::select! {
                 permit = &mut turn => return permit,
@@ -84,12 +89,14 @@ impl Source {
         let hint = Arc::clone(&written);
         let _subscription =
             watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || hint.notify_one())));
-        if watched && stamps(&self.config.path) != *seen {
+        let (wal, settings) = (wal_of(&self.config.path), self.unrouted.all_of(&self.config.path));
+        if watched && Stamps::with_wal(&self.config.path, &wal) != *seen {
             tokio::time::sleep(COMMIT_DELAY).await;
             return Woken::Changed;
         }
-        let (wal, settings) = (wal_files(&self.config.path)[0].clone(), self.unrouted.all_of(&self.config.path));
-        let every = if watched { WATCHED_POLL_MS } else { POLL_MS };
+        let polls =
+            if watched && self.notifier.is_reliable() { self.turns.files().div_ceil(FILES_PER_POLL) } else { 1 };
+        let every = if watched { WATCHED_POLL_MS } else { POLL_MS } * i64::try_from(polls.max(1)).unwrap_or(1);
         loop {
             // All files check at the same moments, which wakes the process once.
             let poll_at = Millis((clock::mono().0 / every + 1) * every);
@@ -103,7 +110,7 @@ impl Source {
                 () = written.notified() => tokio::time::sleep(COMMIT_DELAY).await,
                 () = tokio::time::sleep_until(clock::timer(poll_at.min(until))) => {}
             }
-            if [stamp(&self.config.path), stamp(&wal)] != *seen {
+            if Stamps::with_wal(&self.config.path, &wal) != *seen {
                 return Woken::Changed;
             }
             if clock::mono() >= until {
@@ -113,49 +120,78 @@ impl Source {
     }
 
     /// Waits until the file has work, or cannot be read. `settings` are those that it was last opened with.
-    pub(super) async fn wait_for_demand(&mut self, settings: &FileSettings) {
+    pub(super) async fn wait_for_demand(&mut self, settings: &FileSettings) -> Call {
         let closed = clock::mono();
         let idle_ms = self.config.sleep_ms().map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
-        let mut recheck_ms = RECHECK_MS;
+        let (unpruned, again_at) = (self.between.unpruned, closed.plus(OBSTRUCTED_MS));
+        // A later turn prunes what the last one has left, unless there is none.
+        let idle_at = closed.plus(if unpruned.events > 0 { super::warm::WARM_MS } else { idle_ms });
+        let (mut recheck_ms, mut queued) = (RECHECK_MS, self.between.queued.take());
+        self.memory.follow(&self.config.destinations);
         while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {
-            let seen = stamps(&self.config.path);
-            let Some(demand) = self.read_demand(&seen).await.filter(|demand| !demand.ready) else { return };
-            let now = clock::mono();
-            let open_at = closed.plus(if demand.obstructed { OBSTRUCTED_MS } else { idle_ms });
-            if now >= open_at {
-                return;
+            let seen = Stamps::of(&self.config.path);
+            let Some(work) = self.probe(&seen).await else { break };
+            let (demand, now) = (work.demand, clock::mono());
+            if work.has_only_events() && !self.woken.has_failed {
+                self.between.queued = queued;
+                return Call { demand: Some(demand), opened: work.opened, retry: None };
             }
+            let open_at = if work.has_chores || self.woken.has_failed { again_at } else { idle_at };
+            if demand.ready || work.is_outdated || now >= open_at {
+                break;
+            }
+            let attempt_at = self.memory.next_attempt(if demand.obstructed { self.between.retried_at } else { now });
+            let retry_at = attempt_at.into_iter().chain(demand.obstructed.then_some(again_at)).min();
+            let is_due = demand.obstructed && retry_at.is_some_and(|at| at <= now);
+            queued = is_due.then(|| queued.take().unwrap_or_else(|| self.turns.retrying.take()));
             let due_ms = demand.due.map_or(recheck_ms, |due| due.since(clock::wall()).clamp(1, recheck_ms));
-            recheck_ms = match self.wait_for_change(&seen, open_at.min(now.plus(due_ms))).await {
-                Woken::Interrupted => return,
+            let until = retry_at.filter(|_| !is_due).into_iter().fold(open_at.min(now.plus(due_ms)), Millis::min);
+            let woken = tokio::select! {
+                biased;
+                retry = granted(&mut queued) => return Call { demand: Some(demand), opened: None, retry },
+                woken = self.wait_for_change(&seen, until) => woken,
+            };
+            recheck_ms = match woken {
+                Woken::Interrupted => break,
                 Woken::Changed => RECHECK_MS,
                 // Without a -wal, a read waits for a commit in progress.
-                Woken::Due if seen[1].is_none() => RECHECK_MS_MAX,
+                Woken::Due if seen.wal.is_none() => RECHECK_MS_MAX,
                 Woken::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
             };
         }
+        Call::default()
     }
 
-    async fn read_demand(&self, seen: &Stamps) -> Option<Demand> {
-        seen[0]?;
-        let (path, coverage, owner) = (self.config.path.clone(), Coverage::default(), self.owner.clone());
-        coverage.set(&self.config.destinations);
-        let (settings, has_replicas, has_failed) =
-            (self.unrouted.clone(), self.replicas().next().is_some(), self.woken.has_failed);
-        let read = move || {
-            let store = LaneStore::open(&path).ok()?;
-            let mut demand = store.demand_of(&coverage.wanted(), &owner, clock::wall()).ok()?;
-            // Only an open file imports sqloutbox's rows.
-            demand.obstructed |= store.has_sqloutbox().ok()?;
-            demand.ready |= changes::is_outdated(&path, &settings);
-            demand.obstructed |= has_failed;
-            // The events of a paused replica do not open its file.
-            if !demand.ready && !demand.obstructed && store.replicated_log_rows().ok()? >= Backlogs::EVENTS_MIN {
-                demand.obstructed = Backlogs::open(&path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
-            }
-            demand.ready = demand.ready || (has_replicas && !has_failed && Capture::is_outdated(&path).ok()?);
-            Some(demand)
+    /// A place for the retries that are due in a turn that has other work, if one is free.
+    pub(super) fn try_retry(&mut self) -> Option<Place> {
+        self.memory.next_attempt(Millis(0)).filter(|at| *at <= clock::mono())?;
+        let Some(queued) = &mut self.between.queued else { return self.turns.retrying.try_take() };
+        let place = queued.now_or_never()?;
+        self.between.queued = None;
+        place
+    }
+
+    async fn probe(&self, seen: &Stamps) -> Option<Work> {
+        seen.database?;
+        let probe = Probe {
+            path: self.config.path.clone(),
+            coverage: Coverage::default(),
+            owner: self.owner.clone(),
+            memory: self.memory.clone(),
+            declaration: self.unrouted.changes(&self.config.path),
+            applied: self.between.applied.clone(),
+            checks_replicas: self.replicas().next().is_some() && !self.woken.has_failed,
+            turns: Arc::clone(&self.turns),
         };
-        read_closed(read).await?
+        probe.coverage.set(&self.config.destinations);
+        let warm = self.between.warm.as_ref().map(super::warm::Warm::slot);
+        read_closed(move || probe.run(warm.map(tokio::sync::Mutex::blocking_lock_owned))).await?
+    }
+}
+
+async fn granted(queued: &mut Option<Queued>) -> Option<Place> {
+    match queued {
+        Some(queued) => queued.await,
+        None => std::future::pending().await,
     }
 }

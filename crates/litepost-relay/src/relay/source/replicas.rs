@@ -3,14 +3,17 @@
 //! A closed file is opened for its pending events. A first copy, new options and a table that was rebuilt without its triggers
 //! cause none. Invariant: when a turn ends, the replicas either have an event for such work or are woken again later.
 
-use std::path::Path;
 use std::time::Duration;
 
-use litepost_engine::DestinationConfig;
+use litepost::connection::{self, Access};
+use litepost::lanes::LaneStore;
+use litepost_engine::{DestinationConfig, WriterHandle};
 use litepost_replicate::{Capture, Error};
 
 use super::Source;
-use super::closed::{read_closed, stamps};
+use super::closed::read_closed;
+use crate::relay::sqlite::SqliteLanes;
+use crate::stores::stamps::Stamps;
 
 /// A migration seems over after this long without a write.
 const QUIET: Duration = Duration::from_millis(500);
@@ -35,22 +38,24 @@ impl Source {
         if self.until_idle || self.replicas().next().is_none() || self.config.tenant().is_none() {
             return;
         }
-        let (path, mut seen) = (self.config.path.clone(), stamps(&self.config.path));
-        let is_current = move || Capture::is_installed(&path).unwrap_or(false);
+        let (path, mut seen) = (self.config.path.clone(), Stamps::of(&self.config.path));
+        let is_current = move || {
+            connection::open(path, Access::ReadOnly).is_ok_and(|open| Capture::is_installed(&open).unwrap_or(false))
+        };
         // SQLite deletes the -wal of an empty file that it opens.
-        if seen[0].is_some() && read_closed(is_current).await == Some(true) {
+        if seen.database.is_some() && read_closed(is_current).await == Some(true) {
             return;
         }
         for _ in 0..QUIET_WAITS_MAX {
             self.end.run_until_cancelled(tokio::time::sleep(QUIET)).await;
-            if std::mem::replace(&mut seen, stamps(&self.config.path)) == seen {
+            if std::mem::replace(&mut seen, Stamps::of(&self.config.path)) == seen {
                 return;
             }
         }
     }
 
     /// Called when a turn begins and, for replicas that a reload has changed meanwhile, when it ends.
-    pub(super) async fn wake_replicas(&mut self, is_beginning: bool) {
+    pub(super) async fn wake_replicas(&mut self, writer: &WriterHandle, is_beginning: bool) {
         let replicas: Vec<DestinationConfig> = self.replicas().cloned().collect();
         if replicas.is_empty() || !self.closes_when_idle() || self.until_idle {
             self.woken = Awakened::default();
@@ -60,9 +65,8 @@ impl Source {
         if !is_new && !is_beginning {
             return;
         }
-        let path = self.config.path.clone();
-        let woken = tokio::task::spawn_blocking(move || wake(&path, is_new).map_err(|error| error.to_string())).await;
-        match woken.unwrap_or_else(|error| Err(error.to_string())) {
+        let wake = move |lanes: &mut SqliteLanes| Ok(wake(lanes.store(), is_new).map_err(|error| error.to_string()));
+        match writer.call_as(wake).await.flatten() {
             Ok(()) => self.woken = Awakened { replicas, has_failed: false },
             Err(error) if self.woken.has_failed => tracing::debug!(%error, "cannot wake the replicas"),
             Err(error) => {
@@ -73,8 +77,8 @@ impl Source {
     }
 }
 
-fn wake(path: &Path, is_new: bool) -> Result<(), Error> {
-    let mut capture = Capture::open(path)?;
+fn wake(store: &mut LaneStore, is_new: bool) -> Result<(), Error> {
     // Updating the triggers appends such an event too.
-    if !capture.poll()? && is_new { capture.wake_replicas() } else { Ok(()) }
+    let has_written = Capture::default().poll(store.connection())?;
+    if !has_written && is_new { Capture::wake_replicas(store.connection()) } else { Ok(()) }
 }

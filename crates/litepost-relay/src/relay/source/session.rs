@@ -2,62 +2,88 @@
 //!
 //! Invariants: the relay never creates a database, and closes a replaced file before it opens the new one.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use litepost::StoreError;
 use litepost::lanes::HolderInfo;
+use litepost_core::Millis;
 use litepost_engine::extra::OnCopy;
-use litepost_engine::{Coverage, LaneReport, WriterHandle, explain};
-use litepost_replicate::TOPIC;
-use tokio_util::sync::CancellationToken;
+use litepost_engine::{LaneReport, Unpruned, explain};
 
 use super::Source;
 use super::backlogs::BacklogLimiter;
-use super::closed::{Stamps, stamps};
-use super::turns::{Turn, Turns};
+use super::closed::Call;
+use super::monitor::{LINGER_MS, Monitor, Turn};
+use super::turns::Queued;
+use super::warm::{Kept, WARM_MS, Warm};
 use crate::clock;
-use crate::relay::replaced::{OpenFile, Stamp};
-use crate::relay::sqlite::{self, Opened, SqliteLanes};
+use crate::relay::changes::AppliedChanges;
+use crate::relay::connection::FileConnection;
+use crate::relay::replaced::OpenFile;
+use crate::relay::sqlite::{Opened, Opening, SqliteLanes};
+use crate::stores::stamps::{Stamp, Stamps};
 
 /// Between two attempts to open a file that has not changed: at first, at most, and at most among many files.
 const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
 /// Before the next attempt, however often the file changes.
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
-/// Between two checks of an open file.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The same while files take turns, unless one is waiting.
-const CHECK_TURN_EVERY: Duration = Duration::from_millis(250);
-/// Between two checks of a file with captured tables. A rebuilt table loses its changes for this long.
-const CHECK_CAPTURE_EVERY: Duration = Duration::from_millis(100);
+
+/// What a file keeps from one turn to the next, apart from the memory of its lanes.
+#[derive(Default)]
+pub(in crate::relay) struct Between {
+    pub(super) warm: Option<Warm>,
+    /// Until when the file may stay warm.
+    warm_until: Millis,
+    /// Its position in the queue of files that retry.
+    pub(super) queued: Option<Queued>,
+    /// When the last turn began that could retry.
+    pub(super) retried_at: Millis,
+    /// When the last turn with events ended.
+    active_at: Option<Millis>,
+    pub(super) applied: AppliedChanges,
+    pub(super) unpruned: Unpruned,
+}
 
 impl Source {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
         #[cfg(feature = "postgres")]
         if let crate::stores::Location::Postgres(outbox) = self.config.location() {
-            return self.run_on_server(&outbox).await;
+            return self.run_on_server(&outbox).boxed().await;
         }
+        let reports = self.run_on_file().await;
+        self.close_warm().await;
+        reports
+    }
+
+    async fn run_on_file(&mut self) -> Vec<LaneReport> {
         let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
-        let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());
+        let (mut pause_ms, mut told, mut next) = (OPEN_AGAIN_MS.0, String::new(), Call::default());
         self.orders.fix_start(&mut self.config.destinations);
         loop {
             let clear_leftover = || previous.iter().for_each(|(file, leftover)| file.clear_leftover(*leftover));
             clear_leftover();
-            self.wait_for_migration().await;
-            let turn = self.wait_for_turn().await;
+            let mut call = std::mem::take(&mut next);
+            if call.demand.is_none() {
+                self.close_warm().await;
+                self.wait_for_migration().await;
+            }
+            let (connection, place) = call.opened.take().unzip();
+            let place = if place.is_some() { place } else { self.wait_for_turn().await };
             if self.end.is_cancelled() {
                 return reports;
             }
             clear_leftover();
             self.stop = self.end.child_token();
-            let (seen, settings) = (stamps(&self.config.path), self.unrouted.all_of(&self.config.path));
-            match self.open(&seen).await {
+            let (seen, settings) = (Stamps::of(&self.config.path), self.unrouted.all_of(&self.config.path));
+            // Boxed, so that a closed file does not hold the memory of an open one.
+            match self.open(&seen, connection).boxed().await {
                 Ok(opened) => {
                     (pause_ms, told) = (OPEN_AGAIN_MS.0, String::new());
-                    let file = Arc::clone(&opened.file);
-                    let replaced = self.session(opened, &mut reports).await;
-                    drop(turn);
+                    let (file, turn) = (Arc::clone(&opened.file), self.begin_turn(call));
+                    let replaced = self.session(opened, turn, &mut reports).boxed().await;
+                    drop(place);
                     if self.until_idle || self.end.is_cancelled() || !self.stop.is_cancelled() {
                         return reports;
                     }
@@ -67,25 +93,46 @@ impl Source {
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
                         self.config.begins_now();
                     } else {
-                        self.wait_for_demand(&settings).await;
+                        next = self.wait_for_demand(&settings).await;
                     }
                 }
                 Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,
                 Err(error) if self.until_idle => return self.failed(&self.about(&error)),
                 Err(error) => {
-                    drop(turn);
+                    drop((place, call, self.between.queued.take()));
                     self.report_unopened(&error, &mut told);
                     // Nobody is kept waiting for a file that cannot be opened.
                     self.orders.waiting.clear();
                     tokio::time::sleep(FAILED_PAUSE).await;
                     self.wait_for_change(&seen, clock::mono().plus(pause_ms)).await;
-                    pause_ms = (pause_ms * 2).min(if self.orders.is_intermittent() {
-                        OPEN_AGAIN_MS.2
-                    } else {
-                        OPEN_AGAIN_MS.1
-                    });
+                    let longest_ms = if self.orders.is_intermittent() { OPEN_AGAIN_MS.2 } else { OPEN_AGAIN_MS.1 };
+                    pause_ms = (pause_ms * 2).min(longest_ms);
                 }
             }
+        }
+    }
+
+    /// A turn is brief unless the file has just had events: lingering pays only if more follow soon.
+    fn begin_turn(&mut self, Call { demand, retry, .. }: Call) -> Turn {
+        let (now, sleeps) = (clock::mono(), self.orders.sleeps);
+        let is_busy = self.between.active_at.is_some_and(|at| now.since(at) < LINGER_MS);
+        let is_brief = demand.is_some() && self.orders.is_intermittent() && !sleeps && !is_busy;
+        self.memory.follow(&self.config.destinations);
+        let retry = retry.or_else(|| self.try_retry());
+        self.memory.begin_turn(retry.is_some() || !self.orders.is_intermittent());
+        if retry.is_some() {
+            self.between.retried_at = now;
+        }
+        if !is_brief {
+            // A place that is granted during a long turn would go unused.
+            self.between.queued = None;
+        }
+        Turn::new(demand, is_brief, sleeps, retry)
+    }
+
+    async fn close_warm(&mut self) {
+        if let Some(warm) = self.between.warm.take() {
+            warm.close().await;
         }
     }
 
@@ -115,57 +162,93 @@ impl Source {
     }
 
     /// Delivers, then closes the file. True if it was replaced.
-    async fn session(&mut self, opened: Opened, reports: &mut Vec<LaneReport>) -> bool {
-        self.wake_replicas(true).await;
-        let mut limiter = BacklogLimiter::new(opened.outbox.writer.handle(), &self.config.path);
+    async fn session(&mut self, opened: Opened, turn: Turn, reports: &mut Vec<LaneReport>) -> bool {
+        let (writer, is_brief, has_events) = (opened.outbox.writer.handle(), turn.is_brief, turn.has_events());
+        self.wake_replicas(&writer, true).await;
+        let mut limiter = BacklogLimiter::new(writer.clone(), &self.config.path);
         limiter.check().await;
         let limiter = tokio::spawn(limiter.run());
-        let monitor = Monitor {
+        let mut monitor = Monitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
-            writer: opened.outbox.writer.handle(),
+            writer: writer.clone(),
             coverage: opened.outbox.coverage.clone(),
+            memory: self.memory.clone(),
             owner: self.owner.clone(),
+            origin: opened.origin.clone(),
+            captures: opened.captures,
             turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
-            sleeps: self.orders.sleeps,
+            turn,
             settles_copies: self.config.on_copy() != OnCopy::Stop,
             session: self.stop.clone(),
         };
-        let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
-        merge(reports, self.deliver(&opened.outbox).await);
+        // The monitor is returned, so that its turn keeps its place until the deliveries in flight have ended.
+        let monitor = (!self.until_idle).then(|| tokio::spawn(async move { (monitor.run().await, monitor) }));
+        let session = self.deliver(&opened.outbox, is_brief).await;
+        if has_events || session.iter().any(|report| report.delivered + report.dead > 0) {
+            (self.between.active_at, self.between.warm_until) = (Some(clock::mono()), clock::mono().plus(WARM_MS));
+        }
+        merge(reports, session);
         limiter.abort();
         // Its connection must be closed before the file is.
         let _ = limiter.await;
         let mut replaced = false;
         if let Some(monitor) = monitor {
             monitor.abort();
-            replaced = monitor.await.unwrap_or(false) || opened.file.has_lost(&self.config.path);
-            if !replaced && !self.end.is_cancelled() && self.closes_when_idle() {
-                self.wake_replicas(false).await;
-                let (names, holder) = (self.names(), HolderInfo::current().to_json());
-                let _ = opened
-                    .outbox
-                    .writer
-                    .handle()
-                    .call_as(move |lanes: &mut SqliteLanes| lanes.store.note_watcher(&names, &holder))
-                    .await;
-            }
+            replaced = monitor.await.is_ok_and(|(replaced, _)| replaced) || opened.file.has_lost(&self.config.path);
         }
-        // That waits for its threads, and housekeeping may take a while.
-        let _ = tokio::task::spawn_blocking(move || drop(opened)).await;
+        let is_watched = !self.until_idle && !replaced && !self.end.is_cancelled() && self.closes_when_idle();
+        if is_watched {
+            self.wake_replicas(&writer, false).await;
+            let (names, holder) = (self.names(), HolderInfo::current().to_json());
+            let _ = writer.call_as(move |lanes: &mut SqliteLanes| lanes.store().note_watcher(&names, &holder)).await;
+        }
+        self.close(opened, is_watched && !self.orders.sleeps).await;
         self.orders.waiting.clear();
         replaced
     }
 
-    async fn open(&self, seen: &Stamps) -> Result<Opened, StoreError> {
+    /// With `may_keep`, a recently active file stays warm if there is room.
+    async fn close(&mut self, opened: Opened, may_keep: bool) {
+        let is_recent = may_keep && clock::mono() < self.between.warm_until;
+        let (path, place) = (self.config.path.clone(), is_recent.then(|| self.turns.try_keep_warm()).flatten());
+        // That waits for its threads, and housekeeping may take a while.
+        let close = move || {
+            let (connection, unpruned) = opened.close()?;
+            Some((place.and_then(|place| Kept::new(connection, &path, place)), unpruned))
+        };
+        let (kept, unpruned) = tokio::task::spawn_blocking(close).await.ok().flatten().unwrap_or_default();
+        self.between.unpruned = if may_keep { unpruned } else { Unpruned::default() };
+        self.between.warm = kept.map(|kept| Warm::start(kept, &self.notifier, clock::timer(self.between.warm_until)));
+    }
+
+    /// Uses `connection` or the warm one, if there is either.
+    async fn open(&mut self, seen: &Stamps, connection: Option<FileConnection>) -> Result<Opened, StoreError> {
+        let warm = self.between.warm.take();
         // SQLite deletes the -wal of an empty file, which its creator may be about to use.
-        if seen[0].is_none() && self.config.path.is_file() {
+        if seen.database.is_none() && self.config.path.is_file() {
             return Err(StoreError::NotMigrated);
         }
-        let (config, unrouted) = (self.config.clone(), self.unrouted.clone());
-        let (notifier, share, end) = (Arc::clone(&self.notifier), self.share.clone(), self.end.clone());
-        let (session, until_idle) = (self.stop.clone(), self.until_idle);
-        let open = move || sqlite::open(&config, notifier, share, unrouted, end, session, until_idle);
+        let kept = match warm {
+            Some(warm) => warm.take().await,
+            None => None,
+        };
+        let mut opening = Opening {
+            config: self.config.clone(),
+            connection,
+            applied: self.between.applied.clone(),
+            unpruned: self.between.unpruned,
+            notifier: Arc::clone(&self.notifier),
+            share: self.share.clone(),
+            unrouted: self.unrouted.clone(),
+            stop: self.end.clone(),
+            session: self.stop.clone(),
+            until_idle: self.until_idle,
+        };
+        let open = move || {
+            opening.connection = opening.connection.or(kept.and_then(Kept::reuse));
+            opening.open()
+        };
         match tokio::task::spawn_blocking(open).await {
             Ok(opened) => opened,
             Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
@@ -181,66 +264,5 @@ pub(super) fn merge(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
             Some(known) => known.goes_on(report),
             None => reports.push(report),
         }
-    }
-}
-
-/// Follows the schema of captured tables, and ends a session when the file is replaced, may sleep or has had its turn.
-struct Monitor {
-    path: PathBuf,
-    file: Arc<OpenFile>,
-    writer: WriterHandle,
-    coverage: Coverage,
-    owner: String,
-    turns: Option<Arc<Turns>>,
-    sleeps: bool,
-    /// Whether `on_copy` applies when the file is opened again.
-    settles_copies: bool,
-    session: CancellationToken,
-}
-
-impl Monitor {
-    /// Whether another file's backup was restored into this one.
-    async fn is_copy(&self) -> bool {
-        let path = self.path.clone();
-        self.writer.call_as(move |lanes: &mut SqliteLanes| lanes.store.is_copy(&path)).await.unwrap_or(false)
-    }
-
-    /// True if the file, or the outbox in it, was replaced.
-    async fn run(self) -> bool {
-        let origin = async || self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store.origin()).await.ok();
-        let mut first = origin().await;
-        let mut turn = Turn::new(clock::mono(), self.sleeps);
-        let replaced = loop {
-            let turns = self.turns.as_ref().filter(|turns| turns.is_limited());
-            let captures = self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.changes.poll())).await;
-            let pause = if captures.unwrap_or(false) { CHECK_CAPTURE_EVERY } else { CHECK_EVERY };
-            match turns {
-                Some(turns) => _ = tokio::time::timeout(pause.min(CHECK_TURN_EVERY), turns.contended()).await,
-                None => tokio::time::sleep(pause).await,
-            }
-            self.file.note_wal();
-            if self.file.has_lost(&self.path)
-                || origin().await.is_some_and(|now| *first.get_or_insert_with(|| now.clone()) != now)
-                || (self.settles_copies && self.is_copy().await)
-            {
-                break true;
-            }
-            if turns.is_none() && !self.sleeps {
-                continue;
-            }
-            let was_connecting = self.coverage.has_connecting_replica();
-            let (wanted, replicas, owner) = (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.owner.clone());
-            let read = move |SqliteLanes { store, .. }: &mut SqliteLanes| {
-                Ok((store.demand_of(&wanted, &owner, clock::wall())?, store.demand(&replicas, &owner, clock::wall())?))
-            };
-            // A file that cannot be read must not keep its turn.
-            let (demand, replicas) = self.writer.call_as(read).await.unwrap_or_default();
-            let awaits_replica = turn.awaits_replica(replicas) || was_connecting;
-            if turn.is_over(demand, turns.is_some_and(|turns| turns.is_contended()), clock::mono()) && !awaits_replica {
-                break false;
-            }
-        };
-        self.session.cancel();
-        replaced
     }
 }

@@ -12,7 +12,7 @@ use litepost_store::relays::{Sleep, set_sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Source;
-use super::turns::SLEEP_AFTER_MS;
+use super::monitor::SLEEP_AFTER_MS;
 use crate::clock;
 use crate::stores::PostgresOutbox;
 

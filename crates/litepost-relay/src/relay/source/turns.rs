@@ -1,58 +1,118 @@
-//! Limits how many application databases a relay has open, and decides when an open one is closed.
+//! Limits how many application databases a relay has open, how many of those only retry, and how many stay warm.
 //!
 //! An open file costs two threads, several descriptors, heartbeats, and a connection for each lane. Invariant: a file that
 //! waits for its turn gets one, however busy or broken the open files are.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
-use litepost::lanes::Demand;
-use litepost_core::Millis;
-use litepost_store::failpoint::{closes_idle_files, timer_ms};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use litepost::platform::descriptor_limit;
+use litepost_store::failpoint::closes_idle_files;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::relay::config::SourceConfig;
 
 const OPEN_FILES_MAX: usize = 16;
-/// How often an open file asks whether another one is waiting.
-const CONTENTION_POLL: Duration = Duration::from_millis(25);
-/// An idle file stays open this long, unless another one waits.
-const LINGER_MS: i64 = 3_000;
-/// With `sleep`, an outbox must have been idle this long.
-pub(super) const SLEEP_AFTER_MS: u32 = 10_000;
-/// Time for a lane to find out that its destination is back.
-const OBSTRUCTED_TURN_MS: i64 = 500;
-/// A busy file makes room after this long.
-const BUSY_TURN_MS: i64 = 3_000;
-/// The same if it has settled nothing yet: a slow delivery must be able to finish.
-const TURN_MS_MAX: i64 = 60_000;
+/// Those of the open files that only retry an unavailable destination.
+const RETRYING_MAX: usize = 4;
+const WARM_FILES_MAX: usize = 1_000;
+/// Warm files take at most one such part of the descriptors.
+const DESCRIPTOR_PARTS: u64 = 4;
+/// The database, its -wal and -shm, and its pin. SQLite keeps those of the reader and the pruner open too, to keep its locks.
+const DESCRIPTORS_PER_FILE: u64 = 6;
+
+/// One of a limited number of places.
+pub(super) type Place = OwnedSemaphorePermit;
+
+/// A position in the queue for a place, which is kept until this is dropped.
+pub(super) type Queued = Pin<Box<dyn Future<Output = Option<Place>> + Send + Sync>>;
+
+/// A limited number of places, and the files that wait for one.
+pub(super) struct Places {
+    free: Arc<Semaphore>,
+    waiting: watch::Sender<usize>,
+}
+
+struct Waiting(watch::Sender<usize>);
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+impl Places {
+    fn new(count: usize) -> Self {
+        Self { free: Arc::new(Semaphore::new(count)), waiting: watch::Sender::new(0) }
+    }
+
+    /// Never overtakes a file that waits.
+    pub(super) fn try_take(&self) -> Option<Place> {
+        Arc::clone(&self.free).try_acquire_owned().ok()
+    }
+
+    pub(super) fn take(&self) -> Queued {
+        let (free, waiting) = (Arc::clone(&self.free), self.waiting.clone());
+        Box::pin(async move {
+            if let Ok(place) = Arc::clone(&free).try_acquire_owned() {
+                return Some(place);
+            }
+            waiting.send_modify(|count| *count += 1);
+            let _waiting = Waiting(waiting);
+            free.acquire_owned().await.ok()
+        })
+    }
+
+    pub(super) fn is_contended(&self) -> bool {
+        *self.waiting.borrow() > 0 || closes_idle_files()
+    }
+
+    /// Waits until a file is waiting.
+    pub(super) async fn contended(&self) {
+        // The sender is alive, so this cannot fail.
+        let _ = self.waiting.subscribe().wait_for(|count| *count > 0).await;
+    }
+}
 
 /// Shared by all files of a relay.
 pub(in crate::relay) struct Turns {
-    open: Arc<Semaphore>,
-    waiting: AtomicUsize,
+    pub(super) open: Places,
+    /// Taken before a place in `open`.
+    pub(super) retrying: Places,
+    files: AtomicUsize,
     limited: Arc<AtomicBool>,
-}
-
-struct Waiting<'a>(&'a AtomicUsize);
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
+    /// Each warm file holds a permit.
+    warm: Arc<Semaphore>,
 }
 
 impl Turns {
     pub(in crate::relay) fn new() -> Self {
-        let open = Arc::new(Semaphore::new(OPEN_FILES_MAX));
-        Self { open, waiting: AtomicUsize::new(0), limited: Arc::default() }
+        Self {
+            open: Places::new(OPEN_FILES_MAX),
+            retrying: Places::new(RETRYING_MAX),
+            files: AtomicUsize::new(0),
+            limited: Arc::default(),
+            warm: Arc::new(Semaphore::new(WARM_FILES_MAX)),
+        }
     }
 
     /// Decides whether `sources` have to take turns.
     pub(in crate::relay) fn count(&self, sources: &[SourceConfig]) {
         let databases = sources.iter().filter(|source| source.may_be_closed()).count();
+        self.files.store(databases, Ordering::Relaxed);
         self.limited.store(databases > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
+    }
+
+    /// See [`crate::relay::RelayConfig::descriptors_wanted`].
+    pub(in crate::relay) fn descriptors_wanted(sources: &[SourceConfig]) -> Option<u64> {
+        let databases = sources.iter().filter(|source| source.may_be_closed()).count();
+        (databases > OPEN_FILES_MAX).then_some(WARM_FILES_MAX as u64 * DESCRIPTORS_PER_FILE * DESCRIPTOR_PARTS)
+    }
+
+    /// The number of files that may be closed.
+    pub(super) fn files(&self) -> usize {
+        self.files.load(Ordering::Relaxed)
     }
 
     /// Set while `source` has to take turns.
@@ -65,65 +125,10 @@ impl Turns {
         self.limited.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn take(self: Arc<Self>) -> Option<OwnedSemaphorePermit> {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(&self.waiting);
-        Arc::clone(&self.open).acquire_owned().await.ok()
-    }
-
-    /// Pauses briefly, and then until a file is waiting.
-    pub(super) async fn contended(&self) {
-        loop {
-            tokio::time::sleep(CONTENTION_POLL).await;
-            if self.is_contended() {
-                return;
-            }
-        }
-    }
-
-    pub(super) fn is_contended(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0 || closes_idle_files()
-    }
-}
-
-/// The time for which one file has been open.
-pub(super) struct Turn {
-    began: Millis,
-    linger_ms: i64,
-    active_at: Millis,
-    progress: Option<i64>,
-    has_progressed: bool,
-    /// The progress of the replicas when the turn began.
-    replicated: Option<i64>,
-}
-
-impl Turn {
-    pub(super) fn new(now: Millis, sleeps: bool) -> Self {
-        let linger_ms = if sleeps { timer_ms(SLEEP_AFTER_MS).into() } else { LINGER_MS };
-        Self { began: now, linger_ms, active_at: now, progress: None, has_progressed: false, replicated: None }
-    }
-
-    /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts again, so a
-    /// time limit could keep it from ever finishing.
-    pub(super) fn awaits_replica(&mut self, replicas: Demand) -> bool {
-        *self.replicated.get_or_insert(replicas.progress) == replicas.progress && replicas.ready
-    }
-
-    pub(super) fn is_over(&mut self, demand: Demand, contended: bool, now: Millis) -> bool {
-        let progressed = self.progress.replace(demand.progress).is_some_and(|before| before != demand.progress);
-        self.has_progressed |= progressed;
-        if progressed || demand.ready || demand.obstructed {
-            self.active_at = now;
-        }
-        if !contended {
-            return now.since(self.active_at) >= self.linger_ms;
-        }
-        now.since(self.began)
-            >= match (demand.ready, demand.obstructed) {
-                (true, _) if self.has_progressed => BUSY_TURN_MS,
-                (true, _) => TURN_MS_MAX,
-                (false, true) => OBSTRUCTED_TURN_MS,
-                (false, false) => 0,
-            }
+    /// The right to keep a connection between turns. Windows has none, because it cannot delete or replace an open file.
+    pub(super) fn try_keep_warm(&self) -> Option<Place> {
+        let allowed = descriptor_limit()? / DESCRIPTOR_PARTS / DESCRIPTORS_PER_FILE;
+        let place = Arc::clone(&self.warm).try_acquire_owned().ok()?;
+        ((WARM_FILES_MAX - self.warm.available_permits()) as u64 <= allowed).then_some(place)
     }
 }

@@ -121,14 +121,15 @@ fn harmless_schema_changes_copy_nothing() {
 #[test]
 fn the_capture_task_reinstalls_triggers_once() {
     let (pair, _) = Pair::replicated(TABLES);
-    let mut capture = Capture::open(&pair.path("app.db")).unwrap();
-    assert!(!capture.poll().unwrap());
+    let mut capture = Capture::default();
+    let connection = rusqlite::Connection::open(pair.path("app.db")).unwrap();
+    assert!(!capture.poll(&connection).unwrap());
     pair.run("DROP TABLE other; CREATE TABLE other (id INTEGER PRIMARY KEY, v INT)");
     let events = || number(&pair.app, "SELECT count(*) FROM litepost_outbox");
     let before = events();
-    assert!(!capture.poll().unwrap(), "the migration may continue");
-    litepost_testkit::until("the triggers are back", || capture.poll().unwrap());
-    assert!(!capture.poll().unwrap());
+    assert!(!capture.poll(&connection).unwrap(), "the migration may continue");
+    litepost_testkit::until("the triggers are back", || capture.poll(&connection).unwrap());
+    assert!(!capture.poll(&connection).unwrap());
     pair.run("INSERT INTO other VALUES (2, 2)");
     assert_eq!(events(), before + 2, "a marker and a key");
 }

@@ -1,0 +1,57 @@
+//! The relay's writing connection to a SQLite outbox. It checks a closed file for work, and then serves the file's turn.
+//!
+//! Invariant: it is used for another turn only while the file and its schema are those that it was opened with.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use litepost::StoreError;
+use litepost::incarnation::mark_of;
+use litepost::lanes::LaneStore;
+
+use super::replaced::OpenFile;
+
+/// Identifies a file and its schema.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct SchemaMark {
+    file: Option<String>,
+    pub(super) version: i64,
+    layout: i64,
+}
+
+pub(super) struct FileConnection {
+    pub(super) store: LaneStore,
+    /// As it was when the connection was opened.
+    pub(super) schema: SchemaMark,
+    /// Whether that schema has sqloutbox's queue.
+    pub(super) has_sqloutbox: bool,
+    /// Last, because it must outlive the connections.
+    pub(super) file: Arc<OpenFile>,
+}
+
+impl FileConnection {
+    /// Blocks.
+    pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
+        let (file, mark) = (Arc::new(OpenFile::new(path)), mark_of(path));
+        let store = LaneStore::open(path)?;
+        file.note_wal();
+        file.watch_sharing(store.watch_wal_sharing(path));
+        let (version, layout) = store.schema_mark()?;
+        let has_sqloutbox = store.has_sqloutbox()?;
+        Ok(Self { store, schema: SchemaMark { file: mark, version, layout }, has_sqloutbox, file })
+    }
+
+    /// Whether it is as good as a new connection. The caller has checked that the file was not replaced. Blocks.
+    pub(super) fn is_reusable(&self) -> bool {
+        !self.file.has_wal_conflict()
+            && self.store.schema_mark().is_ok_and(|now| now == (self.schema.version, self.schema.layout))
+            && self.store.require_continuous().is_ok()
+    }
+}
+
+impl Drop for FileConnection {
+    fn drop(&mut self) {
+        // Closing checkpoints the WAL, unless a conflict is known.
+        self.file.has_wal_conflict();
+    }
+}

@@ -1,0 +1,86 @@
+//! Checks whether a closed file has work, through its warm connection or a new one.
+//!
+//! Invariants: it writes nothing. A new connection outlives the check only together with a place for the file's turn.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use litepost::lanes::Demand;
+use litepost_engine::{Coverage, LaneMemory};
+use litepost_replicate::changes::Declaration;
+use litepost_replicate::{Backlogs, Capture};
+use tokio::sync::OwnedMutexGuard;
+
+use super::turns::{Place, Turns};
+use super::warm::Kept;
+use crate::clock;
+use crate::relay::changes::AppliedChanges;
+use crate::relay::connection::FileConnection;
+
+pub(super) struct Probe {
+    pub(super) path: PathBuf,
+    pub(super) coverage: Coverage,
+    pub(super) owner: String,
+    pub(super) memory: LaneMemory,
+    pub(super) declaration: Option<Declaration>,
+    pub(super) applied: AppliedChanges,
+    /// Whether the file has replicas, and the last attempt to wake them has not failed.
+    pub(super) checks_replicas: bool,
+    pub(super) turns: Arc<Turns>,
+}
+
+/// The work of a closed file.
+pub(super) struct Work {
+    pub(super) demand: Demand,
+    /// The triggers of a capture or a replica must be installed, or a snapshot written.
+    pub(super) is_outdated: bool,
+    /// The file must be opened regularly, to import sqloutbox's rows or to limit a replica's backlog.
+    pub(super) has_chores: bool,
+    /// Set if the lanes have work and a place was free: the new connection, and that place.
+    pub(super) opened: Option<(FileConnection, Place)>,
+}
+
+impl Work {
+    /// Whether the lanes can deliver, and nothing else is to be done.
+    pub(super) fn has_only_events(&self) -> bool {
+        self.demand.ready && !self.is_outdated && !self.has_chores
+    }
+}
+
+impl Probe {
+    /// `None` if the file cannot be read. Blocks.
+    pub(super) fn run(self, mut warm: Option<OwnedMutexGuard<Option<Kept>>>) -> Option<Work> {
+        if let Some(slot) = warm.as_deref_mut() {
+            drop(slot.take_if(|kept| !kept.is_reusable()));
+            if let Some(Kept { connection, .. }) = slot {
+                let work = self.read(connection);
+                let is_idle = work.as_ref().is_none_or(|work| !work.demand.ready);
+                if is_idle && (connection.file.keeps_wal_alone() || connection.store.reset().is_err()) {
+                    *slot = None;
+                }
+                return work;
+            }
+        }
+        let mut connection = FileConnection::open(&self.path).ok()?;
+        let work = self.read(&mut connection)?;
+        let place = work.has_only_events().then(|| self.turns.open.try_take()).flatten();
+        Some(Work { opened: place.map(|place| (connection, place)), ..work })
+    }
+
+    fn read(&self, connection: &mut FileConnection) -> Option<Work> {
+        let mut is_outdated = self.applied.is_outdated(connection, self.declaration.clone());
+        let store = &mut connection.store;
+        self.memory.refresh(store, store.head().ok()?).ok()?;
+        let demand =
+            store.demand_of(&self.coverage.wanted(), &self.owner, clock::wall(), &self.memory.waiting()).ok()?;
+        if self.checks_replicas && !Capture::is_installed(store.connection()).ok()? {
+            is_outdated |= demand.ready || Capture::is_outdated(store.connection()).ok()?;
+        }
+        let mut has_chores = connection.has_sqloutbox;
+        // The events of a paused or waiting replica do not open its file.
+        if !demand.ready && !has_chores && store.replicated_log_rows().ok()? >= Backlogs::EVENTS_MIN {
+            has_chores = Backlogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
+        }
+        Some(Work { demand, is_outdated, has_chores, opened: None })
+    }
+}

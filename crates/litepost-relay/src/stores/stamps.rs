@@ -1,0 +1,51 @@
+//! Shows whether a SQLite database has been written to, without opening it.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use litepost::ownership::wal_files;
+use litepost::platform::{FileId, file_id};
+use litepost_core::Millis;
+
+/// A commit can become visible this long after its last write, and a modification time can be as coarse.
+const SETTLED_AFTER: Duration = Duration::from_secs(2);
+
+/// The identity, size and modification time of a file that has content.
+pub(crate) type Stamp = Option<(FileId, u64, SystemTime)>;
+
+pub(crate) fn stamp(path: &Path) -> Stamp {
+    let found = path.metadata().ok().filter(|found| found.len() > 0)?;
+    Some((file_id(path).ok()?, found.len(), found.modified().ok()?))
+}
+
+/// The metadata of a database and of its -wal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stamps {
+    pub(crate) database: Stamp,
+    pub(crate) wal: Stamp,
+}
+
+impl Stamps {
+    pub(crate) fn of(database: &Path) -> Self {
+        Self::with_wal(database, &wal_of(database))
+    }
+
+    /// Saves resolving symbolic links.
+    pub(crate) fn with_wal(database: &Path, wal: &Path) -> Self {
+        Self { database: stamp(database), wal: stamp(wal) }
+    }
+
+    /// `None` if the database is missing, or was written to just before `now`. Otherwise a read that follows stays valid for as long
+    /// as this returns the same value.
+    #[must_use]
+    pub fn settled(database: &Path, now: Millis) -> Option<Self> {
+        let (found, now) = (Self::of(database), UNIX_EPOCH + Duration::from_millis(now.0.unsigned_abs()));
+        let is_old = |(.., written): (FileId, u64, SystemTime)| written + SETTLED_AFTER <= now;
+        (found.database.is_some_and(is_old) && found.wal.is_none_or(is_old)).then_some(found)
+    }
+}
+
+pub(crate) fn wal_of(database: &Path) -> PathBuf {
+    let [wal, _] = wal_files(database);
+    wal
+}
