@@ -3,6 +3,7 @@
 //! Used by every command that takes `--database` or `--config`.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::location::Pattern;
@@ -95,6 +96,12 @@ fn outboxes_in(folder: &Path) -> Result<Place, Failure> {
     Ok(Place::Folder(files, unreadable))
 }
 
+/// The pause between two listings of patterns that match so many files.
+pub(crate) fn listing_pause(files: usize) -> Duration {
+    const FILES_PER_SECOND: usize = 2_000;
+    Duration::from_secs(files.div_ceil(FILES_PER_SECOND).max(1) as u64)
+}
+
 /// Whether `value` is a URL or a connection string, well-formed or not, which no message may repeat.
 pub(crate) fn may_hold_password(value: &std::ffi::OsStr) -> bool {
     let text = value.to_string_lossy();
@@ -161,6 +168,14 @@ impl Place {
                 outboxes.dedup();
                 outboxes
             }
+        }
+    }
+
+    /// The outbox files, each with its destinations if they are known.
+    pub(crate) fn each_outbox(&self) -> Vec<(Location, Option<OutboxFile>)> {
+        match self {
+            Self::Config(config) => config.files().into_iter().map(|file| (file.location(), Some(file))).collect(),
+            _ => self.files().into_iter().map(|location| (location, None)).collect(),
         }
     }
 

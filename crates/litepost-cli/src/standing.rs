@@ -5,7 +5,6 @@
 mod findings;
 pub(crate) mod sources;
 
-use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, Progress, Summary};
@@ -20,6 +19,7 @@ use serde::Serialize;
 use self::sources::SourceRow;
 use crate::failure::Failure;
 use crate::places::Place;
+use crate::store::ReadOnly;
 use crate::{clock, store};
 
 /// One destination, all its outbox files together.
@@ -110,7 +110,9 @@ impl Row {
         }
         self.replica.get_or_insert_default().add(&summary.progress);
         let database = location.to_string();
-        self.sources.iter_mut().filter(|source| source.database == database).for_each(|source| source.add(summary));
+        if let Some(source) = self.sources.last_mut().filter(|source| source.database == database) {
+            source.add(summary);
+        }
     }
 
     pub(crate) fn describe(&mut self) {
@@ -130,21 +132,6 @@ pub(crate) struct Unserved {
     pub(crate) events: i64,
 }
 
-/// The files named without a configuration that hold events and know no destination.
-pub(crate) fn unserved_files(place: &Place, files: &[Location]) -> Result<Vec<Unserved>, Failure> {
-    let mut found = Vec::new();
-    for location in files {
-        if matches!(place, Place::Config(_)) || old_queue(location)?.alone {
-            continue;
-        }
-        let status = store::status(location)?;
-        if status.destinations.is_empty() && status.growth.log_rows > 0 {
-            found.push(Unserved { database: location.to_string(), events: status.growth.log_rows });
-        }
-    }
-    Ok(found)
-}
-
 /// What one outbox file says about a destination.
 #[derive(Debug, Serialize)]
 pub(crate) struct OutboxRow {
@@ -162,6 +149,19 @@ pub(crate) struct OutboxRow {
     #[serde(flatten)]
     pub(crate) growth: status::Growth,
     pub(crate) lanes: Vec<status::LaneStatus>,
+    /// The kinds of its problems that need attention. Only for the files of a pattern, whose totals do not name them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) problems: Vec<&'static str>,
+    #[serde(skip)]
+    pub(crate) status: FileState,
+}
+
+/// A destination's state in one file.
+#[derive(Debug, Default)]
+pub(crate) struct FileState {
+    pub(crate) condition: Condition,
+    pub(crate) oldest_age_ms: Option<i64>,
+    pub(crate) problems: Vec<Problem>,
 }
 
 /// Looks at every outbox file of `place`.
@@ -173,65 +173,94 @@ pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
 
 /// The destinations of the outbox files that can be read, and why the others cannot.
 pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(Location, Failure)>) {
-    let mut rows = Vec::new();
-    let mut failures: Vec<(Location, Failure)> = if let Place::Config(config) = place {
-        let freshness_ms = config.admin.freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS);
-        config
-            .files()
-            .iter()
-            .filter_map(|outbox| Some((outbox.location(), configured(outbox, freshness_ms, &mut rows).err()?)))
-            .collect()
-    } else {
-        place.files().iter().filter_map(|location| Some((location.clone(), bare(location, &mut rows).err()?))).collect()
-    };
-    for location in place.files() {
-        match replica::summaries(location.name()) {
-            Ok(replicas) => {
-                for summary in replicas {
-                    if let Some(row) = rows.iter_mut().find(|row| row.full_name() == summary.progress.destination) {
-                        row.add_replica(&location, &summary);
-                    }
-                }
+    let mut survey = Survey::new(place);
+    for (location, configured) in place.each_outbox() {
+        survey.add(&ReadOnly::new(location), configured.as_ref());
+    }
+    survey.describe();
+    (survey.rows, survey.failures)
+}
+
+/// Adds up the destinations of outbox files, one file at a time.
+#[derive(Default)]
+pub(crate) struct Survey {
+    pub(crate) rows: Vec<Row>,
+    pub(crate) failures: Vec<(Location, Failure)>,
+    /// Only files that were named without a configuration.
+    pub(crate) unserved: Vec<Unserved>,
+    freshness_ms: i64,
+}
+
+impl Survey {
+    pub(crate) fn new(place: &Place) -> Self {
+        let freshness_ms = if let Place::Config(config) = place { config.admin.freshness_ms } else { None };
+        Self { freshness_ms: freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS), ..Self::default() }
+    }
+
+    /// False if the file cannot be read.
+    pub(crate) fn add(&mut self, file: &ReadOnly, outbox: Option<&OutboxFile>) -> bool {
+        let read = match outbox {
+            Some(outbox) => configured(file, outbox, self.freshness_ms, &mut self.rows),
+            None => self.add_bare(file),
+        };
+        let failure = read.and(self.add_replicas(file)).err();
+        let is_read = failure.is_none();
+        self.failures.extend(failure.map(|failure| (file.location.clone(), failure)));
+        is_read
+    }
+
+    /// To be called after the last file.
+    pub(crate) fn describe(&mut self) {
+        for row in &mut self.rows {
+            if row.sources.iter().all(|source| source.name.is_none()) {
+                row.sources.clear();
             }
-            Err(_) if failures.iter().any(|(failed, _)| *failed == location) => {}
-            Err(error) => failures.push((location.clone(), Failure::from(error).about(&location))),
-        }
-        if has_moved(&location) {
-            let outboxes = rows.iter_mut().flat_map(|row| &mut row.outboxes);
-            outboxes.filter(|outbox| outbox.location == location).for_each(|outbox| outbox.moved = true);
+            row.describe();
         }
     }
-    for row in &mut rows {
-        if row.sources.iter().all(|source| source.name.is_none()) {
-            row.sources.clear();
+
+    fn add_replicas(&mut self, file: &ReadOnly) -> Result<(), Failure> {
+        if !file.location.name().is_file() {
+            return Ok(());
         }
-        row.describe();
+        let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(()) };
+        if litepost::export::is_closed(connection).unwrap_or(false) {
+            let outboxes = self.rows.iter_mut().filter_map(|row| row.outboxes.last_mut());
+            outboxes.filter(|outbox| outbox.location == file.location).for_each(|outbox| outbox.moved = true);
+        }
+        for summary in replica::summaries_of(connection).map_err(|error| file.failure(error))? {
+            if let Some(row) = self.rows.iter_mut().find(|row| row.full_name() == summary.progress.destination) {
+                row.add_replica(&file.location, &summary);
+            }
+        }
+        Ok(())
     }
-    (rows, failures)
-}
 
-fn has_moved(location: &Location) -> bool {
-    let connection = location.file().and_then(|path| connection::open(path, Access::ReadOnly).ok());
-    connection.is_some_and(|connection| litepost::export::is_closed(&connection).unwrap_or(false))
-}
-
-fn bare(location: &Location, rows: &mut Vec<Row>) -> Result<(), Failure> {
-    let old = old_queue(location)?;
-    for (namespace, waiting) in &old.namespaces {
-        let row = row(rows, "sqloutbox", namespace, None);
-        row.pending += waiting;
+    fn add_bare(&mut self, file: &ReadOnly) -> Result<(), Failure> {
+        let old = old_queue(file)?;
+        for (namespace, waiting) in &old.namespaces {
+            let row = row(&mut self.rows, "sqloutbox", namespace, None);
+            row.pending += waiting;
+            if old.alone {
+                row.note(Problem::NoRelay { is_needed: *waiting > 0 });
+            }
+        }
         if old.alone {
-            row.note(Problem::NoRelay { is_needed: *waiting > 0 });
+            return Ok(());
         }
+        let status = status_of(file)?;
+        for found in &status.destinations {
+            add(&mut self.rows, &file.location, &status, found, None, DEFAULT_FRESHNESS_MS);
+        }
+        if status.destinations.is_empty() && status.growth.log_rows > 0 {
+            self.unserved.push(Unserved { database: file.location.to_string(), events: status.growth.log_rows });
+        }
+        Ok(())
     }
-    if old.alone {
-        return Ok(());
-    }
-    let status = store::status(location)?;
-    for found in &status.destinations {
-        add(rows, location, &status, found, None, DEFAULT_FRESHNESS_MS);
-    }
-    Ok(())
+}
+
+fn status_of(file: &ReadOnly) -> Result<FileStatus, Failure> {
+    file.read(|snapshot| status::read(snapshot, Millis(clock::wall_ms()))).map_err(|error| file.failure(error))
 }
 
 /// What sqloutbox's queue in a file holds.
@@ -242,20 +271,19 @@ struct OldQueue {
     alone: bool,
 }
 
-fn old_queue(location: &Location) -> Result<OldQueue, Failure> {
-    let Some(path) = location.file() else { return Ok(OldQueue::default()) };
+fn old_queue(file: &ReadOnly) -> Result<OldQueue, Failure> {
     let read = || -> Result<OldQueue, Failure> {
-        let connection = connection::open(path, Access::ReadOnly)?;
-        if !litepost::sqloutbox::is_present(&connection)? {
+        let Some(connection) = file.connection()? else { return Ok(OldQueue::default()) };
+        if !litepost::sqloutbox::is_present(connection)? {
             return Ok(OldQueue::default());
         }
-        let alone = litepost::schema::version(&connection)? == litepost::schema::SchemaState::Absent;
-        Ok(OldQueue { namespaces: litepost::sqloutbox::waiting(&connection)?, alone })
+        let alone = litepost::schema::version(connection)? == litepost::schema::SchemaState::Absent;
+        Ok(OldQueue { namespaces: litepost::sqloutbox::waiting(connection)?, alone })
     };
-    read().map_err(|failure| failure.about(location))
+    read().map_err(|failure| file.failure(failure))
 }
 
-fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Result<(), Failure> {
+fn configured(file: &ReadOnly, outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Result<(), Failure> {
     // A file of a db_dir is made by its first event.
     if outbox.table.is_some() && !outbox.location().exists() {
         for (destination, _) in &outbox.routes {
@@ -264,7 +292,7 @@ fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Re
         return Ok(());
     }
     // The relay takes these over by itself; until then they are waiting all the same.
-    let old = old_queue(&outbox.location())?;
+    let old = old_queue(file)?;
     for (destination, _) in &outbox.routes {
         let of_table = |name: &str| outbox.table.as_deref().is_none_or(|table| table == name);
         let waiting = old.namespaces.iter().filter(|(name, _)| of_table(name) && destination.takes(name));
@@ -279,13 +307,15 @@ fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Re
     if old.alone {
         return Ok(());
     }
-    let status = store::status(&outbox.location())?;
+    let status = status_of(file)?;
     for (destination, policy) in &outbox.routes {
         let found = match status.destinations.iter().find(|found| *found.destination == *destination.name) {
             Some(found) => found.clone(),
-            None => store::read(&outbox.location(), |snapshot| {
-                status::unregistered(snapshot, &destination.name, &destination.filter(), Millis(clock::wall_ms()))
-            })?,
+            None => file
+                .read(|snapshot| {
+                    status::unregistered(snapshot, &destination.name, &destination.filter(), Millis(clock::wall_ms()))
+                })
+                .map_err(|error| file.failure(error))?,
         };
         let row =
             add(rows, &outbox.location(), &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms));
@@ -330,8 +360,8 @@ fn add<'a>(
     row.condition = row.condition.max(Some(found.condition));
     let problems = found.assess(freshness_ms);
     row.sources.push(SourceRow::new(location, &found.destination, &problems));
-    for problem in problems {
-        row.note(problem);
+    for problem in &problems {
+        row.note(problem.clone());
     }
     row.pending += found.pending;
     row.oldest_age_ms = row.oldest_age_ms.max(found.oldest_age_ms);
@@ -357,6 +387,8 @@ fn add<'a>(
         moved: false,
         growth: file.growth,
         lanes: found.lanes.clone(),
+        problems: Vec::new(),
+        status: FileState { condition: found.condition, oldest_age_ms: found.oldest_age_ms, problems },
     });
     row
 }
@@ -366,11 +398,12 @@ pub(crate) fn find_holds(rows: &mut [Row]) -> Result<(), Failure> {
     for row in rows {
         let name = row.full_name();
         for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {
-            let location = &outbox.location;
-            if row.held_keys > 0 && row.hold.is_none() {
+            let (location, has) =
+                (&outbox.location, |kind| outbox.status.problems.iter().any(|own| own.kind() == kind));
+            if has("held") && row.hold.is_none() {
                 row.hold = store::read(location, |state| oldest_hold(state, &name))?;
             }
-            if row.blocked_error.is_some() && row.blocked_topic.is_none() {
+            if has("rejected") && row.blocked_topic.is_none() {
                 let oldest = store::read(location, |state| {
                     browse::waiting(state, Wait::Blocked, Some(&name), &Position::default(), 100)
                 })?;

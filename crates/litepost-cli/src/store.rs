@@ -1,12 +1,50 @@
 //! Reads the store of an outbox, which may be a SQLite file or in PostgreSQL.
 
+use std::cell::OnceCell;
+
+use litepost::SqliteStore;
+use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::stores::Location;
 use litepost_store::status::{self, FileStatus};
 use litepost_store::{Snapshot, StoreError};
+use rusqlite::Connection;
 
 use crate::clock;
 use crate::failure::Failure;
+
+/// An outbox whose file is opened once, for any number of reads.
+pub(crate) struct ReadOnly {
+    pub(crate) location: Location,
+    connection: OnceCell<Connection>,
+}
+
+impl ReadOnly {
+    pub(crate) fn new(location: Location) -> Self {
+        Self { location, connection: OnceCell::new() }
+    }
+
+    /// `None` for an outbox in PostgreSQL.
+    pub(crate) fn connection(&self) -> Result<Option<&Connection>, StoreError> {
+        if let (Some(path), None) = (self.location.file(), self.connection.get()) {
+            let _ = self.connection.set(connection::open(path, Access::ReadOnly)?);
+        }
+        Ok(self.connection.get())
+    }
+
+    /// Runs `read` in one snapshot.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        match self.connection()? {
+            Some(connection) => SqliteStore::read_through(connection, read),
+            None => self.location.store().read(read),
+        }
+    }
+
+    /// A failure that names the outbox.
+    pub(crate) fn failure(&self, error: impl Into<Failure>) -> Failure {
+        error.into().about(&self.location)
+    }
+}
 
 /// Runs `read` in one snapshot. A failure names the outbox.
 pub(crate) fn read<T>(

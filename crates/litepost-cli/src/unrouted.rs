@@ -2,16 +2,14 @@
 //!
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
-use litepost_relay::stores::Location;
 use litepost_store::aside::{self, Summary, UnroutedTopic};
 use litepost_store::lanes::Routing;
 use litepost_store::routing::FilterChange;
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
-use crate::commands::locate::routing_at;
 use crate::failure::Failure;
-use crate::places::Place;
+use crate::store::ReadOnly;
 use crate::{clock, output};
 
 /// Topics named in one sentence.
@@ -28,24 +26,18 @@ pub(crate) struct SetAside {
     pub(crate) unrouted: Vec<(String, &'static str)>,
 }
 
-/// Those of `files` that have events set aside, unrouted or cancelled.
-pub(crate) fn look(place: &Place, files: &[Location]) -> Result<Vec<SetAside>, Failure> {
-    let (outboxes, mut found) = (place.outboxes(), Vec::new());
-    for location in files.iter().filter(|location| location.exists()) {
-        let read = location.store().read(|snapshot| {
-            let summary = aside::summary(snapshot)?;
-            let unrouted = describe(snapshot, &summary, &routing_at(&outboxes, location))?;
-            Ok(SetAside { database: location.to_string(), summary, unrouted })
-        });
-        let aside = match read {
-            Err(StoreError::NotMigrated) => continue,
-            read => read.map_err(|error| Failure::from(error).about(location))?,
-        };
-        if !aside.summary.is_empty() {
-            found.push(aside);
-        }
+/// The file's events that are set aside, unrouted or cancelled, if it has any.
+pub(crate) fn look(file: &ReadOnly, configured: &[Routing]) -> Result<Option<SetAside>, Failure> {
+    let read = file.read(|snapshot| {
+        let summary = aside::summary(snapshot)?;
+        let unrouted = describe(snapshot, &summary, configured)?;
+        Ok(SetAside { database: file.location.to_string(), summary, unrouted })
+    });
+    match read {
+        Ok(aside) => Ok(Some(aside).filter(|aside| !aside.summary.is_empty())),
+        Err(StoreError::NotMigrated) => Ok(None),
+        Err(error) => Err(file.failure(error)),
     }
-    Ok(found)
 }
 
 /// Describes the unrouted events, each group with its next step. Those that `configured` will route come first.

@@ -7,7 +7,8 @@ mod finding;
 
 use serde::Serialize;
 
-pub(crate) use self::assess::{Evidence, problems};
+pub use self::assess::Holders;
+pub(crate) use self::assess::{Evidence, Moment, problems};
 pub use self::finding::Finding;
 use crate::operations::Pause;
 use crate::status::Condition;

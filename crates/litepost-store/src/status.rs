@@ -1,18 +1,17 @@
 //! The delivery status of an outbox, for `litepost status`, health checks and the dashboard.
 
-use litepost_core::pipeline::Counters;
+mod recorded;
+
 use litepost_core::{Millis, Seq, SeqRanges, TopicFilter};
 use serde::Serialize;
 
-use crate::breaker::BreakerState;
-use crate::dead::DeadFilter;
-use crate::health::{self, Evidence, Problem};
-use crate::operations::{Pause, Recopy};
-use crate::snapshot::{BlockedTotals, Cursor, Identity, TopicCount, event_from};
+pub use self::recorded::Recorded;
+use self::recorded::RecordedDestination;
+pub use crate::health::Holders;
+use crate::health::{Evidence, Problem};
+use crate::operations::Pause;
+use crate::snapshot::{Cursor, TopicCount};
 use crate::{Snapshot, StoreError};
-
-/// How many scheduled events are passed over in search of the oldest due one.
-const SCHEDULED_PASSED_MAX: usize = 100;
 
 /// How many events are read to count the backlog of lanes at different positions.
 const SAMPLE_EVENTS: i64 = 1_000;
@@ -147,18 +146,6 @@ impl DestinationStatus {
         let absent = |problem: &Problem| matches!(problem, Problem::NoRelay { .. } | Problem::SilentRelay { .. });
         !self.problems.iter().any(absent)
     }
-
-    fn with_problems(
-        mut self,
-        lanes: &[Cursor],
-        blocked: &BlockedTotals,
-        has_lost_data: bool,
-        evidence: &Evidence,
-    ) -> Self {
-        self.problems = health::problems(&self, lanes, blocked, has_lost_data, evidence);
-        self.condition = self.problems.iter().map(Problem::condition).max().unwrap_or(Condition::Delivering);
-        self
-    }
 }
 
 /// The state of one lane.
@@ -182,19 +169,7 @@ pub struct LaneStatus {
 
 /// Reads the status.
 pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, StoreError> {
-    let (tail, head) = snapshot.bounds()?.unzip();
-    let head = head.unwrap_or(Seq::ZERO);
-    let (cursors, evidence) = (readable_cursors(snapshot)?, Evidence::read(snapshot, now_wall)?);
-    let (mut destinations, intake) = (Vec::new(), total(&snapshot.intake_topics()?));
-    for lanes in cursors.chunk_by(|a, b| a.destination == b.destination) {
-        destinations.push(destination(snapshot, lanes, head, intake, &evidence)?);
-    }
-    let Evidence { copied, pauses, .. } = evidence;
-    let Identity { origin, epoch } = snapshot.identity()?;
-    // The log has no gaps, and counting would read all of it.
-    let growth = Growth { log_rows: tail.map_or(0, |tail| head.0 - tail.0 + 1) + intake.0, ..snapshot.disk_usage()? };
-    let max_pending = snapshot.max_pending()?;
-    Ok(FileStatus { origin, epoch, copied, head, tail, growth, max_pending, pauses, destinations })
+    Ok(Recorded::read(snapshot, now_wall)?.status(now_wall, &Holders::default()))
 }
 
 /// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read`]: it reads no dead letters.
@@ -224,11 +199,8 @@ pub fn unregistered(
     topics: &TopicFilter,
     now_wall: Millis,
 ) -> Result<DestinationStatus, StoreError> {
-    let (pending, oldest) = unserved(snapshot, topics)?;
-    let oldest_age_ms = oldest.map(|at| now_wall.since(at).max(0));
-    let (destination, state) = (name.to_owned(), BreakerState::New.name().to_owned());
-    let found = DestinationStatus { destination, pending, oldest_age_ms, state, ..DestinationStatus::default() };
-    Ok(found.with_problems(&[], &BlockedTotals::default(), false, &Evidence::read(snapshot, now_wall)?))
+    let evidence = Evidence::read(snapshot)?;
+    Ok(RecordedDestination::unregistered(snapshot, name, topics)?.status(&evidence.at(now_wall, &Holders::default())))
 }
 
 /// The number of events, and when the oldest was written.
@@ -268,80 +240,4 @@ fn unread(snapshot: &dyn Snapshot, lanes: &[Cursor], head: Seq) -> Result<i64, S
     positions -= sampled;
     let rest = (positions.saturating_mul(found) / sampled.max(1)).max(positions / i64::from(split.lanes.max(1)));
     Ok((head.0 - fastest.0 + found + rest.min(fastest.0 - last.0)).max(1))
-}
-
-fn destination(
-    snapshot: &dyn Snapshot,
-    lanes: &[Cursor],
-    head: Seq,
-    (intake, intake_since): (i64, Option<Millis>),
-    evidence: &Evidence,
-) -> Result<DestinationStatus, StoreError> {
-    let (name, now) = (&lanes[0].destination, evidence.now);
-    let blocked = snapshot.blocked_totals(name)?;
-    let open = DeadFilter { destination: Some(name.clone()), done: Some(false), ..DeadFilter::default() };
-    let pending = unread(snapshot, lanes, head)? + intake + blocked.events;
-    let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
-    let written = match [blocked.first, first_unread].into_iter().flatten().min() {
-        Some(oldest) if pending > blocked.scheduled => match Recopy::pending(snapshot, &lanes[0])? {
-            Some(recopy) => Some(recopy.since),
-            None => due_since(snapshot, oldest, now)?,
-        },
-        _ => None,
-    };
-    let age = |since: Option<Millis>| since.map(|at| now.since(at).max(0));
-    let worst = lanes.iter().max_by_key(|lane| severity(lane)).unwrap_or(&lanes[0]);
-    let blocked_error =
-        if blocked.retrying > 0 { crate::dead::without_traceback(snapshot.oldest_retry_error(name)?) } else { None };
-    let sum = |count: fn(&Counters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
-    let found = DestinationStatus {
-        destination: name.clone(),
-        pending,
-        // A scheduled event waits from when it is due, not from when it was written.
-        oldest_age_ms: age(written.or(intake_since)).max(age(blocked.due.filter(|due| *due <= now))),
-        blocked_age_ms: age(blocked.since),
-        dead: snapshot.count_dead(&open)?,
-        blocked_keys: blocked.keys,
-        blocked_error,
-        held_keys: blocked.held,
-        scheduled: blocked.scheduled,
-        state: worst.state.clone(),
-        error: crate::breaker::message(worst.state_error.as_deref()),
-        state_since: worst.state_since,
-        delivered: sum(|counters| counters.delivered),
-        dead_total: sum(|counters| counters.dead),
-        expired: sum(|counters| counters.expired),
-        skipped: sum(|counters| counters.skipped),
-        lanes: lanes.iter().cloned().map(lane_status).collect(),
-        ..DestinationStatus::default()
-    };
-    Ok(found.with_problems(lanes, &blocked, snapshot.has_lost_data(name)?, evidence))
-}
-
-/// When the first event at or after `from` that is not scheduled for later became due.
-fn due_since(snapshot: &dyn Snapshot, mut from: Seq, now: Millis) -> Result<Option<Millis>, StoreError> {
-    let mut written = None;
-    for _ in 0..SCHEDULED_PASSED_MAX {
-        let Some(event) = event_from(snapshot, from)? else { return Ok(None) };
-        written = Some(event.created_at);
-        match crate::search::body(snapshot, event.seq, 0)?.and_then(|body| body.deliver_after) {
-            Some(due) if due > now => from = event.seq.next(),
-            due => return Ok(written.max(due)),
-        }
-    }
-    Ok(written)
-}
-
-fn lane_status(cursor: Cursor) -> LaneStatus {
-    let Cursor { lane, acked, owner, holder, token, state, updated_at, .. } = cursor;
-    LaneStatus { lane, acked, owner, holder, token, state, updated_at }
-}
-
-/// A destination whose records contradict the outbox ranks above any outage, and below a gap.
-fn severity(lane: &Cursor) -> (BreakerState, bool) {
-    let is_stop = lane.stop().is_some();
-    match BreakerState::of(&lane.state) {
-        BreakerState::HalfOpen | BreakerState::Open if is_stop => (BreakerState::Open, true),
-        state => (state, false),
-    }
 }

@@ -7,6 +7,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use litepost_relay::stores::stamps::Stamps;
+use litepost_store::clock::wall;
 use litepost_store::status;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -83,11 +85,19 @@ impl History {
     }
 }
 
+/// The pending events of one file, by destination.
+#[derive(Clone, Default)]
+struct Backlog {
+    counts: Vec<(String, i64)>,
+    /// The file is not read again while it has these.
+    stamps: Option<Stamps>,
+}
+
 /// Reads the files' backlogs in turn.
 #[derive(Default)]
 struct Backlogs {
     /// The latest reading of each file, by its index.
-    files: Vec<Vec<(String, i64)>>,
+    files: Vec<Backlog>,
     next: usize,
     /// Reading time not yet paid for; a slow file delays the following readings.
     spent: Duration,
@@ -95,7 +105,7 @@ struct Backlogs {
 
 impl Backlogs {
     fn refresh(&mut self, sources: &[Source]) -> HashMap<Arc<str>, i64> {
-        self.files.resize(sources.len(), Vec::new());
+        self.files.resize(sources.len(), Backlog::default());
         self.spent = self.spent.saturating_sub(READ_BUDGET);
         for _ in 0..sources.len() {
             if self.spent >= READ_BUDGET {
@@ -103,16 +113,18 @@ impl Backlogs {
             }
             let (at, began) = (self.next % sources.len(), Instant::now());
             // The overview reports files that cannot be read.
+            let stamps = sources[at].location().file().and_then(|path| Stamps::settled(path, wall()));
             if !sources[at].is_asleep()
-                && let Ok(found) = sources[at].store().read(status::pending)
+                && (stamps.is_none() || stamps != self.files[at].stamps)
+                && let Ok(counts) = sources[at].store().read(status::pending)
             {
-                self.files[at] = found;
+                self.files[at] = Backlog { counts, stamps };
             }
             self.next = at + 1;
             self.spent += began.elapsed();
         }
         let mut pending = HashMap::new();
-        for (source, counts) in sources.iter().zip(&self.files) {
+        for (source, Backlog { counts, .. }) in sources.iter().zip(&self.files) {
             for name in &source.destinations {
                 let count = counts.iter().find(|(found, _)| **found == **name).map_or(0, |(_, count)| *count);
                 *pending.entry(Arc::clone(name)).or_default() += count;

@@ -22,6 +22,7 @@ mod metrics;
 mod operations;
 mod pages;
 pub mod readers;
+mod readings;
 mod selectors;
 mod shown;
 mod state;

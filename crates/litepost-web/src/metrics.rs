@@ -1,6 +1,6 @@
 //! `/metrics`, for Prometheus.
 //!
-//! Invariant: what the outbox file knows (waiting, oldest, dead letters, leases) is read there at each scrape, so it is
+//! Invariant: what the outbox file knows (waiting, oldest, dead letters, leases) comes from that file, so it is
 //! true whichever relay delivers; what only this process knows (durations, attempts) comes from its recorder.
 
 use std::collections::BTreeMap;
@@ -122,7 +122,7 @@ pub async fn measure(shown: &Shown) {
     let pinned = pinned(shown).await;
     let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
     let mut replicas = BTreeMap::<String, Progress>::new();
-    for (index, file) in state::look_indexed(shown).await {
+    for file in state::look_with_dead_letters(shown).await {
         set_file(&file);
         for replica in &file.replicas {
             replicas.entry(replica.progress.destination.clone()).or_default().add(&replica.progress);
@@ -135,8 +135,7 @@ pub async fn measure(shown: &Shown) {
                 dead.entry((found.destination.clone(), reason.to_owned())).or_insert(0);
             }
         }
-        let count_dead = |snapshot: &dyn litepost_store::Snapshot| snapshot.dead_by_reason();
-        for found in state::read(shown, index, count_dead).await.unwrap_or_default() {
+        for found in file.dead {
             *dead.entry((found.destination, found.reason)).or_insert(0) += found.count;
         }
     }

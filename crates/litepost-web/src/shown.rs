@@ -10,6 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use litepost_relay::relay::{RelayConfig, SourceConfig};
 
+use crate::readings::Readings;
 use crate::state::Source;
 
 /// The files and the text, shared by its clones.
@@ -19,6 +20,7 @@ pub struct Shown(Arc<RwLock<View>>);
 #[derive(Debug)]
 struct View {
     sources: Arc<[Source]>,
+    readings: Arc<Readings>,
     config: Arc<str>,
     max_attempts: HashMap<PathBuf, AttemptLimits>,
 }
@@ -32,6 +34,7 @@ impl Shown {
     pub fn new(sources: Vec<Source>, config: &str) -> Self {
         Self(Arc::new(RwLock::new(View {
             sources: sources.into(),
+            readings: Arc::default(),
             config: config.into(),
             max_attempts: HashMap::new(),
         })))
@@ -47,9 +50,10 @@ impl Shown {
             freshness_ms: Arc::new([]),
         };
         let mut kept: Vec<Source> = view.sources.iter().map(gone).collect();
+        let indexes: HashMap<&PathBuf, usize> = view.sources.iter().map(|known| &known.path).zip(0..).collect();
         for source in sources {
-            match kept.iter_mut().find(|known| known.path == source.path) {
-                Some(known) => *known = source,
+            match indexes.get(&source.path) {
+                Some(index) => kept[*index] = source,
                 None => kept.push(source),
             }
         }
@@ -75,6 +79,10 @@ impl Shown {
 
     pub(crate) fn sources(&self) -> Arc<[Source]> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).sources)
+    }
+
+    pub(crate) fn readings(&self) -> Arc<Readings> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner).readings)
     }
 
     pub(crate) fn config(&self) -> Arc<str> {

@@ -8,20 +8,21 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost::connection::{self, Access};
-use litepost_core::Millis;
-use litepost_relay::replica::{self, Progress};
+use litepost_relay::replica::Progress;
 use litepost_relay::stores;
-use litepost_store::aside::{self, Summary};
+use litepost_store::aside::Summary;
 use litepost_store::clock::wall;
+use litepost_store::dead::DeadCount;
 use litepost_store::health::{Finding, Severity};
 use litepost_store::lanes::Routing;
-use litepost_store::status::{self, DestinationStatus, FileStatus};
+use litepost_store::status::{DestinationStatus, FileStatus, Holders};
 use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
 use crate::auth::Token;
 use crate::error::Refusal;
 use crate::metrics::Recorder;
+use crate::readings::{Reading, Readings};
 use crate::shown::Shown;
 
 /// One outbox file.
@@ -84,7 +85,7 @@ pub(crate) struct Replica {
 }
 
 /// The status of one file, or why there is none.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Looked {
     pub(crate) database: String,
     #[serde(flatten)]
@@ -111,9 +112,30 @@ pub(crate) struct Looked {
     /// The names of this relay's replicas of the file, started or not.
     #[serde(skip)]
     pub(crate) replicated_by: Vec<String>,
+    /// Only from [`look_with_dead_letters`].
+    #[serde(skip)]
+    pub(crate) dead: Vec<DeadCount>,
 }
 
 impl Looked {
+    /// Takes what `reading` says of this relay's destinations, as of now.
+    fn add(&mut self, source: &Source, reading: &Reading, holders: &Holders) {
+        let (now, is_ours) = (wall(), |name: &str| source.destinations.iter().any(|ours| **ours == *name));
+        let status = self.status.insert(reading.recorded.status(now, holders));
+        status.destinations.retain(|found| is_ours(&found.destination));
+        self.unregistered = reading.recorded.unregistered(now, holders);
+        self.set_aside = Some(reading.set_aside.clone()).filter(|found| !found.is_empty());
+        self.dead = reading.dead.clone().unwrap_or_default();
+        for summary in reading.replicas.iter().filter(|summary| is_ours(&summary.progress.destination)) {
+            let mut progress = summary.progress.clone();
+            if progress.lag_ms > 0 {
+                progress.lag_ms += now.since(reading.recorded.read_at());
+            }
+            let source = summary.member.as_ref().map(|member| member.tag.name.clone());
+            self.replicas.push(Replica { phase: summary.phase(), cut_over: summary.is_cut_over, source, progress });
+        }
+    }
+
     /// This relay's destinations, registered or not.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationStatus> {
         self.status.iter().flat_map(|status| &status.destinations).chain(&self.unregistered)
@@ -138,14 +160,13 @@ impl Looked {
 impl Admin {
     /// Looks at every file. One that cannot be read stops no other.
     pub(crate) async fn look(&self) -> Vec<Looked> {
-        let all = look_where(&self.shown, |_| true).await;
-        all.into_iter().map(|(_, looked)| looked).collect()
+        look_where(&self.shown, |_| true, false).await
     }
 
     /// The status of the file at `index`, if there is one.
     pub(crate) async fn file_status(&self, index: usize) -> Option<Looked> {
-        let source = self.shown.sources().get(index)?.clone();
-        tokio::task::spawn_blocking(move || looked(&source, wall())).await.ok()
+        let (source, readings) = (self.shown.sources().get(index)?.clone(), self.shown.readings());
+        tokio::task::spawn_blocking(move || looked(&readings, index, &source, false, &Holders::default())).await.ok()
     }
 
     /// Runs `work` in one snapshot of the file at `index`.
@@ -160,20 +181,19 @@ impl Admin {
 
 /// As [`Admin::look`], for periodic checks: it wakes no database.
 pub(crate) async fn look(shown: &Shown) -> Vec<Looked> {
-    look_indexed(shown).await.into_iter().map(|(_, looked)| looked).collect()
+    look_where(shown, |source| !source.is_asleep(), false).await
 }
 
-/// As [`look`], with the index of each file.
-pub(crate) async fn look_indexed(shown: &Shown) -> Vec<(usize, Looked)> {
-    look_where(shown, |source| !source.is_asleep()).await
+/// As [`look`], and counts the dead letters by reason.
+pub(crate) async fn look_with_dead_letters(shown: &Shown) -> Vec<Looked> {
+    look_where(shown, |source| !source.is_asleep(), true).await
 }
 
-async fn look_where(shown: &Shown, wanted: fn(&Source) -> bool) -> Vec<(usize, Looked)> {
-    let sources = shown.sources();
-    let now = wall();
+async fn look_where(shown: &Shown, wanted: fn(&Source) -> bool, with_dead: bool) -> Vec<Looked> {
+    let (sources, readings) = (shown.sources(), shown.readings());
     let look = move || {
-        let wanted = sources.iter().enumerate().filter(|(_, source)| wanted(source));
-        wanted.map(|(index, source)| (index, looked(source, now))).collect()
+        let (wanted, holders) = (sources.iter().enumerate().filter(|(_, source)| wanted(source)), Holders::default());
+        wanted.map(|(index, source)| looked(&readings, index, source, with_dead, &holders)).collect()
     };
     tokio::task::spawn_blocking(look).await.unwrap_or_default()
 }
@@ -195,57 +215,33 @@ pub(crate) async fn read<T: Send + 'static>(
     }
 }
 
-fn looked(source: &Source, now: Millis) -> Looked {
-    // A file that is not delivered from any more is nobody's trouble.
-    let (mut set_aside, mut unregistered) = (None, Vec::new());
-    let read = (!source.destinations.is_empty()).then(|| {
-        source.store().read(|snapshot| {
-            let status = status::read(snapshot, now)?;
-            set_aside = Some(aside::summary(snapshot)?).filter(|found| !found.is_empty());
-            for Routing { destination, topics, .. } in source.routing.iter() {
-                if status.destinations.iter().all(|found| found.destination != *destination) {
-                    unregistered.push(status::unregistered(snapshot, destination, topics, now)?);
-                }
-            }
-            Ok(status)
-        })
-    });
-    let replicated_by: Vec<String> = source
-        .routing
-        .iter()
-        .filter(|routing| routing.topics.is_internal())
-        .map(|routing| routing.destination.clone())
-        .collect();
-    let (status, error) = match read.unwrap_or_else(|| Err(StoreError::Missing { path: source.path.clone() })) {
-        Ok(mut status) => {
-            status.destinations.retain(|found| source.destinations.iter().any(|ours| **ours == found.destination));
-            (Some(status), source.location().trouble())
-        }
-        // A file that its first event will make is no trouble.
-        Err(StoreError::Missing { .. }) => (None, None),
-        // The relay creates the tables in the file's first turn, unless it cannot write there.
-        Err(StoreError::NotMigrated) if !replicated_by.is_empty() => {
-            (None, connection::open(&source.path, Access::ReadWrite).err().map(|error| error.to_string()))
-        }
-        Err(error) => (None, Some(error.to_string())),
-    };
-    let (database_bytes, wal_bytes, free_bytes) = match source.location().file() {
-        Some(path) => file_sizes(path),
-        None => (status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None),
-    };
-    Looked {
+fn looked(readings: &Readings, index: usize, source: &Source, with_dead: bool, holders: &Holders) -> Looked {
+    let replicas = source.routing.iter().filter(|routing| routing.topics.is_internal());
+    let mut looked = Looked {
         database: source.path.display().to_string(),
-        status,
-        error,
-        set_aside,
-        replicas: replicas(source),
-        wal_bytes,
-        database_bytes,
-        free_bytes,
         freshness_ms: Arc::clone(&source.freshness_ms),
-        unregistered,
-        replicated_by,
+        replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
+        ..Looked::default()
+    };
+    // A file that is not delivered from any more is nobody's trouble.
+    if !source.destinations.is_empty() {
+        let read = readings.with(index, source, with_dead, |reading| looked.add(source, reading, holders));
+        looked.error = match read {
+            Ok(()) => source.location().trouble(),
+            // A file that its first event will make is no trouble.
+            Err(StoreError::Missing { .. }) => None,
+            // The relay creates the tables in the file's first turn, unless it cannot write there.
+            Err(StoreError::NotMigrated) if !looked.replicated_by.is_empty() => {
+                connection::open(&source.path, Access::ReadWrite).err().map(|error| error.to_string())
+            }
+            Err(error) => Some(error.to_string()),
+        };
     }
+    (looked.database_bytes, looked.wal_bytes, looked.free_bytes) = match source.location().file() {
+        Some(path) => file_sizes(path),
+        None => (looked.status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None),
+    };
+    looked
 }
 
 /// The bytes of a database file, of its -wal, and that are free beside them.
@@ -253,20 +249,4 @@ fn file_sizes(path: &Path) -> (u64, u64, Option<u64>) {
     let bytes = |path: &Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
     let (wal, directory) = (litepost::location::beside(path, "-wal"), litepost::location::directory(path));
     (bytes(path), bytes(&wal), litepost::platform::free_bytes(directory))
-}
-
-/// A file that cannot be read is reported with its status.
-fn replicas(source: &Source) -> Vec<Replica> {
-    if !source.routing.iter().any(|routing| routing.topics.is_internal()) {
-        return Vec::new();
-    }
-    let mut found = replica::summaries(&source.path).unwrap_or_default();
-    found.retain(|replica| source.destinations.iter().any(|ours| **ours == replica.progress.destination));
-    let shown = |summary: replica::Summary| Replica {
-        phase: summary.phase(),
-        cut_over: summary.is_cut_over,
-        source: summary.member.map(|member| member.tag.name),
-        progress: summary.progress,
-    };
-    found.into_iter().map(shown).collect()
 }

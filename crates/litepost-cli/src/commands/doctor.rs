@@ -123,11 +123,12 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         chart.configured = super::locate::routing_at(&outboxes, location);
         examine(&mut chart, location);
         replicas(&mut chart, location, &place);
-        for table in crate::capture::incomplete(location) {
+        let file = crate::store::ReadOnly::new(location.clone());
+        for table in crate::capture::incomplete(&file) {
             let level = if table.lack == (Lack::Snapshot { after_gap: false }) { Level::Fine } else { Level::Warning };
             chart.add("change events", level, table.summary, &table.next_step);
         }
-        for table in unimported::find(location) {
+        for table in unimported::find(&file) {
             chart.add("import", Level::Error, table.found(), &table.hint());
         }
     }

@@ -187,7 +187,7 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
     out.flush()
 }
 
-pub(super) fn routing(outbox: &OutboxFile) -> Vec<Routing> {
+pub(crate) fn routing(outbox: &OutboxFile) -> Vec<Routing> {
     let one = |(destination, _): &(litepost_relay::config::Destination, litepost_relay::config::Policy)| Routing {
         destination: destination.name.to_string(),
         topics: match &outbox.table {

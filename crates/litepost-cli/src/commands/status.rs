@@ -6,17 +6,16 @@ mod patterns;
 pub(super) mod stuck;
 mod target;
 
-use std::collections::HashSet;
-use std::path::Path;
+use std::collections::BTreeMap;
 
 use clap::Args;
 use litepost::sqloutbox::StuckReason;
-use litepost_relay::config::Purpose;
+use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::stores::Location;
 use litepost_replicate::changes::Lack;
 use litepost_store::status::{Condition, Growth};
 
-use self::patterns::Unread;
+use self::patterns::Patterns;
 use self::stuck::StuckRow;
 use super::import::unimported::{self, Unimported};
 use crate::args::{Secret, Where, accept_pattern};
@@ -24,7 +23,8 @@ use crate::capture::{self, Incomplete};
 use crate::failure::Failure;
 use crate::output::{self, Out};
 use crate::report;
-use crate::standing::{self, OutboxRow, Row, Unserved};
+use crate::standing::{self, OutboxRow, Row, Survey, Unserved};
+use crate::store::ReadOnly;
 use crate::unrouted::{self, SetAside};
 
 const EXAMPLES: &str = "\
@@ -40,7 +40,8 @@ the destination or the outbox), no relay running, paused, partly paused (a topic
 (needs an operator).
 
 In JSON, `condition` holds this value. `state` holds the circuit breaker's: new, closed, open,
-half_open or stalled. `problems` lists each problem with its cause and next step.";
+half_open or stalled. `problems` lists each problem with its cause and next step. For a pattern,
+the text shows totals and the files that need attention, and JSON lists every file.";
 
 /// Show how far delivery is.
 #[derive(Debug, Args)]
@@ -63,60 +64,114 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
         return target::run(&url.0, command.json);
     }
     let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
-    let unread = Unread::take(&mut place)?;
-    let mut skipped = place.skip_unusable();
-    let (mut rows, failures) = standing::look_at_readable(&place);
-    skipped |= unread.add_to(&mut rows);
-    let has_failed = |path: &Path| failures.iter().any(|(failed, _)| failed.name() == path);
-    let mut files = place.files();
-    files.retain(|location| !has_failed(location.name()));
-    if files.is_empty() && !failures.is_empty() {
+    let mut patterns = Patterns::expand(&mut place)?;
+    let (mut survey, mut notes) = (Survey::new(&place), Notes::default());
+    let (mut has_read, mut failed_apps) = (false, Vec::new());
+    for (location, configured) in place.each_outbox() {
+        let (file, configured) = (ReadOnly::new(location), configured.as_ref());
+        if patterns.skips(&file, configured) {
+            continue;
+        }
+        if survey.add(&file, configured) {
+            has_read = true;
+            notes.add(&file, configured)?;
+        } else {
+            failed_apps.extend(configured.map(|outbox| outbox.app.clone()));
+        }
+    }
+    survey.describe();
+    let Survey { mut rows, failures, unserved, .. } = survey;
+    let skipped = patterns.add_to(&mut rows);
+    if !has_read && !failures.is_empty() {
         return report_all(failures);
     }
     // Their zeros would be untrue.
-    for outbox in place.outboxes().iter().filter(|outbox| has_failed(&outbox.path)) {
-        rows.retain(|row| row.app != outbox.app || !row.outboxes.is_empty());
-    }
-    let (unserved, aside) = (standing::unserved_files(&place, &files)?, unrouted::look(&place, &files)?);
-    let stuck = stuck::find(&place, |path| !has_failed(path))?;
-    let unimported: Vec<Unimported> = files.iter().flat_map(unimported::find).collect();
-    let capture: Vec<Incomplete> = files.iter().flat_map(capture::incomplete).collect();
-    for lost in stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
+    rows.retain(|row| !failed_apps.contains(&row.app) || !row.outboxes.is_empty());
+    notes.unserved = unserved;
+    for lost in notes.stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
         let database = lost.database.display().to_string();
         for row in rows.iter_mut().filter(|row| row.outboxes.iter().any(|outbox| outbox.database == database)) {
             row.condition = Some(Condition::Stopped);
         }
     }
     if command.json {
-        let mut all = serde_json::json!({ "destinations": rows });
-        if !unserved.is_empty() {
-            all["unserved"] = serde_json::json!(unserved);
-        }
-        if !aside.is_empty() {
-            all["set_aside"] = serde_json::json!(aside);
-        }
-        if !stuck.is_empty() {
-            all["stuck"] = serde_json::json!(stuck);
-        }
-        if !unimported.is_empty() {
-            all["unimported"] = serde_json::json!(unimported);
-        }
-        let (gaps, unfinished): (Vec<_>, Vec<_>) = capture.iter().partition(|table| table.lack == Lack::Gap);
-        for (key, tables) in [("unfinished_capture", unfinished), ("capture_gaps", gaps)] {
-            if !tables.is_empty() {
-                all[key] = serde_json::json!(tables);
-            }
-        }
-        output::json(&all)?;
+        output::json(&notes.json(&rows))?;
     } else {
         standing::find_holds(&mut rows)?;
-        tell(&rows, &unserved, &aside, &stuck, &unimported, &capture)?;
+        tell(&rows, &notes, &patterns)?;
     }
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
     }
     report_all(failures)?;
     if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(Failure::Finding) }
+}
+
+/// What the files show apart from their destinations.
+#[derive(Default)]
+struct Notes {
+    unserved: Vec<Unserved>,
+    aside: Vec<SetAside>,
+    stuck: Vec<StuckRow>,
+    unimported: Vec<Unimported>,
+    capture: Vec<Incomplete>,
+}
+
+impl Notes {
+    fn add(&mut self, file: &ReadOnly, configured: Option<&OutboxFile>) -> Result<(), Failure> {
+        if file.location.exists() {
+            self.aside.extend(unrouted::look(file, &configured.map(super::locate::routing).unwrap_or_default())?);
+            self.stuck.extend(stuck::of(file, configured)?);
+            self.unimported.extend(unimported::find(file));
+            self.capture.extend(capture::incomplete(file));
+        }
+        Ok(())
+    }
+
+    fn json(&self, rows: &[Row]) -> serde_json::Value {
+        use serde_json::json;
+        let (gaps, unfinished): (Vec<_>, Vec<_>) = self.capture.iter().partition(|table| table.lack == Lack::Gap);
+        let mut all = json!({ "destinations": rows });
+        for (key, list) in [
+            ("unserved", json!(self.unserved)),
+            ("set_aside", json!(self.aside)),
+            ("stuck", json!(self.stuck)),
+            ("unimported", json!(self.unimported)),
+            ("unfinished_capture", json!(unfinished)),
+            ("capture_gaps", json!(gaps)),
+        ] {
+            if list != json!([]) {
+                all[key] = list;
+            }
+        }
+        all
+    }
+
+    /// With `is_bounded`, the cancelled events are added up, and only the first of the other lines are returned.
+    fn lines(&self, is_bounded: bool) -> Vec<String> {
+        let cancelled =
+            |name: &str, events| format!("\n{name}: {} cancelled so far", output::count(events, "scheduled event"));
+        let with_cancelled = self.aside.iter().filter(|aside| aside.summary.cancelled > 0);
+        let (files, events) =
+            with_cancelled.fold((0, 0), |(files, events), aside| (files + 1, events + aside.summary.cancelled));
+        let adds_up = is_bounded && files > 1;
+        let mut lines = Vec::from_iter(adds_up.then(|| cancelled(&output::count(files, "file"), events)));
+        lines.extend(self.unserved.iter().map(|Unserved { database, events }| {
+            let events = output::agreeing(events, "event has", "events have");
+            format!("{database}: {events} no destination yet; configure one and start `litepost run`")
+        }));
+        for SetAside { database, summary, unrouted } in &self.aside {
+            lines.extend((summary.cancelled > 0 && !adds_up).then(|| cancelled(database, summary.cancelled)));
+            let line =
+                |(found, hint): &(String, &str)| format!("\n{database}: {found}; {}", crate::hints::complete(hint));
+            lines.extend(unrouted.iter().map(line));
+        }
+        lines.extend(self.unimported.iter().map(|table| format!("\n{}", table.line())));
+        lines.extend(self.capture.iter().map(|Incomplete { database, summary, next_step, .. }| {
+            format!("\n{database}: {}; {next_step}", output::harmless(summary))
+        }));
+        if is_bounded { patterns::bounded(lines.into_iter(), patterns::JSON) } else { lines }
+    }
 }
 
 /// Returns the last failure, and shows the others.
@@ -128,48 +183,19 @@ fn report_all(mut failures: Vec<(Location, Failure)>) -> Result<(), Failure> {
     last.map_or(Ok(()), |(_, failure)| Err(failure))
 }
 
-fn tell(
-    rows: &[Row],
-    unserved: &[Unserved],
-    aside: &[SetAside],
-    stuck: &[StuckRow],
-    unimported: &[Unimported],
-    capture: &[Incomplete],
-) -> Result<(), Failure> {
+fn tell(rows: &[Row], notes: &Notes, patterns: &Patterns) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
         out.line("no destinations: no relay has run on this outbox yet, or the configuration names none")?;
     } else {
-        table(rows, &mut out)?;
+        table(rows, patterns, &mut out)?;
     }
-    stuck::print(stuck, &mut out)?;
-    for Unserved { database, events } in unserved {
-        out.line(format_args!(
-            "{database}: {} no destination yet; configure one and start `litepost run`",
-            output::agreeing(events, "event has", "events have")
-        ))?;
-    }
-    for SetAside { database, summary, unrouted } in aside {
-        if summary.cancelled > 0 {
-            out.line(format_args!(
-                "\n{database}: {} cancelled so far",
-                output::count(summary.cancelled, "scheduled event")
-            ))?;
-        }
-        for (found, hint) in unrouted {
-            out.line(format_args!("\n{database}: {found}; {}", crate::hints::complete(hint)))?;
-        }
-    }
-    for table in unimported {
-        out.line(format_args!("\n{}", table.line()))?;
-    }
-    for Incomplete { database, summary, next_step, .. } in capture {
-        out.line(format_args!("\n{database}: {}; {next_step}", output::harmless(summary)))?;
-    }
+    stuck::print(&notes.stuck, &mut out)?;
+    notes.lines(!patterns.is_empty()).iter().try_for_each(|line| out.line(line))?;
     out.flush()
 }
 
-fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
+fn table(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure> {
     let mut table = output::table(["DESTINATION", "STATE", "PENDING", "OLDEST", "BLOCKED", "DEAD", "DELIVERED"]);
     for row in rows {
         table.add_row([
@@ -183,30 +209,10 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
         ]);
     }
     out.line(output::trimmed(&table))?;
+    patterns.print_totals(rows, out)?;
     crate::replicas::table(rows, out)?;
-    let mut files: Vec<&OutboxRow> = rows.iter().flat_map(|row| &row.outboxes).collect();
-    files.sort_by_key(|file| &file.database);
-    files.dedup_by_key(|file| &file.database);
-    if !files.is_empty() {
-        let has_file = files.iter().any(|file| file.location.file().is_some());
-        let mut table = if has_file {
-            output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"])
-        } else {
-            output::table(["OUTBOX", "EVENTS KEPT", "SIZE"])
-        };
-        let many = rows.iter().filter(|row| row.sources.len() > 1);
-        let sources: HashSet<&str> = many.flat_map(|row| &row.sources).map(|source| &*source.database).collect();
-        let (sources, others): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| sources.contains(&*file.database));
-        for group in others.chunks(1).chain(sources.chunks(usize::MAX)) {
-            let name = if let [file] = group { file.database.clone() } else { output::count(group.len(), "source") };
-            let sum = |of: fn(&Growth) -> i64| group.iter().map(|file| of(&file.growth)).sum::<i64>();
-            let sizes = [sum(|file| file.file_bytes), sum(|file| file.free_bytes), sum(|file| file.wal_bytes)]
-                .map(output::size);
-            let sizes = sizes.into_iter().take(if has_file { 3 } else { 1 });
-            table.add_row([name, sum(|file| file.log_rows).to_string()].into_iter().chain(sizes).collect::<Vec<_>>());
-        }
-        out.line(format_args!("\n{}", output::trimmed(&table)))?;
-    }
+    sizes(rows, patterns, out)?;
+    patterns.print_attention(rows, out)?;
     for row in rows {
         for (at, finding) in row.findings.iter().enumerate() {
             let line = output::harmless(&crate::hints::complete(&format!("{}: {finding}", row.full_name())));
@@ -214,4 +220,42 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Prints the size of each outbox. The sources of a replica are added up, and so are the files of a pattern.
+fn sizes(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure> {
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+    enum Group<'a> {
+        File(&'a str),
+        Pattern(String),
+        Sources,
+    }
+    let mut files = BTreeMap::<&str, (Group<'_>, &OutboxRow)>::new();
+    for row in rows {
+        let shared = if row.sources.len() > 1 { Some(Group::Sources) } else { patterns.of(row).map(Group::Pattern) };
+        for file in &row.outboxes {
+            let (group, _) = files.entry(&file.database).or_insert((Group::File(&file.database), file));
+            *group = shared.iter().fold(&*group, Ord::max).clone();
+        }
+    }
+    let has_file = files.values().any(|(_, file)| file.location.file().is_some());
+    let mut groups = BTreeMap::<Group<'_>, Vec<&OutboxRow>>::new();
+    files.into_values().for_each(|(group, file)| groups.entry(group).or_default().push(file));
+    let mut table = if has_file {
+        output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"])
+    } else {
+        output::table(["OUTBOX", "EVENTS KEPT", "SIZE"])
+    };
+    for (group, files) in &groups {
+        let name = match (group, &files[..]) {
+            (_, [file]) => file.database.clone(),
+            (Group::Pattern(pattern), _) => pattern.clone(),
+            _ => output::count(files.len(), "source"),
+        };
+        let sum = |of: fn(&Growth) -> i64| files.iter().map(|file| of(&file.growth)).sum::<i64>();
+        let sizes = [sum(|file| file.file_bytes), sum(|file| file.free_bytes), sum(|file| file.wal_bytes)];
+        let sizes = sizes.map(output::size).into_iter().take(if has_file { 3 } else { 1 });
+        table.add_row([name, sum(|file| file.log_rows).to_string()].into_iter().chain(sizes).collect::<Vec<_>>());
+    }
+    if groups.is_empty() { Ok(()) } else { out.line(format_args!("\n{}", output::trimmed(&table))) }
 }

@@ -79,7 +79,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let mut files = place.files();
     files.retain(|location| routes.is_none() || route_in(location).is_some());
     let from = command.from.as_deref().map(|name| start(name, &mut files)).transpose()?;
-    crate::platform::raise_descriptor_limit();
+    crate::platform::raise_descriptor_limit(None);
     let filter = Filter::new(command)?;
     for pattern in &command.topic {
         crate::hands::check(&command.place, litepost_store::operations::Selector::Pattern(pattern))?;

@@ -106,7 +106,8 @@ fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Fai
         unchecked = compare(place, location, &mut found.problems)?;
     }
     let hints = found.iter().flat_map(|found| &found.problems).map(Problem::hint).collect();
-    let unimported: Vec<_> = unimported::find(location).into_iter().filter(Unimported::has_rows).collect();
+    let mut unimported = unimported::find(&crate::store::ReadOnly::new(location.clone()));
+    unimported.retain(Unimported::has_rows);
     let ok = unimported.is_empty() && found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
     Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
 }

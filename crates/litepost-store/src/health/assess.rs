@@ -1,12 +1,15 @@
 //! Derives a destination's problems from what its outbox records.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
+
 use litepost_core::{Millis, Stop, StopReason, Unavailable};
 
 use super::{DISK_FULL_BELOW, Problem};
 use crate::breaker::{BreakerState, split_next_attempt};
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::operations::Pause;
-use crate::relays::{Sleep, registered};
+use crate::relays::{Registration, registered};
 use crate::snapshot::{BlockedTotals, Cursor};
 use crate::status::DestinationStatus;
 use crate::{Snapshot, StoreError};
@@ -14,42 +17,72 @@ use crate::{Snapshot, StoreError};
 /// A relay that cannot use a lane releases it, and takes it again within this time.
 const RETAKEN_WITHIN_MS: i64 = 10_000;
 
-/// What holds for all destinations of an outbox.
+/// Which processes are alive. Each is looked up once, however many outboxes name it.
+#[derive(Debug, Default)]
+pub struct Holders(RefCell<HashMap<String, Life>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Life {
+    is_gone: bool,
+    /// Its id, if it runs on this machine.
+    pid: Option<u32>,
+}
+
+impl Holders {
+    fn life(&self, holder: &str) -> Life {
+        let look = || Life {
+            is_gone: holder_is_gone(holder),
+            pid: HolderInfo::of(holder).filter(HolderInfo::runs_here).map(|holder| holder.pid),
+        };
+        *self.0.borrow_mut().entry(holder.to_owned()).or_insert_with(look)
+    }
+}
+
+/// What an outbox records for all of its destinations.
+#[derive(Debug)]
 pub(crate) struct Evidence {
     pub(crate) copied: bool,
     pub(crate) pauses: Vec<Pause>,
-    is_disk_full: bool,
-    /// Whether a relay has registered, and is not known to have ended.
-    has_relay: bool,
-    /// The announcements of those relays.
-    sleeps: Vec<Sleep>,
-    pub(crate) now: Millis,
+    pub(crate) free_disk_bytes: Option<u64>,
+    relays: Vec<Registration>,
 }
 
 impl Evidence {
-    pub(crate) fn read(snapshot: &dyn Snapshot, now: Millis) -> Result<Self, StoreError> {
-        let mut relays = registered(snapshot)?;
-        relays.retain(|relay| !holder_is_gone(&relay.process.to_json()));
+    pub(crate) fn read(snapshot: &dyn Snapshot) -> Result<Self, StoreError> {
         Ok(Self {
+            relays: registered(snapshot)?,
             copied: snapshot.is_copy(),
             pauses: snapshot.pauses()?,
-            is_disk_full: snapshot.free_disk_bytes().is_some_and(|free| free < DISK_FULL_BELOW),
-            has_relay: !relays.is_empty(),
-            sleeps: relays.into_iter().filter_map(|relay| relay.sleep).collect(),
-            now,
+            free_disk_bytes: snapshot.free_disk_bytes(),
         })
     }
 
+    pub(crate) fn at<'a>(&'a self, now: Millis, holders: &'a Holders) -> Moment<'a> {
+        let relays = self.relays.iter().filter(|relay| !holders.life(&relay.process.to_json()).is_gone).collect();
+        Moment { evidence: self, relays, holders, now }
+    }
+}
+
+/// The evidence at one time.
+pub(crate) struct Moment<'a> {
+    evidence: &'a Evidence,
+    /// The relays that have registered, and are not known to have ended.
+    relays: Vec<&'a Registration>,
+    holders: &'a Holders,
+    pub(crate) now: Millis,
+}
+
+impl Moment<'_> {
     /// A killed relay leaves its name in the lease, so the owner alone proves nothing.
     fn is_served(&self, lane: &Cursor, is_caught_up: bool) -> bool {
         let silent_ms = self.now.since(lane.renewed_at.unwrap_or_default().max(lane.updated_at));
-        match (&lane.owner, lane.holder.as_deref()) {
-            (Some(_), holder) => silent_ms <= lane.lease_ms && !holder.is_some_and(holder_is_gone),
+        match (&lane.owner, lane.holder.as_deref().map(|holder| self.holders.life(holder))) {
+            (Some(_), holder) => silent_ms <= lane.lease_ms && !holder.is_some_and(|holder| holder.is_gone),
             // A relay with many outboxes has closed this one, and watches it.
-            (None, Some(holder)) if is_caught_up => !holder_is_gone(holder),
-            (None, Some(holder)) => HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()),
+            (None, Some(holder)) if is_caught_up => !holder.is_gone,
+            (None, Some(holder)) => holder.pid.is_some(),
             (None, None) => {
-                self.has_relay
+                !self.relays.is_empty()
                     && BreakerState::of(&lane.state) != BreakerState::Closed
                     && silent_ms <= RETAKEN_WITHIN_MS
             }
@@ -58,13 +91,13 @@ impl Evidence {
 
     /// Why no relay serves `lanes`.
     fn absence(&self, found: &DestinationStatus, lanes: &[Cursor]) -> Problem {
-        let sleeps = self.sleeps.iter().filter(|sleep| sleep.destinations.contains(&found.destination));
+        let sleeps = self.relays.iter().filter_map(|relay| relay.sleep.as_ref());
+        let sleeps = sleeps.filter(|sleep| sleep.destinations.contains(&found.destination));
         let left_ms = sleeps.map(|sleep| sleep.until - self.now.0).filter(|left| *left > -RETAKEN_WITHIN_MS).min();
-        let mut holders = lanes.iter().filter_map(|lane| HolderInfo::of(lane.holder.as_deref()?));
         if let Some(left_ms) = left_ms {
             Problem::Asleep { left_ms: left_ms.max(0) }
-        } else if let Some(holder) = holders.find(HolderInfo::runs_here) {
-            Problem::SilentRelay { pid: holder.pid }
+        } else if let Some(pid) = lanes.iter().find_map(|lane| self.holders.life(lane.holder.as_deref()?).pid) {
+            Problem::SilentRelay { pid }
         } else {
             Problem::NoRelay { is_needed: found.oldest_age_ms.is_some() }
         }
@@ -83,8 +116,9 @@ pub(crate) fn problems(
     lanes: &[Cursor],
     blocked: &BlockedTotals,
     has_lost_data: bool,
-    evidence: &Evidence,
+    moment: &Moment<'_>,
 ) -> Vec<Problem> {
+    let evidence = moment.evidence;
     let error = found.error.clone().unwrap_or_default();
     let state = BreakerState::of(&found.state);
     let is_outage = matches!(state, BreakerState::Open | BreakerState::HalfOpen);
@@ -92,7 +126,7 @@ pub(crate) fn problems(
     let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
     let pauses: Vec<Pause> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");
-    let is_served = lanes.iter().any(|lane| evidence.is_served(lane, found.pending == blocked.events));
+    let is_served = lanes.iter().any(|lane| moment.is_served(lane, found.pending == blocked.events));
 
     let mut problems = Vec::new();
     if evidence.copied {
@@ -107,10 +141,10 @@ pub(crate) fn problems(
         let error = Unavailable::stopped(StopReason::DestinationBehind, &cause, remedy).message;
         problems.push(Problem::Stopped { error });
     } else if !is_paused {
-        problems.extend(evidence.is_disk_full.then_some(Problem::DiskFull));
-        problems.extend((!is_served).then(|| evidence.absence(found, lanes)));
+        problems.extend(evidence.free_disk_bytes.filter(|free| *free < DISK_FULL_BELOW).map(|_| Problem::DiskFull));
+        problems.extend((!is_served).then(|| moment.absence(found, lanes)));
         problems.extend(is_outage.then_some(Problem::Unavailable { error }));
-        problems.extend(waiting(lanes, evidence.now).filter(|_| is_outage && is_served));
+        problems.extend(waiting(lanes, moment.now).filter(|_| is_outage && is_served));
     }
     let is_flowing = problems.is_empty() && !is_paused;
     problems.extend((!pauses.is_empty()).then_some(Problem::Paused(pauses)));

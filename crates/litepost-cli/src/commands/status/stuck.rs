@@ -1,16 +1,16 @@
 //! The stuck tables in `litepost status`, with the numbers that `skip --namespace --seq` takes.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use litepost::connection::{self, Access};
 use litepost::sqloutbox::{self, Stuck, StuckReason};
+use litepost_relay::config::OutboxFile;
 use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::hints::{complete, quoted};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
+use crate::store::ReadOnly;
 
 /// A stuck row and its file.
 #[derive(Debug, Serialize)]
@@ -28,17 +28,21 @@ fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::E
 /// The stuck rows of the `wanted` SQLite files of `place`.
 pub(crate) fn find(place: &Place, wanted: impl Fn(&PathBuf) -> bool) -> Result<Vec<StuckRow>, Failure> {
     let mut found = Vec::new();
-    let of_apps: HashSet<PathBuf> =
-        place.outboxes().into_iter().filter(|outbox| outbox.table.is_none()).map(|outbox| outbox.path).collect();
-    let files = place.files().into_iter().filter_map(|outbox| outbox.file().map(Path::to_path_buf));
-    for database in files.filter(|path| wanted(path) && path.exists()) {
-        let stem = database.file_stem().filter(|_| !of_apps.contains(&database)).unwrap_or_default();
-        let rows = connection::open(&database, Access::ReadOnly)
-            .and_then(|connection| sqloutbox::stuck(&connection, &stem.to_string_lossy()))
-            .map_err(|error| Failure::from(error).about(&database))?;
-        found.extend(rows.into_iter().map(|row| StuckRow { database: database.clone(), row }));
+    for (location, configured) in place.each_outbox() {
+        if location.file().is_some_and(|path| wanted(&path.to_path_buf()) && path.exists()) {
+            found.extend(of(&ReadOnly::new(location), configured.as_ref())?);
+        }
     }
     Ok(found)
+}
+
+/// The stuck rows of one outbox.
+pub(super) fn of(file: &ReadOnly, configured: Option<&OutboxFile>) -> Result<Vec<StuckRow>, Failure> {
+    let Some(connection) = file.connection().map_err(|error| file.failure(error))? else { return Ok(Vec::new()) };
+    let (database, is_table) = (file.location.name(), configured.is_none_or(|outbox| outbox.table.is_some()));
+    let stem = database.file_stem().filter(|_| is_table).unwrap_or_default();
+    let rows = sqloutbox::stuck(connection, &stem.to_string_lossy()).map_err(|error| file.failure(error))?;
+    Ok(rows.into_iter().map(|row| StuckRow { database: database.to_owned(), row }).collect())
 }
 
 /// Prints each row, and how to continue.

@@ -246,6 +246,8 @@ pub(super) mod tests {
                 moved: false,
                 growth,
                 lanes: Vec::new(),
+                problems: Vec::new(),
+                status: crate::standing::FileState::default(),
             }];
             let mut warehouse = row("warehouse", "stalled");
             warehouse.dead = 3;

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, Access};
 use litepost::statements::{READ_SETTING, SAVE_SETTING};
-use litepost_relay::stores::Location;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +15,7 @@ use super::triggers;
 use crate::failure::Failure;
 use crate::hints::{complete, quoted};
 use crate::output::{self, harmless};
+use crate::store::ReadOnly;
 
 /// Begins the name of the setting for a table in another file.
 const ELSEWHERE: &str = "import:from:";
@@ -98,12 +98,11 @@ pub(super) fn remember_file(outbox: &Connection, file: &Path, mapping: &Mapping)
 }
 
 /// The tables of an outbox that need another import. Other checks report a file that is unreadable or no outbox.
-pub(crate) fn find(location: &Location) -> Vec<Unimported> {
-    let Some(path) = location.file() else { return Vec::new() };
-    let Ok(outbox) = connection::open(path, Access::ReadOnly) else { return Vec::new() };
+pub(crate) fn find(file: &ReadOnly) -> Vec<Unimported> {
+    let Ok(Some(outbox)) = file.connection() else { return Vec::new() };
     let mut found = Vec::new();
-    for source in sources(&outbox).unwrap_or_default() {
-        let database = location.to_string();
+    for source in sources(outbox).unwrap_or_default() {
+        let database = file.location.to_string();
         let from = match &source.file {
             Some(file) if matches!(file.try_exists(), Ok(false)) => continue,
             Some(file) => format!("{} --database {}", quoted(&file.display().to_string()), quoted(&database)),
@@ -119,7 +118,7 @@ pub(crate) fn find(location: &Location) -> Vec<Unimported> {
             Some(file) => connection::open(file, Access::ReadOnly)
                 .map_err(Failure::from)
                 .and_then(|other| check(&other, &source, report)),
-            None => check(&outbox, &source, report),
+            None => check(outbox, &source, report),
         };
         found.extend(checked.unwrap_or_else(|_| vec![report(&source.table)]));
     }

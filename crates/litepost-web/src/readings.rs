@@ -1,0 +1,114 @@
+//! The last reading of each outbox file, so that monitoring does not open a file that has not changed.
+//!
+//! Invariants: a reading is used again only under the same settled [`Stamps`], so a commit shows at the next request. Requests that
+//! need the same file at once share one read.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use litepost::SqliteStore;
+use litepost::connection::{self, Access};
+use litepost_core::Millis;
+use litepost_relay::replica;
+use litepost_relay::stores::stamps::Stamps;
+use litepost_store::aside::{self, Summary};
+use litepost_store::clock::wall;
+use litepost_store::dead::DeadCount;
+use litepost_store::status::Recorded;
+use litepost_store::{Snapshot, StoreError};
+
+use crate::state::Source;
+
+/// What was read from one outbox.
+#[derive(Debug)]
+pub(crate) struct Reading {
+    pub(crate) recorded: Recorded,
+    pub(crate) set_aside: Summary,
+    pub(crate) replicas: Vec<replica::Summary>,
+    /// Only if it was asked for, because it reads all dead letters.
+    pub(crate) dead: Option<Vec<DeadCount>>,
+}
+
+impl Reading {
+    fn of(source: &Source, with_dead: bool) -> Result<Self, StoreError> {
+        let read = |snapshot: &dyn Snapshot| {
+            let mut recorded = Recorded::read(snapshot, wall())?;
+            for routing in source.routing.iter() {
+                recorded.expect(snapshot, &routing.destination, &routing.topics)?;
+            }
+            let dead = with_dead.then(|| snapshot.dead_by_reason().unwrap_or_default());
+            Ok(Self { recorded, set_aside: aside::summary(snapshot)?, replicas: Vec::new(), dead })
+        };
+        let location = source.location();
+        let Some(path) = location.file() else { return source.store().read(read) };
+        let connection = connection::open(path, Access::ReadOnly)?;
+        let mut reading = SqliteStore::read_through(&connection, read)?;
+        if source.routing.iter().any(|routing| routing.topics.is_internal()) {
+            reading.replicas = replica::summaries_of(&connection).unwrap_or_default();
+        }
+        Ok(reading)
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    stamps: Stamps,
+    /// The configuration that it was read for.
+    source: Source,
+    reading: Reading,
+}
+
+impl Entry {
+    fn serves(&self, source: &Source, with_dead: bool, now: Millis) -> bool {
+        let (old, new) = (&self.source.routing, &source.routing);
+        old.iter().map(|to| (&to.destination, &to.topics)).eq(new.iter().map(|to| (&to.destination, &to.topics)))
+            && (self.reading.dead.is_some() || !with_dead)
+            && self.reading.recorded.is_valid_at(now)
+    }
+}
+
+/// By the index of the file.
+#[derive(Debug, Default)]
+pub(crate) struct Readings(Mutex<Vec<Arc<Mutex<Option<Entry>>>>>);
+
+impl Readings {
+    /// Calls `show` with a current reading of `source`, which has this `index`. Blocks.
+    pub(crate) fn with<T>(
+        &self,
+        index: usize,
+        source: &Source,
+        with_dead: bool,
+        show: impl FnOnce(&Reading) -> T,
+    ) -> Result<T, StoreError> {
+        let location = source.location();
+        let Some(path) = location.file() else { return Ok(show(&Reading::of(source, with_dead)?)) };
+        let slot = self.slot(index);
+        let (mut slot, now) = (lock(&slot), wall());
+        let Some(stamps) = Stamps::settled(path, now) else {
+            *slot = None;
+            drop(slot);
+            return Ok(show(&Reading::of(source, with_dead)?));
+        };
+        let entry = match slot.take().filter(|entry| entry.stamps == stamps && entry.serves(source, with_dead, now)) {
+            Some(mut entry) => {
+                let free =
+                    litepost::platform::free_bytes(litepost::location::directory(&litepost::location::real(path)));
+                entry.reading.recorded.set_free_disk_bytes(free);
+                entry
+            }
+            None => Entry { stamps, source: source.clone(), reading: Reading::of(source, with_dead)? },
+        };
+        Ok(show(&slot.insert(entry).reading))
+    }
+
+    fn slot(&self, index: usize) -> Arc<Mutex<Option<Entry>>> {
+        let mut slots = lock(&self.0);
+        if slots.len() <= index {
+            slots.resize_with(index + 1, Arc::default);
+        }
+        Arc::clone(&slots[index])
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
