@@ -59,6 +59,7 @@ mod system;
 mod systemd;
 mod tail;
 mod top;
+mod turns;
 mod two_relays;
 mod variables;
 mod verify;

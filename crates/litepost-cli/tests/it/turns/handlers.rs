@@ -1,0 +1,54 @@
+//! The processes of a handler serve all files of a pattern.
+
+mod system {
+    use super::super::*;
+    use crate::daemon::terminate;
+
+    const SINK: &str = "[app.shop.sink.job]\ntype = 'handler'\nconnection.python = 'job:run'\n";
+
+    /// Records the version and the process of each call, and each graceful end.
+    fn handler(version: &str) -> String {
+        format!(
+            "import atexit, os\n\
+             def note(name, line):\n    with open(name, 'a') as file:\n        file.write(line + '\\n')\n\
+             atexit.register(note, 'ended', str(os.getpid()))\n\
+             def run(event):\n    note('calls', f'{version} {{os.getpid()}}')\n"
+        )
+    }
+
+    #[test]
+    fn a_process_outlives_turns_until_a_reload_a_retry_or_a_stop() {
+        for setting in ["", "connection.processes = 1\nconcurrency = 4", "connection.batch = true"] {
+            let tenants = Tenants::new(&format!("{SINK}{setting}"));
+            tenants.0.write("job.py", handler("old"));
+            let client = litepost_testkit::release::path("clients/python/src");
+            let mut relay =
+                tenants.start(&[("PYTHONPATH", client.to_str().unwrap()), ("PYTHONDONTWRITEBYTECODE", "1")]);
+            let read = |name| std::fs::read_to_string(tenants.0.path(name)).unwrap_or_default();
+            let call = |tenant: usize| {
+                tenants.send(tenant, "k", "e");
+                tenants.wait_until_closed(tenant, "delivered = 1");
+                read("calls").lines().last().unwrap().to_owned()
+            };
+            let first = call(0);
+            assert_eq!([call(1), call(2)], [&*first; 2], "{setting}");
+
+            tenants.0.write("job.py", "broken(");
+            tenants.0.litepost(&["reload"]);
+            assert_eq!(call(3), first, "{setting}");
+
+            tenants.0.write("job.py", handler("reloaded"));
+            tenants.0.good(&["reload"]);
+            assert!(call(4).starts_with("reloaded"), "{setting}");
+
+            tenants.0.write("job.py", handler("retried"));
+            tenants.0.good(&["retry", "shop.job"]);
+            let last = call(5);
+            assert!(last.starts_with("retried") && call(6) == last, "{setting}");
+
+            terminate(&relay.child);
+            assert!(relay.child.wait().unwrap().success());
+            assert!(read("ended").lines().any(|pid| last.ends_with(&format!(" {pid}"))), "{setting}");
+        }
+    }
+}
