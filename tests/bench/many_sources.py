@@ -56,7 +56,7 @@ class ManySources:
         self.bench, self.options = bench, bench.options
         self.folder = bench.directory / "tenants"
         self.command = bench.replicate(self.folder / "*.db", "--source-column", "tenant")
-        self.overrun = 0.0
+        self.overrun = self.cores = 0.0
 
     def create(self, count: int, rows: int) -> list[Path]:
         """Makes new files and an empty target."""
@@ -134,7 +134,7 @@ class ManySources:
                 time.sleep(max(0.0, began + number / per_second - time.monotonic()))
                 choose(sources).execute("INSERT INTO t0 (email, at) VALUES (?, ?)", [label, round(time.time() * 1000)])
             took, cpu = time.monotonic() - began, cpu_seconds(pid) - cpu
-        self.overrun = max(self.overrun, took / seconds)
+        self.overrun, self.cores = max(self.overrun, took / seconds), cpu / took
         self.wait_for(f"SELECT count(*) FROM t0 WHERE email = '{label}'", per_second * seconds)
         lags = [float(line) for line in self.bench.sql(LAGS.format(label)).splitlines()]
         print(
@@ -157,6 +157,9 @@ class ManySources:
             time.sleep(seconds)
             idle = (cpu_seconds(process.pid) - cpu) / seconds
             spread = self.lags(process.pid, files, 5, seconds)
+            # The first run lets the files become warm.
+            self.lags(process.pid, files, 25, seconds)
+            busy, cores = self.lags(process.pid, files, 25, seconds + 1), self.cores
             few = self.lags(process.pid, files[:10], 100, seconds)
             everywhere = self.lags(process.pid, files, 100, 6 * seconds)
             megabytes = peak_mib(process.pid) * 1.048576
@@ -167,6 +170,8 @@ class ManySources:
             Target("peak memory, MB", 256, [megabytes]),
             Target("idle CPU, percent of a core", 10, [100 * idle]),
             Target("median lag at 5 writes/s in all files, s", 2, [statistics.median(spread)]),
+            Target("median lag at 25 writes/s in all files, s", 1, [statistics.median(busy)]),
+            Target("cores at 25 writes/s in all files", 1, [cores]),
             Target("median lag at 100 writes/s in ten files, s", 2, [statistics.median(few)]),
             Target("lag at 100 writes/s in all files, last third to second", 1.25, [growth]),
             Target("time that the writes took, relative to their schedule", 1.1, [self.overrun]),

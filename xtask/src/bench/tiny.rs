@@ -26,7 +26,7 @@ const NAMED_PARTS: [(&str, &str); 3] = [("brokers", "sqs sns"), ("drain", "--cur
 const SCRIPTS: [(&str, usize, &str); 14] = [
     (PUSH, 0, "--turns 100 --backlog 0 1000"),
     ("clients/python/benches/writer_drain.py", 1, "--rows=500 --turns=1"),
-    ("crates/litepost-relay/benches/tenants.py", 1, "20 2"),
+    ("crates/litepost-relay/benches/tenants.py", 1, "--files=60 --seconds=1"),
     ("tests/bench/bulk_commands.py", 1, "100 1000"),
     ("tests/bench/deferred.py", 1, "1"),
     ("tests/bench/expressions.py", 1, ""),
