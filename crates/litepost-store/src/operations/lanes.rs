@@ -7,7 +7,7 @@ mod old;
 mod plan;
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{LineKind, Seq, Split};
+use litepost_core::{Event, LineKind, Ordering, Seq, Split};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -154,12 +154,24 @@ fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreE
 }
 
 /// Under another ordering, a blocked event would join a group whose later events are already delivered. Scheduled events stand
-/// alone under every ordering.
-pub(super) fn require_unblocked(state: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
+/// alone under every ordering. A keyless event with its own row does so under `key` and `none`, unless a ledger has passed it.
+pub(super) fn require_unblocked(
+    state: &dyn Snapshot,
+    destination: &str,
+    from: &Split,
+    to: &Split,
+) -> Result<(), StoreError> {
+    let allows_keyless = ![from.ordering, to.ordering].contains(&Ordering::Strict)
+        && from.priority == to.priority
+        && !cursors::of(state, Some(destination))?.iter().any(|lane| lane.ledger);
+    let stands_alone = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
     for Blocked { line, row, .. } in state.keys(&KeyFilter::of(destination), u32::MAX)? {
-        let is_scheduled =
-            || Ok::<_, StoreError>(state.envelope(row.first)?.is_some_and(|event| event.deliver_after.is_some()));
-        if line.kind != LineKind::Event || (row.state != BlockedState::Scheduled && !is_scheduled()?) {
+        // A change of lanes deletes the row of a single event that is settled.
+        let is_harmless = line.kind == LineKind::Event
+            && (row.state == BlockedState::Scheduled
+                || row.waiting == 0
+                || state.envelope(row.first)?.is_some_and(stands_alone));
+        if !is_harmless {
             let line = format!("{} {}", line.kind.as_str(), line.name);
             return Err(refused(
                 format!(

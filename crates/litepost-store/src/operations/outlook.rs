@@ -52,7 +52,7 @@ pub fn outlook(snapshot: &dyn Snapshot, destination: &str, split: &Split, start:
             ));
         }
         if known.ordering != split.ordering || known.priority != split.priority {
-            obstacles.extend(require_unblocked(snapshot, destination).err());
+            obstacles.extend(require_unblocked(snapshot, destination, known, split).err());
         }
     }
     if known.is_some() || matches!(start, Start::Earliest) {

@@ -131,7 +131,7 @@ pub(super) fn next(
         return Ok((answer, deletions));
     }
     if reordered {
-        require_unblocked(state, destination)?;
+        require_unblocked(state, destination, &old.split, to)?;
     }
     let (lanes, positions) =
         (lanes_under(state, &keys, &old.split, to)?, old.positions(state, to, &mut answer.between)?);
