@@ -3,8 +3,8 @@
 //! Invariant: reads the configuration and, read-only, the outbox files; no writes, and no network without `--connect`.
 
 mod connect;
+mod notes;
 mod obstacles;
-mod retention;
 
 use std::path::{Path, PathBuf};
 
@@ -121,7 +121,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
             ok,
             problems: problems.iter().map(|problem| found(&config.source, problem)).collect(),
             destinations: destinations(&config),
-            notes: retention::notes(&config),
+            notes: notes::all(&config),
             outboxes,
             plan,
         })?;
@@ -415,6 +415,6 @@ fn tell(config: &Config, outboxes: &[OutboxRow], verdict: &str, plan: Option<&[L
     if let Some(plan) = plan {
         connect::tell(&mut out, plan)?;
     }
-    retention::notes(config).iter().try_for_each(|note| out.line(format_args!("\nnote: {note}")))?;
+    notes::all(config).iter().try_for_each(|note| out.line(format_args!("\nnote: {note}")))?;
     out.flush()
 }
