@@ -202,7 +202,7 @@ impl<'a> Dispatcher<'a> {
             return;
         }
         for destination in ready {
-            let shared = Shared::new(destination.rate_limit);
+            let shared = Shared::new(&destination);
             let (stop, count) = (self.settings.stop.child_token(), destination.lanes.max(1));
             for index in 0..count {
                 let lane = self.lane(&destination, Lane { index, count }, shared.clone(), stop.clone());

@@ -25,6 +25,16 @@ pub enum OnCopy {
     New,
 }
 
+/// The kind of user's program that a destination runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Program {
+    /// Connecting starts it. A relay where that fails loses its lanes to one where it succeeds.
+    Handler,
+    /// All events of a batch share one timeout.
+    Exec,
+}
+
 /// What the configuration, or its type, adds to a destination.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
@@ -35,6 +45,9 @@ pub struct ExtraSettings {
     pub is_keyed: bool,
     /// Whether it is a SQL database that is reached over a network.
     pub is_sql_server: bool,
+    /// Set if it runs a user's program.
+    #[doc(hidden)]
+    pub program: Option<Program>,
     /// The directories that hold a handler's code.
     pub code: Arc<[PathBuf]>,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.

@@ -17,6 +17,7 @@ mod recheck;
 mod renewal;
 mod routing;
 mod standing;
+mod starts;
 mod traceback;
 mod turns;
 
@@ -38,8 +39,10 @@ pub(crate) use self::notices::LoggedOutage;
 use self::notices::Notices;
 pub use self::routing::filters_of;
 use self::standing::Standing;
+use self::starts::Starts;
 pub(crate) use self::turns::LaneTurns;
 use crate::coverage::Coverage;
+use crate::destination::DestinationConfig;
 use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
 use crate::meter::Meter;
 use crate::outbox::Outbox;
@@ -100,12 +103,14 @@ pub(crate) struct Shared {
     pub(crate) rate: Option<Arc<RateLimit>>,
     /// A lane, and the code of an error that held one of its keys until now.
     pub(crate) repairs: broadcast::Sender<(u32, String)>,
+    starts: Option<Starts>,
 }
 
 impl Shared {
-    pub(crate) fn new(rate_limit: Option<u32>) -> Self {
-        let rate = rate_limit.map(|per_second| Arc::new(RateLimit::new(per_second)));
-        Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT) }
+    pub(crate) fn new(destination: &DestinationConfig) -> Self {
+        let starts = Starts::of(destination.factory.extra_settings().program);
+        let rate = destination.rate_limit.map(|per_second| Arc::new(RateLimit::new(per_second)));
+        Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT), starts }
     }
 }
 
@@ -171,7 +176,7 @@ impl LaneTask {
                     return report;
                 }
                 End::Wanted => {
-                    tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or a relay with fewer lanes");
+                    tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or another relay");
                     let _ = self.writer.release(lease).await;
                     continue;
                 }
@@ -256,8 +261,7 @@ impl LaneTask {
         let mut last_error = None;
         loop {
             self.beat.within(self.claim.lease_ms);
-            let share = !self.until_idle && !self.factory.is_exclusive();
-            let asked = watch.ask(&self.writer, &self.destination, self.lane.index, &self.claim, share).await;
+            let asked = watch.ask(&self.writer, &self.destination, self.lane.index, &self.claim, self.may_ask()).await;
             let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().cloned());
             let pause = match asked {
                 Ok(Asked::Granted(lease)) => return Ok(lease),

@@ -59,14 +59,14 @@ impl Watch {
             && (outlasts || self.has_seen_renewal() || HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()))
     }
 
-    /// Asks for the lane once; with `share`, asks a living holder for it that has more lanes than we have.
+    /// Asks for the lane once; requests it from a living holder if `may_ask` and the store allow that.
     pub(crate) async fn ask(
         &mut self,
         writer: &WriterHandle,
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        share: bool,
+        may_ask: impl Future<Output = Result<bool, WriteError>>,
     ) -> Result<Asked, WriteError> {
         self.test_write_lock(writer).await?;
         let now = clock::instant();
@@ -100,7 +100,7 @@ impl Watch {
         let (name, claim) = (destination.to_owned(), claim.clone());
         let look_after = if gone {
             Duration::ZERO
-        } else if share && writer.call(move |lanes| lanes.ask_for_share(&name, lane, &claim)).await? {
+        } else if may_ask.await? && writer.call(move |lanes| lanes.ask_for_share(&name, lane, &claim)).await? {
             WISH_EVERY
         } else {
             LOOK_EVERY

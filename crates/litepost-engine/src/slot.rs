@@ -17,6 +17,7 @@ use litepost_store::loss::LossReport;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
+use crate::extra::Program;
 use crate::reader::ReaderHandle;
 use crate::saved::Saved;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -228,8 +229,17 @@ async fn attempt(
         let reached = sink.confirmed();
         return Answer { slot, connection: (!failed).then_some(sink), id, outcomes, reached };
     }
-    let trouble = Unavailable::new(UnavailableKind::Timeout, format!("no answer within {deadline:?}"));
-    Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None }
+    let count = batch.events.len();
+    Answer { slot, connection: None, id, outcomes: all(timed_out(factory, deadline, count), count), reached: None }
+}
+
+fn timed_out(factory: &dyn SinkFactory, deadline: Duration, events: usize) -> Unavailable {
+    let remedy = (events > 1 && factory.extra_settings().program == Some(Program::Exec)).then(|| {
+        format!(
+            " for a batch of {events} events; all are sent again. Set batch_size = 1 if the program handles them one by one"
+        )
+    });
+    Unavailable::new(UnavailableKind::Timeout, format!("no answer within {deadline:?}{}", remedy.unwrap_or_default()))
 }
 
 /// The outcome of a single event that made a new connection panic: a rejection, so that it blocks only its own key and

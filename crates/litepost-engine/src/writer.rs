@@ -155,6 +155,16 @@ impl WriterHandle {
         });
     }
 
+    /// Replaces the description of a lease's holder. Does not wait.
+    pub(crate) fn describe_holder(&self, lease: Lease, holder: String, on_error: impl FnOnce() + Send + 'static) {
+        self.send(move |worker| {
+            if let Err(error) = worker.connection.lanes().describe_holder(&lease, &holder) {
+                tracing::debug!(error = %explain(&error), "cannot record whether the handler starts");
+                on_error();
+            }
+        });
+    }
+
     /// Records an epoch that the next adoption must pass. Does not wait; each refused connection reports it again.
     pub(crate) fn record_dispute(&self, epoch: i64) {
         self.send(move |worker| {

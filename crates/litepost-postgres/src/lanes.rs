@@ -23,7 +23,7 @@ use litepost_core::pipeline::Settlement;
 use litepost_core::{Applied, Millis, Seq, Split};
 use litepost_store::horizon::Horizon;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
-use litepost_store::lease::Shown;
+use litepost_store::lease::{Holding, Shown};
 use litepost_store::left_out::{self, Verdict};
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
@@ -145,6 +145,15 @@ impl LaneWrite for Lanes {
         observed: Option<&Beat>,
     ) -> Result<Acquire, StoreError> {
         lease::acquire(self, destination, lane, claim, observed)
+    }
+
+    fn holdings(&mut self, destination: &str) -> Result<Vec<Holding>, StoreError> {
+        lease::holdings(self, destination)
+    }
+
+    fn describe_holder(&mut self, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
+        self.leases_written_by = None;
+        lease::describe_holder(&self.db, lease, holder_json)
     }
 
     fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {

@@ -11,6 +11,7 @@ use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 use crate::StoreError;
 use crate::horizon::Horizon;
 use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
+use crate::lease::Holding;
 use crate::lineage::Lineage;
 use crate::loss::LossReport;
 use crate::out_of_order;
@@ -107,7 +108,13 @@ pub trait LaneWrite: Send {
         observed: Option<&Beat>,
     ) -> Result<Acquire, StoreError>;
 
-    /// Requests a lane from a relay that has more than its share. True if the request was made.
+    /// Who has each lane of the destination. The answer may be slightly out of date.
+    fn holdings(&mut self, destination: &str) -> Result<Vec<Holding>, StoreError>;
+
+    /// Replaces the description of a lease's holder, unless the lease is lost.
+    fn describe_holder(&mut self, lease: &Lease, holder_json: &str) -> Result<(), StoreError>;
+
+    /// Requests a lane from its holder, if [`crate::lease::may_request`] allows that. True if the request was made.
     fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError>;
 
     /// Takes and releases the write lock, if applications share it.

@@ -155,6 +155,35 @@ pub fn handover_time(holder_json: &str) -> Option<Duration> {
 }
 
 const HANDOVER: &str = "handover_ms";
+const CANNOT_START: &str = "cannot_start";
+
+/// The holder's description, with the report that its handler cannot start. The next grant or release replaces it.
+#[must_use]
+pub fn holder_that_cannot_start(holder_json: &str) -> String {
+    let mut described: serde_json::Map<_, _> = serde_json::from_str(holder_json).unwrap_or_default();
+    described.insert(CANNOT_START.into(), true.into());
+    serde_json::Value::from(described).to_string()
+}
+
+/// Who has a lane.
+#[derive(Clone, Debug)]
+pub struct Holding {
+    /// The holder's identity; `None` if the lane is free.
+    pub owner: Option<String>,
+    /// The holder's description.
+    pub holder: Option<String>,
+}
+
+/// Whether `me` may request `lane`, given all lanes of the destination: its holder has too many, or cannot start its handler.
+#[must_use]
+pub fn may_request(lanes: &[Holding], me: &str, lane: u32) -> bool {
+    let cannot_start =
+        |holder: &str| serde_json::from_str::<serde_json::Value>(holder).is_ok_and(|it| it[CANNOT_START] == true);
+    let is_unserved = lanes.get(lane as usize).is_some_and(|Holding { owner, holder }| {
+        owner.as_ref().is_some_and(|owner| owner != me) && holder.as_deref().is_some_and(cannot_start)
+    });
+    is_unserved || is_due(&lanes.iter().map(|lane| lane.owner.clone()).collect::<Vec<_>>(), me, lane)
+}
 
 /// Whether `lane` is the one that the relay with most lanes gives to `me`: its last one, as long as it has two more.
 pub fn is_due(owners: &[Option<String>], me: &str, lane: u32) -> bool {

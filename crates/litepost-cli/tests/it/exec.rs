@@ -133,7 +133,10 @@ mod system {
                 "exited with status 3 without replying; last output on stderr: no disk",
             ),
             ("    os.kill(os.getpid(), 9)", "was terminated (signal: 9 (SIGKILL)) without replying"),
-            ("    time.sleep(60)", "no answer within 2s"),
+            (
+                "    time.sleep(60)",
+                "no answer within 2s for a batch of 5 events; all are sent again. Set batch_size = 1",
+            ),
             ("    say({'batch': n, 'unavailable': 'closed on Sundays'})", "closed on Sundays"),
         ];
         let check = |(answer, why): (&str, &str)| {

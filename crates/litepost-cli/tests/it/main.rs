@@ -51,6 +51,7 @@ mod retry;
 mod rotation;
 mod run;
 mod schema;
+mod servers;
 mod sqloutbox;
 mod status;
 mod support;

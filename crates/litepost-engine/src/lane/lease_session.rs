@@ -22,6 +22,7 @@ use super::failures::FailureLog;
 use super::notices::Notices;
 use super::recheck::Recheck;
 use super::renewal::Renewal;
+use super::starts::Report;
 use super::{End, LaneTask, Standing, draining, pending};
 use crate::meter::{Meter, Underway};
 use crate::pace::{self, Looked};
@@ -79,6 +80,7 @@ pub(crate) struct LeaseSession<'a> {
     notices: &'a mut Notices,
     failures: FailureLog,
     outages: Outages,
+    start_report: Report,
     /// The destination's message, if it has refused the fencing token.
     fence: Option<String>,
     /// The error of a stop that the relay ends by adopting the outbox.
@@ -126,6 +128,7 @@ impl<'a> LeaseSession<'a> {
             notices,
             failures: FailureLog::new(Arc::clone(&task.destination), task.lane.count),
             outages: Outages::default(),
+            start_report: Report::default(),
             fence: None,
             behind: None,
         }
@@ -369,6 +372,7 @@ impl<'a> LeaseSession<'a> {
             _ => None,
         });
         self.note_fence(troubles);
+        self.task.report_start(self.lease, &self.start_report, &answer.outcomes);
         let (outcomes, unsent) = screened.merge(answer.outcomes);
         if was_sent {
             self.notices.answered(&outcomes, || self.pipeline.in_flight_events(answer.id));

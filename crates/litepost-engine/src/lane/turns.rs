@@ -44,7 +44,12 @@ impl LaneTurns {
     }
 
     pub(super) fn sharing(&self, standing: &Standing) -> Option<Sharing> {
-        self.shares().then_some(Sharing { sleeps: self.sleeps, operated_at: standing.operation.map(|(_, at)| at) })
+        let operated_at = standing.operation.map(|(_, at)| at);
+        self.shares().then_some(Sharing { sleeps: self.sleeps, operated_at, is_trial: false })
+    }
+
+    pub(super) fn trial_sharing(&self) -> Option<Sharing> {
+        self.shares().then_some(Sharing { sleeps: self.sleeps, operated_at: None, is_trial: true })
     }
 
     /// Continues the last turn's backoff, unless the settings have changed, a command has run, or another relay has ended the outage.

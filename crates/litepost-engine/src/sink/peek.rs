@@ -40,6 +40,8 @@ pub struct Sharing {
     pub sleeps: bool,
     /// The wall time of the last command for the destination. Processes that are older must be replaced.
     pub operated_at: Option<Millis>,
+    /// Whether the connection only tests that a process starts. It must then not leave the start to its first call.
+    pub is_trial: bool,
 }
 
 /// See [`super::SinkContext::passed`]. The lane replaces it before each delivery.

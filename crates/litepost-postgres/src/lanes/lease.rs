@@ -8,7 +8,7 @@ use std::sync::Arc;
 use litepost_core::Millis;
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Wish};
-use litepost_store::lease::{Asks, LeaseRow, Shown, is_due};
+use litepost_store::lease::{Asks, Holding, LeaseRow, Shown, may_request};
 use litepost_store::quote::postgres_literal;
 use litepost_store::{StoreError, clock};
 use serde_json::{Value as Json, json};
@@ -170,6 +170,23 @@ fn wish(row: &Row) -> Result<Wish, StoreError> {
     })
 }
 
+pub(super) fn holdings(lanes: &mut Lanes, destination: &str) -> Result<Vec<Holding>, StoreError> {
+    Ok(holdings_in(&recent(lanes, destination, None)?, destination))
+}
+
+fn holdings_in(stored: &[Stored], destination: &str) -> Vec<Holding> {
+    let own = stored.iter().filter(|found| found.destination == destination);
+    own.map(|found| Holding { owner: found.lease.owner.clone(), holder: found.lease.holder.clone() }).collect()
+}
+
+pub(super) fn describe_holder(db: &Db, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
+    let doing = "describing the holder of a lease";
+    let sql =
+        "UPDATE litepost_cursor SET holder = $5 WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4";
+    let (destination, lane, owner) = (&*lease.destination, i64::from(lease.lane), &*lease.owner);
+    lock::run(db, doing, Durability::Lazy, sql, &[&destination, &lane, &lease.token, &owner, &holder_json]).map(drop)
+}
+
 pub(super) fn ask_for_share(
     lanes: &mut Lanes,
     destination: &str,
@@ -182,8 +199,7 @@ pub(super) fn ask_for_share(
         let own = || stored.iter().filter(|found| found.destination == destination);
         let is_ours = |wish: &Wish| wish.lane == lane && wish.nonce == claim.owner;
         let asked = own().filter_map(|found| found.wanted.as_ref()).map(is_ours).max();
-        let owners: Vec<_> = own().map(|found| found.lease.owner.clone()).collect();
-        asked.or((!is_due(&owners, &claim.owner, lane)).then_some(false))
+        asked.or((!may_request(&holdings_in(stored, destination), &claim.owner, lane)).then_some(false))
     };
     if let Some(asked) = answer(&recent(lanes, destination, None)?) {
         return Ok(asked);

@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
-use litepost_engine::extra::ExtraSettings;
+use litepost_engine::extra::{ExtraSettings, Program};
 use litepost_engine::inspect::Finding;
 use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
@@ -136,7 +136,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let destination = settings.destination.to_string();
     let pool = Pool::of(Recipe { destination, launch, takes_batches: batch, shared: shared.unwrap_or(0) });
     Ok(ExtraSettings::attach(Arc::new(Factory(pool)), |extra| {
-        (extra.code, extra.calls_with_batches) = (code.into(), batch);
+        (extra.program, extra.code, extra.calls_with_batches) = (Some(Program::Handler), code.into(), batch);
     }))
 }
 

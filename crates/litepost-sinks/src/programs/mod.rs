@@ -22,6 +22,7 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_engine::extra::{self, ExtraSettings};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
@@ -105,7 +106,8 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
     let launch =
         Launch { program, arguments: words.collect(), env, folder, options: Hidden::new(options), statements: false };
-    Ok(Arc::new(Factory { launch: Arc::new(launch) }))
+    let factory = Arc::new(Factory { launch: Arc::new(launch) });
+    Ok(ExtraSettings::attach(factory, |settings| settings.program = Some(extra::Program::Exec)))
 }
 
 impl SinkFactory for Factory {

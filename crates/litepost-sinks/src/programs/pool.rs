@@ -132,7 +132,11 @@ impl Pool {
             state.operated_at = state.operated_at.max(Some(at));
         }
         let Some(at) = (context.lane.index as usize + context.slot).checked_rem(self.shared.len()) else {
-            return Ok(if sharing.is_some() { None } else { Some(self.lend(self.start(context).await?.into(), None)) });
+            return match sharing {
+                Some(Sharing { is_trial: true, .. }) => self.borrow(context).await.map(Some),
+                Some(_) => Ok(None),
+                None => Ok(Some(self.lend(self.start(context).await?.into(), None))),
+            };
         };
         let mut place = self.shared[at].lock().await;
         let host = match place.upgrade().filter(|host| self.is_usable(host)) {

@@ -3,6 +3,7 @@
 use litepost_core::{Millis, Seq};
 use litepost_store::LaneWrite;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Settled, Start, Wish};
+use litepost_store::lease::holder_that_cannot_start;
 use litepost_store::operations::Scope;
 
 use super::Create;
@@ -128,6 +129,29 @@ pub(super) fn acquiring_respects_heartbeats_requests_and_pauses(create: Create) 
     store.register(D, 2.into(), Start::Earliest).unwrap_err();
     let refused = store.acquire(D, 1, &claim("a"), None).unwrap_err();
     assert!(refused.to_string().contains("has 3 lanes in this outbox"), "{refused}");
+}
+
+pub(super) fn a_report_that_the_handler_cannot_start_allows_a_request_under_that_lease_only(create: Create) {
+    let outbox = Outbox::empty(create);
+    let mut store = outbox.store().lanes().unwrap();
+    store.register(D, 1.into(), Start::Earliest).unwrap();
+    let (healthy, broken) = (claim("a").holder_json, holder_that_cannot_start(&claim("a").holder_json));
+    let ask = |store: &mut Box<dyn LaneWrite>, owner: &str| store.ask_for_share(D, 0, &claim(owner)).unwrap();
+    let earlier = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
+    store.describe_holder(&earlier, &broken).unwrap();
+    assert!(store.release(&earlier).unwrap());
+    let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
+    store.describe_holder(&earlier, &broken).unwrap();
+    assert!(!ask(&mut store, "b"), "the report is of an earlier lease");
+
+    store.describe_holder(&lease, &broken).unwrap();
+    store.describe_holder(&lease, &healthy).unwrap();
+    assert!(!ask(&mut store, "b"), "the report was withdrawn");
+
+    store.describe_holder(&lease, &broken).unwrap();
+    assert!(store.renew(&lease).unwrap());
+    assert_eq!(store.holdings(D).unwrap()[0].holder, Some(broken));
+    assert!(!ask(&mut store, "a") && ask(&mut store, "b"));
 }
 
 pub(super) fn relays_request_one_lane_at_a_time_until_their_shares_are_equal(create: Create) {

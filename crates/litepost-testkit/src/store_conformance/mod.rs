@@ -124,6 +124,7 @@ macro_rules! store_conformance {
             leases::one_of_several_simultaneous_takeovers_wins,
             leases::released_and_superseded_leases_write_nothing,
             leases::acquiring_respects_heartbeats_requests_and_pauses,
+            leases::a_report_that_the_handler_cannot_start_allows_a_request_under_that_lease_only,
             leases::relays_request_one_lane_at_a_time_until_their_shares_are_equal,
             log::reads_end_at_the_limits_and_leave_nothing_out,
             log::another_connections_commit_changes_the_data_version,

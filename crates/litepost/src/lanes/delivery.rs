@@ -5,6 +5,7 @@ use std::sync::Arc;
 use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 use litepost_store::horizon::Horizon;
+use litepost_store::lease::Holding;
 use litepost_store::left_out::{self, Verdict};
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
@@ -98,6 +99,19 @@ impl LaneWrite for LaneStore {
         observed: Option<&Beat>,
     ) -> Result<Acquire, StoreError> {
         Self::acquire(self, destination, lane, claim, observed)
+    }
+
+    fn holdings(&mut self, destination: &str) -> Result<Vec<Holding>, StoreError> {
+        super::lease::holdings(&self.connection, destination)
+    }
+
+    fn describe_holder(&mut self, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
+        let doing = "describing the holder of a lease";
+        let sql = "UPDATE main.litepost_cursor SET holder = ?5 \
+            WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4";
+        let tx = self.write(doing)?;
+        tx.run(doing, sql, (&*lease.destination, lease.lane, lease.token, &*lease.owner, holder_json))?;
+        tx.commit().doing(doing)
     }
 
     fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {

@@ -19,7 +19,7 @@
 use std::sync::Arc;
 
 pub(super) use litepost_store::lease::Shown;
-use litepost_store::lease::{Asks, LeaseRow, is_due};
+use litepost_store::lease::{Asks, Holding, LeaseRow, may_request};
 use litepost_store::lineage::IDLE_BEFORE_UPGRADE;
 use rusqlite::{Connection, params};
 
@@ -98,14 +98,14 @@ impl LaneStore {
         if let Some(asked) = asked_for(&self.connection, destination, lane, &claim.owner)? {
             return Ok(asked);
         }
-        if !is_due(&owners(&self.connection, destination)?, &claim.owner, lane) {
+        if !may_request(&holdings(&self.connection, destination)?, &claim.owner, lane) {
             return Ok(false);
         }
         let tx = self.write(doing)?;
         if let Some(asked) = asked_for(&tx, destination, lane, &claim.owner)? {
             return Ok(asked);
         }
-        if !is_due(&owners(&tx, destination)?, &claim.owner, lane) {
+        if !may_request(&holdings(&tx, destination)?, &claim.owner, lane) {
             return Ok(false);
         }
         let sql = "INSERT INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) VALUES (?1, ?2, \
@@ -233,9 +233,10 @@ fn asked_for(connection: &Connection, destination: &str, lane: u32, owner: &str)
 }
 
 /// Who has each lane of a destination.
-fn owners(connection: &Connection, destination: &str) -> Result<Vec<Option<String>>, StoreError> {
-    let sql = "SELECT owner FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane";
-    connection.rows("reading the lease holders", sql, [destination], |row| row.get(0))
+pub(super) fn holdings(connection: &Connection, destination: &str) -> Result<Vec<Holding>, StoreError> {
+    let sql = "SELECT owner, holder FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane";
+    let holding = |row: &rusqlite::Row<'_>| Ok(Holding { owner: row.get(0)?, holder: row.get(1)? });
+    connection.rows("reading the lease holders", sql, [destination], holding)
 }
 
 fn read(connection: &Connection, destination: &str, lane: u32) -> Result<LeaseRow, StoreError> {
@@ -262,6 +263,7 @@ fn read(connection: &Connection, destination: &str, lane: u32) -> Result<LeaseRo
 
 #[cfg(test)]
 mod tests {
+    use litepost_store::lease::is_due;
     use proptest::prelude::*;
 
     use super::*;

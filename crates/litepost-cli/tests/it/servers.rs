@@ -1,0 +1,170 @@
+//! Jobs on several servers: their ordering, and a server whose handler cannot start.
+
+use crate::support::Place;
+
+fn config(database: &str, settings: &str) -> String {
+    format!(
+        "[app.shop]\ndatabase = '{database}'\n[app.shop.sink.jobs]\ntype = 'handler'\nconnection.python = 'jobs:run'\n{settings}"
+    )
+}
+
+#[test]
+fn check_notes_that_keyless_events_of_a_keyed_sink_stay_in_one_lane() {
+    let place = Place::new();
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    place.good(&["migrate", "--database", "shop.db"]);
+    for (settings, is_noted) in [
+        ("ordering = 'keyed'\nlanes = 3", true),
+        ("ordering = 'keyed'\npriority = ['alarms']", false),
+        ("ordering = 'none'\nlanes = 3", false),
+    ] {
+        place.write("litepost.toml", config("shop.db", settings));
+        for arguments in [&["check", "--strict"][..], &["check", "--strict", "--json"]] {
+            let said = place.good(arguments);
+            assert_eq!(said.contains("without a key stay in one lane per topic"), is_noted, "{said}");
+        }
+    }
+}
+
+mod system {
+    use litepost_testkit::until;
+    use rusqlite::Connection;
+
+    use super::*;
+    use crate::daemon::{Daemon, log_of, terminate};
+
+    /// Fails for the payload 0 until the file `repaired` exists, and reports an outage while `down` exists.
+    const JOBS: &str = "import os\nfrom litepost.handler import Unavailable\n\
+        def run(event):\n    [event] = event if isinstance(event, list) else [event]\n    os.chdir(os.environ['SHARED'])\n\
+        \x20   if os.path.exists('down'):\n        open('tried', 'a').write('x')\n        raise Unavailable('down')\n\
+        \x20   if event.payload == 0 and not os.path.exists('repaired'):\n        raise ValueError('no')\n\
+        \x20   with open('ran', 'a') as file:\n        file.write(f'{event.payload}\\n')\n";
+    const BROKEN: &str = "import a_missing_package";
+
+    /// The outbox, and the files that the jobs write.
+    struct Shop(Place);
+
+    impl Shop {
+        fn new() -> Self {
+            let shop = Self(Place::new());
+            shop.connect().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+            shop.0.good(&["migrate", "--database", "shop.db"]);
+            shop
+        }
+
+        fn connect(&self) -> Connection {
+            Connection::open(self.0.path("shop.db")).unwrap()
+        }
+
+        fn send(&self, key: Option<&str>, number: u32) {
+            let sql = "INSERT INTO litepost_outbox (topic, key, payload) VALUES ('jobs', ?1, ?2)";
+            self.connect().execute(sql, (key, number.to_string())).unwrap();
+        }
+
+        fn number(&self, sql: &str) -> i64 {
+            self.connect().query_row(sql, [], |row| row.get(0)).unwrap()
+        }
+
+        fn ran(&self) -> Vec<u32> {
+            let text = std::fs::read_to_string(self.0.path("ran")).unwrap_or_default();
+            let mut ran: Vec<u32> = text.lines().map(|line| line.parse().unwrap()).collect();
+            ran.sort_unstable();
+            ran
+        }
+
+        fn install(&self, code: &str, settings: &str) -> Place {
+            let server = Place::new();
+            server.write("jobs.py", code);
+            let client = litepost_testkit::release::path("clients/python/src");
+            let (client, shared) = (client.display(), self.0.folder().display());
+            let env = format!(
+                "connection.env = {{ SHARED = '{shared}', PYTHONPATH = '{client}', PYTHONDONTWRITEBYTECODE = '1' }}"
+            );
+            let retry = "retry = { first = '200ms', cap = '200ms', max_attempts = 10000 }";
+            server.write("litepost.toml", config(&format!("{shared}/shop.db"), &format!("{env}\n{retry}\n{settings}")));
+            server
+        }
+    }
+
+    fn start(server: &Place) -> Daemon {
+        Daemon::start(server, &["--admin", "127.0.0.1:0"], &[], None)
+    }
+
+    fn stop(mut relay: Daemon) {
+        terminate(&relay.child);
+        assert!(relay.child.wait().unwrap().success());
+    }
+
+    #[test]
+    fn only_a_failed_job_with_a_key_prevents_a_change_of_ordering() {
+        let (keyed, none) = ("ordering = 'keyed'", "ordering = 'none'\nlanes = 3");
+        for (before, after, key, is_allowed) in [
+            (keyed, none, None, true),
+            (none, keyed, None, true),
+            (none, "ordering = 'key'", None, true),
+            (keyed, none, Some("k"), false),
+            (none, keyed, Some("k"), false),
+            ("ordering = 'key'", none, None, false),
+            (none, "ordering = 'strict'", None, false),
+            (keyed, "ordering = 'none'\npriority = ['alarms']", None, false),
+        ] {
+            let (shop, case) = (Shop::new(), format!("{before} to {after}, key {key:?}"));
+            let (old, new) = (shop.install(JOBS, before), shop.install(JOBS, after));
+            shop.send(key, 0);
+            let relay = start(&old);
+            until("the job has failed", || shop.number("SELECT count(*) FROM litepost_blocked") == 1);
+            stop(relay);
+            (1..=6).for_each(|number| shop.send(key, number));
+
+            assert_eq!(new.litepost(&["check", "--connect"]).code == 0, is_allowed, "{case}");
+            assert_eq!(new.litepost(&["run", "--until-idle"]).says("cannot reassign lanes"), !is_allowed, "{case}");
+            assert_eq!(shop.ran().len(), if is_allowed { 6 } else { 0 }, "{case}");
+
+            shop.0.write("repaired", "");
+            let relay = start(if is_allowed { &new } else { &old });
+            until("all jobs have run", || shop.ran().len() >= 7);
+            stop(relay);
+            assert_eq!(shop.ran(), Vec::from_iter(0..=6), "{case}");
+            new.good(&["verify"]);
+        }
+    }
+
+    #[test]
+    fn a_lane_moves_only_to_a_relay_whose_handler_starts() {
+        for settings in ["", "concurrency = 4\nconnection.processes = 1", "connection.batch = true"] {
+            let shop = Shop::new();
+            let token = || shop.number("SELECT token FROM litepost_cursor");
+            let servers = [BROKEN, BROKEN, JOBS, JOBS].map(|code| shop.install(code, settings));
+            shop.0.write("down", "");
+            shop.send(None, 1);
+            let _holder = start(&servers[0]);
+            until("the first start has failed", || log_of(&servers[0]).contains("a_missing_package"));
+            let (first, _broken) = (token(), start(&servers[1]));
+            until("the trial has failed", || log_of(&servers[1]).contains("this relay requests no lane"));
+            assert_eq!(token(), first, "{settings}");
+
+            let _healthy = [start(&servers[2]), start(&servers[3])];
+            until("the outage is probed", || std::fs::read(shop.0.path("tried")).is_ok_and(|tries| tries.len() >= 4));
+            std::fs::remove_file(shop.0.path("down")).unwrap();
+            until("the job has run", || shop.ran() == [1]);
+            assert_eq!(token(), first + 1, "{settings}");
+        }
+    }
+
+    #[test]
+    fn a_relay_takes_its_share_only_when_its_handler_starts() {
+        let shop = Shop::new();
+        let [healthy, broken] = [JOBS, BROKEN].map(|code| shop.install(code, "ordering = 'none'\nlanes = 4"));
+        let owners = || shop.number("SELECT count(DISTINCT owner) FROM litepost_cursor");
+        let _first = start(&healthy);
+        until("all lanes are held", || shop.number("SELECT count(owner) FROM litepost_cursor") == 4);
+        let _second = start(&broken);
+        until("the trial has failed", || log_of(&broken).contains("this relay requests no lane"));
+        (1..=20).for_each(|number| shop.send(None, number));
+        until("all jobs have run", || shop.ran().len() == 20);
+        assert_eq!(owners(), 1);
+
+        broken.write("jobs.py", JOBS);
+        until("the lanes are shared", || owners() == 2);
+    }
+}
