@@ -23,7 +23,7 @@ const TIMEOUT: [&str; 3] = ["timeout", "--kill-after=10", "15m"];
 const NAMED_PARTS: [(&str, &str); 3] = [("brokers", "sqs sns"), ("drain", "--curve"), ("drain", "--curves")];
 
 /// Every script, with the number of binaries that it takes and the arguments for its sizes.
-const SCRIPTS: [(&str, usize, &str); 14] = [
+const SCRIPTS: [(&str, usize, &str); 15] = [
     (PUSH, 0, "--turns 100 --backlog 0 1000"),
     ("clients/python/benches/writer_drain.py", 1, "--rows=500 --turns=1"),
     ("crates/litepost-relay/benches/tenants.py", 1, "--files=60 --seconds=1"),
@@ -40,6 +40,7 @@ const SCRIPTS: [(&str, usize, &str); 14] = [
         "--open-rounds=1 --idle-seconds=1 --rows=10000 --rounds=1 --write-rounds=1 --lag-seconds=1 --memory-rows=10000",
     ),
     ("tests/bench/scheduled.py", 1, "100 2000"),
+    ("tests/bench/servers.py", 1, ""),
     ("tests/bench/slow_link.py", 1, "--seconds=5"),
     ("tests/bench/sql_ledger.py", 2, "--events=1000 --rounds=1"),
 ];
