@@ -1,15 +1,16 @@
 """Measures delivery over a simulated mobile link: 64 kbit/s each way, with a round trip of 600 ms. Linux only.
 
-Needs PostgreSQL, Mosquitto and nats-server. Every destination has default settings and a link of its own, and all run
+Needs PostgreSQL, Mosquitto, nats-server and openssl. Every destination has default settings and a link of its own, and all run
 at once. The link limits the rates, so a debug build will do. Exits with status 1 if a target is missed.
 
 rates:   events per second of a backlog, with and without a reset of all connections every 30 seconds.
 connect: seconds from opening a connection to PostgreSQL until one event is delivered.
-bytes:   TCP payload in both directions without TLS, and the size of a pending event in the outbox.
+bytes:   TCP payload in both directions, and the size of a pending event in the outbox.
 """
 
 import argparse
 import contextlib
+import getpass
 import json
 import queue
 import random
@@ -17,6 +18,7 @@ import re
 import signal
 import socket
 import sqlite3
+import ssl
 import struct
 import subprocess
 import sys
@@ -46,6 +48,10 @@ DESTINATIONS = {
 connection.url = "postgres://postgres@127.0.0.1:{}/postgres"\n""",
     "HTTP": """[app.a.sink.d]\ntype = "webhook"
 connection = {{ url = "http://127.0.0.1:{}/", allow_private_addresses = true }}\n""",
+    "HTTPS": """[app.a.sink.d]\ntype = "webhook"
+connection = {{ url = "https://127.0.0.1:{}/", allow_private_addresses = true, tls_root_cert = "../cert.pem" }}\n""",
+    "MQTT, TLS": """[app.a.sink.d]\ntype = "mqtt"
+connection = {{ url = "mqtts://127.0.0.1:{}", tls_root_cert = "../cert.pem" }}\n""",
     "MQTT": """[app.a.sink.d]\ntype = "mqtt"\nconnection.url = "mqtt://127.0.0.1:{}"\n""",
     "NATS": """[app.a.sink.d]\ntype = "nats"
 connection = {{ url = "nats://127.0.0.1:{}", stream = "S", subject = "s.{{topic}}", create_stream = true }}\n""",
@@ -245,22 +251,46 @@ def free_port() -> int:
         return int(free.getsockname()[1])
 
 
+def certificate(folder: Path) -> tuple[Path, Path]:
+    """With its 100 other names it has 3 kB, like the chain of a public server."""
+    cert, key = folder / "cert.pem", folder / "key.pem"
+    names = "".join(f",DNS:name-{number}.receiver.example" for number in range(100))
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=receiver -addext basicConstraints=critical,CA:FALSE"
+    run(*command.split(), "-addext", f"subjectAltName=IP:127.0.0.1{names}", "-keyout", key, "-out", cert)
+    return cert, key
+
+
+def webhook(tls: tuple[Path, Path] | None) -> int:
+    receiver = ThreadingHTTPServer(("127.0.0.1", 0), Receiver)
+    if tls:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(*tls)
+        receiver.socket = context.wrap_socket(receiver.socket, server_side=True, do_handshake_on_connect=False)
+    background(receiver.serve_forever)
+    return receiver.server_port
+
+
 @contextlib.contextmanager
 def servers(folder: Path) -> Iterator[dict[str, int]]:
-    programs, mqtt, nats = postgres_programs(), free_port(), free_port()
-    receiver = ThreadingHTTPServer(("127.0.0.1", 0), Receiver)
-    background(receiver.serve_forever)
+    programs, mqtt, mqtts, nats = postgres_programs(), free_port(), free_port(), free_port()
+    cert, key = certificate(folder)
+    (folder / "mosquitto.conf").write_text(
+        f"user {getpass.getuser()}\nallow_anonymous true\nlistener {mqtt} 127.0.0.1\n"
+        f"listener {mqtts} 127.0.0.1\ncertfile {cert}\nkeyfile {key}\n"
+    )
+    ports = {"HTTP": webhook(None), "HTTPS": webhook((cert, key)), "MQTT": mqtt, "MQTT, TLS": mqtts, "NATS": nats}
     with (
-        started(["mosquitto", "-p", str(mqtt)], signal.SIGKILL),
+        started(["mosquitto", "-c", str(folder / "mosquitto.conf")], signal.SIGKILL),
         started(["nats-server", "-js", "-sd", str(folder), "-a", "127.0.0.1", "-p", str(nats)], signal.SIGKILL),
         postgres(programs) as port,
     ):
         run(programs / "psql", f"postgres://postgres@127.0.0.1:{port}", "-c", "CREATE TABLE readings (body text)")
-        yield {"PostgreSQL": port, "HTTP": receiver.server_port, "MQTT": mqtt, "NATS": nats}
+        yield {"PostgreSQL": port, **ports}
         # The brokers' acknowledgements are checked through the cursors.
         rows = run(programs / "psql", "-At", f"postgres://postgres@127.0.0.1:{port}", "-c", "TABLE readings").split()
         expect("PostgreSQL has each reading once", sorted(rows) == sorted(READINGS["PostgreSQL"]), True)
-        expect("the webhook has every reading", Receiver.values >= {json.loads(r)["v"] for r in READINGS["HTTP"]}, True)
+        sent = {json.loads(reading)["v"] for reading in READINGS["HTTP"] + READINGS["HTTPS"]}
+        expect("the webhooks have every reading", Receiver.values >= sent, True)
 
 
 def measure(bench: Bench, parts: list[str]) -> bool:

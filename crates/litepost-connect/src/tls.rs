@@ -56,3 +56,30 @@ mod machine {
         }
     }
 }
+
+/// The library's names for a refused certificate, and what a user can do about each.
+const CERTIFICATE_ERRORS: [(&str, &str); 3] = [
+    (
+        "CaUsedAsEndEntity",
+        "the server presents a CA certificate as its own, which is what a self-signed one from `openssl req -x509` is; \
+         create it with -addext basicConstraints=critical,CA:FALSE, or sign a server certificate with it",
+    ),
+    (
+        "UnsupportedCertVersion",
+        "the server's certificate is of X.509 version 1; issue it again with a subjectAltName, which makes it version 3",
+    ),
+    (
+        "UnknownIssuer",
+        "the server's certificate is self-signed, or its CA is not trusted; name that certificate as the root certificate",
+    ),
+];
+
+/// `error`, with an explanation if it is about the server's certificate.
+#[doc(hidden)]
+#[must_use]
+pub fn explained(error: &str) -> String {
+    match CERTIFICATE_ERRORS.iter().find(|(name, meaning)| error.contains(name) && !error.contains(meaning)) {
+        Some((_, meaning)) => format!("{error} ({meaning})"),
+        None => error.to_owned(),
+    }
+}

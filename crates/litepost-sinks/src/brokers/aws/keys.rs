@@ -69,7 +69,7 @@ struct Keys {
     #[serde(default = "defaults::size::<{ 256 << 10 }>")]
     request_bytes_max: usize,
     /// Connection timeout in milliseconds.
-    #[serde(default = "defaults::number::<5_000>")]
+    #[serde(default = "defaults::number::<10_000>")]
     connect_timeout_ms: u64,
     /// Request timeout in milliseconds.
     #[serde(default = "defaults::number::<10_000>")]

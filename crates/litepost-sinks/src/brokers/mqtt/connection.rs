@@ -131,6 +131,8 @@ fn options(settings: &Settings, context: &SinkContext) -> Result<MqttOptions, Un
     let id = client_id(settings, context);
     let mut options = MqttOptions::new(id, (settings.host.clone(), settings.port));
     options.set_session_mode(SessionMode::Clean);
+    // Later than the caller's limit, whose error names the setting's value.
+    options.set_connect_timeout(settings.connect_timeout.saturating_add(std::time::Duration::from_secs(1)));
     options.set_keep_alive(settings.keep_alive_s);
     if let Some((user, password)) = &settings.user {
         options.set_credentials(user.clone(), password.expose_secret().as_bytes().to_vec());
@@ -218,7 +220,7 @@ impl Teller {
             },
             _ => UnavailableKind::Connect,
         };
-        Unavailable::new(kind, format!("{}: {error}", self.0))
+        Unavailable::new(kind, litepost_connect::tls::explained(&format!("{}: {error}", self.0)))
     }
 }
 

@@ -111,7 +111,7 @@ struct Connection {
     #[serde(default = "defaults::size::<1>")]
     per_key_in_flight: usize,
     /// Connection timeout in milliseconds.
-    #[serde(default = "defaults::number::<5_000>")]
+    #[serde(default = "defaults::number::<10_000>")]
     connect_timeout_ms: u64,
     /// Maximum packet size in bytes; larger events are dead-lettered. The broker's limit also applies. If unset with
     /// version 3.1.1, which cannot report an oversized message, the relay connects with MQTT 5 where it can.

@@ -61,6 +61,9 @@ pub(super) async fn connect(
 pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<Link, Unavailable> {
     let options = options(settings, context)?;
     let (client, mut events) = AsyncClient::builder(options).capacity(settings.width.window).build();
+    // The library has its own limit, in whole seconds. It also applies to each write, so it is never lowered.
+    let seconds = events.network_options.connection_timeout().max(settings.connect_timeout.as_secs() + 1);
+    events.network_options.set_connection_timeout(seconds);
     match tokio::time::timeout(settings.connect_timeout, greeting(&mut events)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return Err(unavailable(&shown(settings), &error)),
@@ -197,5 +200,5 @@ fn unavailable(shown: &str, error: &ConnectionError) -> Unavailable {
         | ConnectionError::MqttState(StateError::AwaitPingResp) => UnavailableKind::Timeout,
         _ => UnavailableKind::Connect,
     };
-    Unavailable::new(kind, format!("{shown}: {error}"))
+    Unavailable::new(kind, litepost_connect::tls::explained(&format!("{shown}: {error}")))
 }

@@ -109,7 +109,7 @@ struct Connection {
     #[serde(default = "defaults::size::<1>")]
     per_key_in_flight: usize,
     /// Connection timeout in milliseconds.
-    #[serde(default = "defaults::number::<5_000>")]
+    #[serde(default = "defaults::number::<10_000>")]
     connect_timeout_ms: u64,
     /// Acknowledgement timeout in milliseconds.
     #[serde(default = "defaults::number::<10_000>")]

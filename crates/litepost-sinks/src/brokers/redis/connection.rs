@@ -445,5 +445,5 @@ pub(super) fn unavailable(shown: &str, error: &RedisError) -> Unavailable {
         _ if error.is_connection_dropped() => UnavailableKind::Connect,
         _ => UnavailableKind::Server,
     };
-    Unavailable::new(kind, format!("{shown}: {error}"))
+    Unavailable::new(kind, litepost_connect::tls::explained(&format!("{shown}: {error}")))
 }

@@ -93,7 +93,7 @@ struct Connection {
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
     /// Connection timeout in milliseconds.
-    #[serde(default = "defaults::number::<5_000>")]
+    #[serde(default = "defaults::number::<10_000>")]
     connect_timeout_ms: u64,
     /// Response timeout in milliseconds.
     #[serde(default = "defaults::number::<10_000>")]
