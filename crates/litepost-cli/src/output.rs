@@ -103,10 +103,13 @@ fn fault(error: &io::Error) -> Failure {
 }
 
 /// A table without borders that fits the terminal, or 80 columns elsewhere.
-pub(crate) fn table<const N: usize>(head: [&str; N]) -> Table {
+pub(crate) fn table<'a>(head: impl IntoIterator<Item = &'a str>) -> Table {
     const WIDTH_ELSEWHERE: u16 = 80;
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic).set_header(head);
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Dynamic)
+        .set_header(Vec::from_iter(head));
     if !io::stdout().is_terminal() {
         table.set_width(WIDTH_ELSEWHERE);
     }

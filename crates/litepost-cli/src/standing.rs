@@ -59,6 +59,7 @@ pub(crate) struct Row {
     pub(crate) delivered: i64,
     pub(crate) expired: i64,
     pub(crate) skipped: i64,
+    pub(crate) left_out: i64,
     /// Of those pending, rows that a relay has not taken over from sqloutbox.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) in_sqloutbox: i64,
@@ -373,6 +374,7 @@ fn add<'a>(
     row.delivered += found.delivered;
     row.expired += found.expired;
     row.skipped += found.skipped;
+    row.left_out += found.left_out;
     row.paused.extend(file.pauses.iter().filter(|pause| pause.destination == found.destination).cloned());
     if BreakerState::of(&found.state) > BreakerState::of(&row.state) {
         row.state.clone_from(&found.state);

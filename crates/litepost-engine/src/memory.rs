@@ -1,7 +1,8 @@
-//! What the lanes of a file that takes turns are doing, and the outages that they remember between turns.
+//! What the lanes of a file that takes turns are doing, and the outages and counts that they remember between turns.
 //!
 //! Invariant: it only delays attempts. It is never stored, and an operator's command or a changed setting ends a pause.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -85,13 +86,24 @@ struct State {
     outages: Vec<(LaneId, Outage)>,
     activities: Vec<(LaneId, Activity)>,
     may_retry: bool,
+    left_out: HashMap<LaneId, usize>,
 }
 
 impl LaneMemory {
-    /// It has no effect unless `takes_turns` is set.
+    /// It remembers no outage unless `takes_turns` is set.
     #[must_use]
     pub fn new(takes_turns: Arc<AtomicBool>) -> Self {
         Self(Arc::new(Inner { takes_turns, ..Inner::default() }))
+    }
+
+    /// How many events a lane's `where` has left out in this run.
+    #[must_use]
+    pub fn left_out(&self, destination: &str, lane: u32) -> usize {
+        self.state().left_out.get(&(destination.into(), lane)).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn count_left_out(&self, lane: &LaneId, events: usize) {
+        *self.state().left_out.entry(lane.clone()).or_default() += events;
     }
 
     /// Ends the pauses of the destinations that have other settings now.

@@ -55,19 +55,20 @@ impl Bitmap<'_> {
         self.store.save_setting(&self.setting(page), &text)
     }
 
-    /// The pages that `verdicts` change, with their new digits.
-    fn changes(&self, verdicts: &[Verdict]) -> Result<BTreeMap<i64, Vec<u32>>, StoreError> {
+    /// The pages that `verdicts` change, with their new digits, and by how much the number of left-out events changes.
+    fn changes(&self, verdicts: &[Verdict]) -> Result<(BTreeMap<i64, Vec<u32>>, i64), StoreError> {
         let stored = self.pages(verdicts.iter().map(|verdict| verdict.seq))?;
-        let mut pages = stored.clone();
+        let (mut pages, mut added) = (stored.clone(), 0);
         for &Verdict { seq, is_left_out } in verdicts {
             let (digits, (digit, bit)) = (pages.entry(page_of(seq)).or_default(), place_of(seq));
             if is_set(digits, seq) != is_left_out {
                 digits.resize(digits.len().max(digit + 1), 0);
                 digits[digit] ^= bit;
+                added += if is_left_out { 1 } else { -1 };
             }
         }
         pages.retain(|page, digits| stored[page] != *digits);
-        Ok(pages)
+        Ok((pages, added))
     }
 
     fn pages(&self, events: impl Iterator<Item = Seq>) -> Result<BTreeMap<i64, Vec<u32>>, StoreError> {
@@ -102,7 +103,7 @@ fn is_set(digits: &[u32], seq: Seq) -> bool {
 /// Stores each event's last verdict, unless the lease is lost.
 pub fn record(store: &dyn RouteState, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
     let bitmap = Bitmap { store, state_name: &state_name(store, &lease.destination)? };
-    if bitmap.changes(verdicts)?.is_empty() {
+    if bitmap.changes(verdicts)?.0.is_empty() {
         return Ok(());
     }
     let tx = store.begin_write("recording events that were left out")?;
@@ -116,8 +117,25 @@ pub fn record(store: &dyn RouteState, lease: &Lease, verdicts: &[Verdict]) -> Re
         store.save_setting(&bitmap.first_page_setting(), &first_page.to_string())?;
     }
     // Read again under the lock, because the lanes share the pages.
-    bitmap.changes(verdicts)?.into_iter().try_for_each(|(page, digits)| bitmap.write(page, &digits))?;
+    let (pages, added) = bitmap.changes(verdicts)?;
+    pages.into_iter().try_for_each(|(page, digits)| bitmap.write(page, &digits))?;
+    // A withdrawn verdict may be from a release that kept no total.
+    let total = total(store, bitmap.state_name)?.saturating_add(added).max(0);
+    store.save_setting(&total_setting(bitmap.state_name), &total.to_string())?;
     tx.commit()
+}
+
+fn total_setting(state_name: &str) -> String {
+    format!("left_out_total:{state_name}")
+}
+
+/// How many events the destination has left out. Like those that it has delivered, they count again after a rewind.
+pub(crate) fn total(store: &dyn RouteState, state_name: &str) -> Result<i64, StoreError> {
+    Ok(store.setting(&total_setting(state_name))?.and_then(|text| text.parse().ok()).unwrap_or(0))
+}
+
+pub(crate) fn forget_total(store: &dyn RouteState, state_name: &str) -> Result<(), StoreError> {
+    store.delete_setting(&total_setting(state_name))
 }
 
 /// Those of `events` that are recorded; `None` if the destination has never left one out.

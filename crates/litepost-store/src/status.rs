@@ -129,6 +129,8 @@ pub struct DestinationStatus {
     pub expired: i64,
     /// Events that an operator skipped so far.
     pub skipped: i64,
+    /// Events that `where` has left out so far.
+    pub left_out: i64,
     /// The lanes.
     pub lanes: Vec<LaneStatus>,
 }

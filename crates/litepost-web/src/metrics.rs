@@ -208,7 +208,7 @@ fn set_destination(name: &str, total: &Total) {
         let is = f64::from(u8::from(condition == total.condition));
         gauge!("litepost_destination_condition", "destination" => name.to_owned(), "condition" => label).set(is);
     }
-    for (outcome, count) in ["delivered", "dead", "expired", "skipped"].into_iter().zip(total.outcomes) {
+    for (outcome, count) in ["delivered", "dead", "expired", "skipped", "left_out"].into_iter().zip(total.outcomes) {
         counter!("litepost_events_total", "destination" => name.to_owned(), "outcome" => outcome)
             .absolute(u64::try_from(count).unwrap_or(0));
     }

@@ -16,8 +16,8 @@ pub(crate) struct Total {
     /// The worst state.
     pub(crate) state: BreakerState,
     pub(crate) condition: Condition,
-    /// Delivered, dead, expired and skipped events.
-    pub(crate) outcomes: [i64; 4],
+    /// Delivered, dead, expired, skipped and left-out events.
+    pub(crate) outcomes: [i64; 5],
     /// For each lane, its highest token, and whether a relay serves it in every file.
     pub(crate) lanes: BTreeMap<u32, (i64, bool)>,
 }
@@ -47,7 +47,7 @@ impl Total {
         };
         self.state = self.state.max(state);
         self.condition = self.condition.max(found.condition);
-        let outcomes = [found.delivered, found.dead_total, found.expired, found.skipped];
+        let outcomes = [found.delivered, found.dead_total, found.expired, found.skipped, found.left_out];
         for (total, count) in self.outcomes.iter_mut().zip(outcomes) {
             *total += count;
         }

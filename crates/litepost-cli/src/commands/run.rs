@@ -173,18 +173,18 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     };
     let stop = runtime.block_on(writers::start(writers, stop))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
-    let done = if command.until_idle {
-        runtime.block_on(relay.run_until_idle(stop))
+    let (done, left_out) = if command.until_idle {
+        runtime.block_on(relay.drain(stop))
     } else {
-        runtime.block_on(relay.run(stop))
+        (runtime.block_on(relay.run(stop)), Vec::new())
     };
     drop(listening);
     // Sinks may have left threads that wait for a hung destination.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
     match drained.map(|sources| remaining::has_events(&sources, &done)) {
-        Some(true) => told(&done, command).and(Err(Failure::Finding)),
-        None if command.until_idle => told(&done, command),
+        Some(true) => told(&done, &left_out, command).and(Err(Failure::Finding)),
+        None if command.until_idle => told(&done, &left_out, command),
         _ => Ok(()),
     }
 }
@@ -355,23 +355,25 @@ fn verify(file: &Location) {
     }
 }
 
-fn told(done: &RunReport, command: &Run) -> Result<(), Failure> {
+fn told(done: &RunReport, left_out: &[usize], command: &Run) -> Result<(), Failure> {
     if command.json {
         output::json(done)?;
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         // The counts of a final drain would omit what was delivered before it.
-        for lane in done.lanes.iter().filter(|lane| !command.supervised || lane.drained != Drained::Everything) {
+        let lanes = done.lanes.iter().zip(left_out);
+        for (lane, left_out) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != Drained::Everything) {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
-            report::say(&crate::hints::complete(&line(lane, is_split)));
+            report::say(&crate::hints::complete(&line(lane, *left_out, is_split)));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(Failure::Finding) }
 }
 
-fn line(lane: &LaneReport, is_split: bool) -> String {
+fn line(lane: &LaneReport, left_out: usize, is_split: bool) -> String {
     let name = if is_split { format!("{} lane {}", lane.destination, lane.lane) } else { lane.destination.clone() };
-    let delivered = format!("{name}: {} delivered, {} dead", lane.delivered, lane.dead);
+    let left_out = if left_out > 0 { format!(", {left_out} left out") } else { String::new() };
+    let delivered = format!("{name}: {} delivered, {} dead{left_out}", lane.delivered, lane.dead);
     match &lane.drained {
         Drained::Everything => delivered,
         Drained::Blocked { lines } => format!(

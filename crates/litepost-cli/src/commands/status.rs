@@ -196,9 +196,11 @@ fn tell(rows: &[Row], notes: &Notes, patterns: &Patterns) -> Result<(), Failure>
 }
 
 fn table(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure> {
-    let mut table = output::table(["DESTINATION", "STATE", "PENDING", "OLDEST", "BLOCKED", "DEAD", "DELIVERED"]);
+    let header = ["DESTINATION", "STATE", "PENDING", "OLDEST", "BLOCKED", "DEAD", "DELIVERED", "LEFT OUT"];
+    let columns = header.len() - usize::from(rows.iter().all(|row| row.left_out == 0));
+    let mut table = output::table(header.into_iter().take(columns));
     for row in rows {
-        table.add_row([
+        let cells = [
             format!("{}.{}", row.app, row.name),
             row.label().to_owned(),
             row.pending.to_string(),
@@ -206,7 +208,9 @@ fn table(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure
             row.blocked_keys.to_string(),
             row.dead.to_string(),
             row.delivered.to_string(),
-        ]);
+            row.left_out.to_string(),
+        ];
+        table.add_row(cells.into_iter().take(columns));
     }
     out.line(output::trimmed(&table))?;
     patterns.print_totals(rows, out)?;

@@ -7,29 +7,29 @@ use crate::daemon::Daemon;
 use crate::receiver::Receiver;
 use crate::support::{Place, column};
 
-const FILE: &str = "type = 'file'\nconnection.path = 'out.jsonl'";
+pub(crate) const FILE: &str = "type = 'file'\nconnection.path = 'out.jsonl'";
 const LARGE: &str = "where = \"payload ->> 'total' > 100\"";
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-fn configure(place: &Place, keys: &[&str]) {
+pub(crate) fn configure(place: &Place, keys: &[&str]) {
     let app = "[app.shop]\ndatabase = 'shop.db'\nretain = '1d'";
     place.write("litepost.toml", format!("{app}\n[app.shop.sink.out]\n{}\n", keys.join("\n")));
 }
 
-fn shop(keys: &[&str]) -> Place {
+pub(crate) fn shop(keys: &[&str]) -> Place {
     let place = Place::new();
     configure(&place, keys);
     place.good(&["migrate", "--database", "shop.db"]);
     place
 }
 
-fn hook(receiver: &Receiver, path: &str) -> String {
+pub(crate) fn hook(receiver: &Receiver, path: &str) -> String {
     let url = format!("connection.url = 'http://{}{path}'", receiver.address);
     format!("type = 'webhook'\n{url}\nconnection.allow_private_addresses = true")
 }
 
 /// `rows` is a query or a VALUES clause for key, type and payload.
-fn insert(place: &Place, rows: &str) {
+pub(crate) fn insert(place: &Place, rows: &str) {
     let sql = format!(
         "INSERT INTO litepost_outbox (topic, headers, key, type, payload) \
          SELECT 'orders', json_object('Content-Type', 'text/x-order'), * FROM ({rows})"
@@ -38,7 +38,7 @@ fn insert(place: &Place, rows: &str) {
 }
 
 /// Event `n` has the key `n % 7`, and the total that `total` computes from `n`.
-fn insert_series(place: &Place, last: i64, total: &str) {
+pub(crate) fn insert_series(place: &Place, last: i64, total: &str) {
     let series = format!("WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {last})");
     insert(place, &format!("{series} SELECT n % 7, '', json_object('total', {total}) FROM s"));
 }
@@ -61,7 +61,7 @@ fn body(request: &str) -> &str {
 }
 
 /// The method, path and body of each request.
-fn summary(receiver: &Receiver) -> Vec<String> {
+pub(crate) fn summary(receiver: &Receiver) -> Vec<String> {
     let of = |request: &String| format!("{} {}", request.split(" HTTP/").next().unwrap(), body(request));
     receiver.requests().iter().map(of).collect()
 }

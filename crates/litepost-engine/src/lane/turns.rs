@@ -84,6 +84,15 @@ impl LaneTurns {
         self.memory.set_activity(&self.lane, Some(activity));
     }
 
+    /// Takes the events that were left out since the last settlement, and counts them.
+    pub(super) fn take_left_out(&self, pipeline: &mut Pipeline) -> Vec<Seq> {
+        let events = pipeline.take_left_out();
+        if !events.is_empty() {
+            self.memory.count_left_out(&self.lane, events.len());
+        }
+        events
+    }
+
     /// The lane no longer holds its lease.
     pub(super) fn leave(&self) {
         self.memory.set_activity(&self.lane, None);

@@ -103,16 +103,26 @@ impl Relay {
 
     /// Delivers until `shutdown` completes, then settles what is in flight and gives the lanes back.
     pub async fn run(self, shutdown: impl Future<Output = ()> + Send) -> RunReport {
-        self.supervise(shutdown, false).await
+        self.supervise(shutdown, false).await.0
     }
 
     /// Delivers what is there, then returns; or when `shutdown` completes. Its configuration stays as it is.
-    pub async fn run_until_idle(mut self, shutdown: impl Future<Output = ()> + Send) -> RunReport {
+    pub async fn run_until_idle(self, shutdown: impl Future<Output = ()> + Send) -> RunReport {
+        self.drain(shutdown).await.0
+    }
+
+    /// As [`Relay::run_until_idle`], with the number of events that each lane of the report has left out.
+    #[doc(hidden)]
+    pub async fn drain(mut self, shutdown: impl Future<Output = ()> + Send) -> (RunReport, Vec<usize>) {
         self.reloads = None;
         self.supervise(shutdown, true).await
     }
 
-    async fn supervise(mut self, shutdown: impl Future<Output = ()> + Send, until_idle: bool) -> RunReport {
+    async fn supervise(
+        mut self,
+        shutdown: impl Future<Output = ()> + Send,
+        until_idle: bool,
+    ) -> (RunReport, Vec<usize>) {
         let stop = CancellationToken::new();
         let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
         fleet.final_drain = self.final_drain.filter(|_| until_idle);

@@ -100,12 +100,12 @@ pub(super) struct Fleet {
     turns: Arc<Turns>,
     pulse: Pulse,
     unrouted: UnroutedRetention,
-    tasks: JoinSet<(usize, Vec<LaneReport>)>,
+    tasks: JoinSet<(usize, Vec<Counted>)>,
     running: Vec<Running>,
     /// Files that begin when the tasks that still work on them have ended.
     waiting: Vec<(SourceConfig, oneshot::Sender<()>)>,
     next_id: usize,
-    reports: Vec<(usize, Vec<LaneReport>)>,
+    reports: Vec<(usize, Vec<Counted>)>,
     /// One for each destination.
     factories: Vec<Arc<dyn SinkFactory>>,
 }
@@ -190,7 +190,9 @@ impl Fleet {
             memory: LaneMemory::new(self.turns.limited_for(&config)),
             between: Between::default(),
         };
-        self.tasks.spawn(async move { (id, source.run().await) });
+        let memory = source.memory.clone();
+        let count = move |report: LaneReport| (memory.left_out(&report.destination, report.lane), report);
+        self.tasks.spawn(async move { (id, source.run().await.into_iter().map(count).collect()) });
         self.running.push(Running { id, config, stop, orders: self.reloads.then_some(sender), ended: Vec::new() });
     }
 
@@ -302,12 +304,16 @@ impl Fleet {
     }
 
     /// To be called when all files have ended.
-    pub(super) async fn finish(mut self) -> RunReport {
+    pub(super) async fn finish(mut self) -> (RunReport, Vec<usize>) {
         future::join_all(self.factories.iter().map(|factory| factory.close_shared())).await;
         self.reports.sort_by_key(|(id, _)| *id);
-        RunReport { lanes: self.reports.into_iter().flat_map(|(_, lanes)| lanes).collect() }
+        let (left_out, lanes) = self.reports.into_iter().flat_map(|(_, lanes)| lanes).unzip();
+        (RunReport { lanes }, left_out)
     }
 }
+
+/// The number of events that a lane has left out, and its report.
+type Counted = (usize, LaneReport);
 
 fn by_path<'a>(sources: impl Iterator<Item = &'a SourceConfig>) -> HashMap<&'a Path, &'a SourceConfig> {
     sources.map(|source| (&*source.path, source)).collect()

@@ -66,6 +66,7 @@ impl Operator {
                 // The ledger must not claim a later destination's events as applied.
                 forget_applied(tx, destination)?;
                 tx.disown(destination)?;
+                crate::left_out::forget_total(tx.routes(), &tx.state_name(destination)?)?;
                 crate::lineage::forget_names(tx.routes(), destination)?;
                 tx.clear_undelivered(destination, Seq(1))?;
                 tx.delete_destination(destination)?;

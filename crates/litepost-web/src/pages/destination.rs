@@ -42,6 +42,7 @@ async fn destination(
     let rows: Vec<(&str, String)> = vec![
         ("Outbox", looked.database.clone()),
         ("Skipped", number(found.skipped)),
+        ("Left out by where", number(found.left_out)),
         ("Expired", number(found.expired)),
         ("Error", found.error.clone().unwrap_or_default()),
         ("State since", found.state_since.map(|at| when(at.0)).unwrap_or_default()),
