@@ -19,7 +19,7 @@ pub fn one_line(error: &dyn std::error::Error) -> String {
             text = format!("{text}: {cause}");
         }
     }
-    text.replace(['\n', '\r'], " ")
+    tls::explained(&text.replace(['\n', '\r'], " "))
 }
 
 /// How to get a build that has `feature`.

@@ -65,6 +65,12 @@ impl Secrets {
         }
     }
 
+    /// Adds all values of `others`.
+    #[doc(hidden)]
+    pub fn extend(&mut self, others: &Self) {
+        others.0.iter().for_each(|(value, shown)| self.push(value, shown));
+    }
+
     /// Adds a value, which may be percent-encoded or the value of an `Authorization` header. Its first replacement applies.
     pub fn add(&mut self, value: &str, shown: &str) {
         self.push(value.trim(), shown);

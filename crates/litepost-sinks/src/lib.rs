@@ -23,6 +23,8 @@ pub mod sink;
 mod sql;
 #[doc(hidden)]
 pub mod terminal;
+#[doc(hidden)]
+pub mod traps;
 
 use litepost_engine::{clock, inspect, rng};
 use litepost_sql::ledger;

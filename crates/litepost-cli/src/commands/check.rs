@@ -107,7 +107,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
     let strict = command.strict;
     let unsound =
         |place: &Looked| place.count(FindingKind::Broken) > 0 || strict && place.count(FindingKind::Weaker) > 0;
-    let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && (!strict || is_advice(problem)))
+    let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && (!strict || problem.is_advice()))
         && !plan.iter().flatten().any(unsound);
     // After the verdict: a rolling upgrade has to run on format 1, also with --strict, and a new sink may want history.
     for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location())) {
@@ -130,11 +130,6 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         tell(&config, &outboxes, &verdict(&problems, plan.as_deref().unwrap_or_default(), ok), plan.as_deref())?;
     }
     if ok { Ok(()) } else { Err(Failure::Finding) }
-}
-
-/// Whether a warning concerns a destination's `headers` filter, which may be intended and must pass `--strict`.
-fn is_advice(warning: &Problem) -> bool {
-    matches!(warning.key.split('.').collect::<Vec<_>>()[..], ["app", _, _, _, "headers"])
 }
 
 /// Warns of the wildcards of MQTT, AMQP and NATS in `topics`, where they are ordinary characters.

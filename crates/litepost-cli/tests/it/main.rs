@@ -23,6 +23,7 @@ mod health;
 mod heartbeat;
 mod held;
 mod hostile;
+mod http_apis;
 #[cfg(feature = "failpoints")]
 mod idle;
 mod import_forwarding;

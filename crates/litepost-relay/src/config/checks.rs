@@ -53,6 +53,7 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
         problems.push(period.error(format!("{}: a writer_class keeps no ledger", period.key)).hint("remove it"));
     }
     super::webhook::check_headers(target, problems);
+    super::traps::check(target, problems);
     if target.takes_statements() {
         tables(target, problems);
     } else {

@@ -15,6 +15,9 @@ use super::secrets::{REFERENCES, is_secret};
 use crate::inspect::Finding;
 use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
 
+/// Stands for the key `path` of a webhook's `requests`.
+const URL_PATH: &str = "url_path";
+
 /// `factory` with masked messages; itself if the connection has no secret.
 pub(super) fn wrap(
     destination: &Arc<str>,
@@ -35,7 +38,12 @@ fn add_entries(entries: &[Entry], secrets: &mut Secrets) {
         match &node.value {
             Value::Text(text) => add_text(key, text, &node.inserted, secrets),
             Value::Array(items) => items.iter().for_each(|item| add_node(key, item, secrets)),
-            Value::Table(entries) => add_entries(entries, secrets),
+            Value::Table(entries) => {
+                add_entries(entries, secrets);
+                // Unlike a file's path, that of a request is part of a URL.
+                let paths = entries.iter().filter(|entry| key == "requests" && entry.key == "path");
+                paths.filter_map(|entry| entry.node.as_ref()).for_each(|path| add_node(URL_PATH, path, secrets));
+            }
             _ => {}
         }
     }
@@ -62,7 +70,7 @@ pub(super) fn add_text(key: &str, text: &str, inserted: &[(String, String)], sec
             continue;
         };
         secrets.add_within(text, value, shown);
-        if text.starts_with("http") {
+        if text.starts_with("http") || key == URL_PATH {
             // A receiver may repeat any part of a path or a query, and any part may be the token.
             let path = value.split_once("://").map_or(&**value, |(_, url)| url.split_once('/').unwrap_or_default().1);
             let parts = path.split(['/', '?', '&']).map(|part| part.split_once('=').map_or(part, |(_, value)| value));

@@ -12,7 +12,7 @@ use super::keys::{Delivery, RetryKeys};
 use super::masked;
 use super::policy::{self, Policy};
 use super::problem::{Problem, Span, quoted};
-use super::reader::{Entry, nearest, table_of};
+use super::reader::{Entry, Value, nearest, table_of};
 use super::rotation;
 use super::spec::{AppSpec, TargetSpec};
 use super::words::Dedupe;
@@ -252,10 +252,12 @@ fn unknown_keys(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem
 fn place_of(entries: &[Entry], key: &str) -> Option<Span> {
     let entry = entries
         .iter()
-        .find(|entry| key == entry.key || key.strip_prefix(&*entry.key).is_some_and(|k| k.starts_with('.')))?;
-    let node = entry.node.as_ref()?;
-    let below = key.strip_prefix(&*entry.key)?.strip_prefix('.');
-    let deeper = below.and_then(|below| place_of(node.entries()?, below));
+        .find(|entry| key == entry.key || key.strip_prefix(&*entry.key).is_some_and(|k| k.starts_with(['.', '['])))?;
+    let (mut node, mut rest) = (entry.node.as_ref()?, key.strip_prefix(&*entry.key)?);
+    if let (Value::Array(items), Some((index, after))) = (&node.value, rest.trim_start_matches('[').split_once(']')) {
+        (node, rest) = (items.get(index.parse::<usize>().ok()?)?, after);
+    }
+    let deeper = rest.strip_prefix('.').and_then(|below| place_of(node.entries()?, below));
     deeper.or_else(|| node.span.clone())
 }
 

@@ -23,6 +23,12 @@ pub struct Expression {
     inserted: Vec<(String, String)>,
 }
 
+impl Expression {
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+}
+
 impl fmt::Debug for Expression {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Expression").finish_non_exhaustive()

@@ -37,6 +37,7 @@ mod schema;
 mod secret_source;
 mod secrets;
 mod spec;
+mod traps;
 mod values;
 mod variables;
 mod webhook;

@@ -51,7 +51,22 @@ pub struct Problem {
     pub hint: Option<String>,
 }
 
+/// Marks a [`Problem::advice`]. Programs build the struct with literals, so it can get no field for that.
+const ADVICE_LABEL: &str = "valid, but may lose events";
+
 impl Problem {
+    /// A warning about a setting that may be intended.
+    pub(super) fn advice(key: &str, message: String) -> Self {
+        Self::warning(key, message).label(ADVICE_LABEL)
+    }
+
+    /// Whether it is a warning that must pass `check --strict`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_advice(&self) -> bool {
+        self.label == ADVICE_LABEL
+    }
+
     /// An error about `key`.
     pub fn error(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self {

@@ -14,7 +14,7 @@ use super::words::Start;
 use crate::sink::{SinkFactory, SinkType};
 
 /// The keys of `connection` that say where events go.
-const ADDRESS: [&str; 14] = [
+const ADDRESS: [&str; 15] = [
     "brokers",
     "command",
     "endpoint",
@@ -23,6 +23,7 @@ const ADDRESS: [&str; 14] = [
     "path",
     "python",
     "queue_url",
+    "requests",
     "routing_key",
     "stream",
     "subject",
@@ -63,6 +64,12 @@ fn as_written(node: &Node) -> Json {
     match &node.value {
         Value::Text(text) => without_credentials(node.written.as_ref().unwrap_or(text)).into(),
         Value::Array(items) => items.iter().map(as_written).collect(),
+        // An entry of a webhook's `requests`.
+        Value::Table(entries) => {
+            let path = entries.iter().find(|entry| entry.key == "path").and_then(|entry| entry.node.as_ref());
+            let Some(Node { value: Value::Text(text), written, .. }) = path else { return Json::Null };
+            without_credentials(&format!("://{}", written.as_ref().unwrap_or(text))).into()
+        }
         _ => Json::Null,
     }
 }

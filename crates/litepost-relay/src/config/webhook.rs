@@ -46,7 +46,7 @@ pub(super) fn check_headers(target: &TargetSpec, problems: &mut Vec<Problem>) {
     );
     // Without a place in the file, whose line would be shown with the credential.
     let hint = format!("to send headers, move them to [{}.connection]", target.path);
-    problems.push(Problem::warning(&given.key, message).hint(hint));
+    problems.push(Problem::advice(&given.key, message).hint(hint));
 }
 
 /// Raises the default of `timeout` to a webhook's `timeout_ms`, which it would otherwise cut short.

@@ -2,25 +2,23 @@
 //!
 //! Invariant: only a false `where` leaves an event out. Any result that may come from a mistake rejects the event.
 
+mod evaluator;
+mod form;
 mod query;
 mod sandbox;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use litepost_connect::mask;
 use litepost_core::{Event, EventRef, Payload, Rejection};
 use litepost_engine::extra::ExtraSettings;
 use litepost_engine::transform::Transform;
 use rusqlite::types::ValueRef;
 
+pub(crate) use self::evaluator::Evaluator;
 pub use self::query::Query;
-use self::sandbox::Sandbox;
 use crate::sink::SinkFactory;
-
-/// The error code of a rejected event.
-const CODE: &str = "expression";
 
 /// Makes the relay apply `condition` and `body` to the events for `factory`.
 pub fn attach(
@@ -29,47 +27,41 @@ pub fn attach(
     condition: Option<Query>,
     body: Option<Query>,
 ) -> Arc<dyn SinkFactory> {
-    let all = Expressions { destination, factory: Arc::clone(&factory), condition, body, idle: Mutex::default() };
+    let all = Expressions { evaluator: Evaluator::new(destination), factory: Arc::clone(&factory), condition, body };
     ExtraSettings::attach(factory, |extra| extra.transform = Some(Arc::new(all)))
 }
 
+/// Runs `evaluate`, on another thread if it `may_block`.
+pub(crate) async fn evaluated<T: Send + 'static>(
+    may_block: bool,
+    evaluate: impl FnOnce() -> Result<T, Rejection> + Send + 'static,
+) -> Result<T, Rejection> {
+    if !may_block {
+        return evaluate();
+    }
+    let aborted = |_| Err(Rejection::new("expression", "evaluating an expression was aborted"));
+    tokio::task::spawn_blocking(evaluate).await.unwrap_or_else(aborted)
+}
+
 struct Expressions {
-    destination: Arc<str>,
+    evaluator: Evaluator,
     factory: Arc<dyn SinkFactory>,
     condition: Option<Query>,
     body: Option<Query>,
-    idle: Mutex<Vec<Sandbox>>,
 }
 
-impl Expressions {
-    fn idle(&self) -> MutexGuard<'_, Vec<Sandbox>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn apply_in(&self, sandbox: &Sandbox, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
-        let reject = |key: &str, why: String| {
-            Rejection::never(CODE, format!("`{key}` failed: {}", mask::apply(&self.destination, &why)))
-        };
+impl Transform for Expressions {
+    fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
         if let Some(condition) = &self.condition
-            && !sandbox.evaluate(condition, event, truth).flatten().map_err(|why| reject("where", why))?
+            && !self.evaluator.selects("where", condition, event)?
         {
             return Ok(None);
         }
         let Some(body) = self.body.as_ref().filter(|_| self.factory.sends_payload(event)) else {
             return Ok(Some(event.clone()));
         };
-        let payload = sandbox.evaluate(body, event, payload).flatten().map_err(|why| reject("body", why))?;
+        let payload = self.evaluator.run("body", |sandbox| sandbox.evaluate(body, event, payload).flatten())?;
         Ok(Some(event.replaced_by(Event { payload, headers: without_content_headers(event), ..Event::clone(event) })))
-    }
-}
-
-impl Transform for Expressions {
-    fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
-        let idle = self.idle().pop();
-        let sandbox = idle.map_or_else(Sandbox::open, Ok).map_err(|why| Rejection::hold(CODE, why))?;
-        let result = self.apply_in(&sandbox, event);
-        self.idle().push(sandbox);
-        result
     }
 
     fn may_block(&self) -> bool {
@@ -79,21 +71,7 @@ impl Transform for Expressions {
 
 impl fmt::Debug for Expressions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Expressions").field("destination", &self.destination).finish_non_exhaustive()
-    }
-}
-
-fn truth(value: ValueRef<'_>) -> Result<bool, String> {
-    match value {
-        ValueRef::Integer(number) => Ok(number != 0),
-        ValueRef::Real(number) => Ok(number != 0.0),
-        ValueRef::Null => {
-            Err("the result is NULL; check the field names, or write (…) IS TRUE to leave such events out".into())
-        }
-        // SQLite takes most text for false, even 'true'.
-        ValueRef::Text(_) | ValueRef::Blob(_) => {
-            Err("the result is a string, not true or false; compare it with a value".into())
-        }
+        f.debug_struct("Expressions").field("destination", &self.evaluator.destination).finish_non_exhaustive()
     }
 }
 

@@ -58,16 +58,30 @@ pub struct Query {
 impl Query {
     /// Compiles `expression`. The error may quote parts of it.
     pub fn new(expression: &str) -> Result<Self, String> {
-        let tokens = lex(expression, Dialect::Sqlite).map_err(|error| error.to_string())?;
-        require_one_expression(&tokens)?;
         let lower = expression.to_ascii_lowercase();
         let columns: Vec<_> = COLUMNS.iter().filter(|column| lower.contains(column.name)).collect();
         let row: Vec<_> = columns.iter().map(|column| format!("{} AS {}", column.parameter, column.name)).collect();
         let from = if row.is_empty() { String::new() } else { format!("FROM (SELECT {}) AS event", row.join(", ")) };
+        Ok(Self { columns, ..Self::over(expression, &from)? })
+    }
+
+    /// As [`Query::new`], over the columns `status` and `response`.
+    pub(crate) fn of_response(expression: &str) -> Result<Self, String> {
+        Self::over(expression, &format!("FROM (SELECT {INTEGER} AS status, {TEXT} AS response)"))
+    }
+
+    fn over(expression: &str, from: &str) -> Result<Self, String> {
+        let tokens = lex(expression, Dialect::Sqlite).map_err(|error| error.to_string())?;
+        require_one_expression(&tokens)?;
         // Unlike a result column, a condition cannot be an aggregate. The line break ends a comment.
         Sandbox::open()?.compile(&format!("SELECT 1 {from} WHERE ({expression}\n)"))?;
         let has_subquery = tokens.iter().any(|token| token.is("select"));
-        Ok(Self { sql: format!("SELECT ({expression}\n) {from}"), columns, has_subquery })
+        Ok(Self { sql: format!("SELECT ({expression}\n) {from}"), columns: Vec::new(), has_subquery })
+    }
+
+    /// Whether an evaluation over this many bytes may take longer than handing it to another thread.
+    pub(crate) fn may_block(&self, bytes: usize) -> bool {
+        self.has_subquery || bytes > 16 << 10
     }
 
     /// The names that an expression can use.

@@ -51,6 +51,7 @@ impl Sandbox {
         let mut connection = Connection::open_in_memory().map_err(describe)?;
         connection.pragma_update(None, "temp_store", "MEMORY").map_err(describe)?;
         connection.progress_handler(CHECK_EVERY, Some(is_over)).map_err(describe)?;
+        super::form::register(&connection).map_err(describe)?;
         connection.authorizer(Some(authorize)).map_err(describe)?;
         Ok(Self { connection, stopwatch })
     }
@@ -60,11 +61,27 @@ impl Sandbox {
     }
 
     /// Evaluates `query` for `event`, and passes the result to `read`.
-    pub(super) fn evaluate<T>(&self, query: &Query, event: &Event, read: fn(ValueRef<'_>) -> T) -> Result<T, String> {
+    pub(super) fn evaluate<T>(
+        &self,
+        query: &Query,
+        event: &Event,
+        read: impl FnOnce(ValueRef<'_>) -> T,
+    ) -> Result<T, String> {
+        self.evaluate_row(query, query.values(event), event.weight(), read)
+    }
+
+    /// The same for the values of `row`, which have about this many `bytes`.
+    pub(super) fn evaluate_row<'a, T>(
+        &self,
+        query: &Query,
+        row: impl IntoIterator<Item = ValueRef<'a>>,
+        bytes: usize,
+        read: impl FnOnce(ValueRef<'_>) -> T,
+    ) -> Result<T, String> {
         *self.stopwatch.lock().unwrap_or_else(PoisonError::into_inner) = Stopwatch::default();
-        let bytes_max = i32::try_from(EXTRA_BYTES_MAX + 2 * event.weight()).unwrap_or(i32::MAX);
+        let bytes_max = i32::try_from(EXTRA_BYTES_MAX + 2 * bytes).unwrap_or(i32::MAX);
         self.connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes_max).map_err(describe)?;
-        let values = rusqlite::params_from_iter(query.values(event).map(ToSqlOutput::Borrowed));
+        let values = rusqlite::params_from_iter(row.into_iter().map(ToSqlOutput::Borrowed));
         let mut statement = self.connection.prepare_cached(&query.sql).map_err(describe)?;
         statement.query_row(values, |row| row.get_ref(0).map(read)).map_err(describe)
     }

@@ -2,6 +2,7 @@
 
 use litepost_core::{Millis, Seq};
 
+use super::sandbox::Sandbox;
 use super::*;
 
 fn order() -> Event {
@@ -77,4 +78,22 @@ fn only_a_number_is_a_truth_value() {
     let of = |text| Sandbox::open().unwrap().evaluate(&Query::new(text).unwrap(), &order(), truth).unwrap().ok();
     let results = ["key = 7", "0.0", "payload ->> 'totl' > 1", "(payload ->> 'totl' > 1) IS TRUE", "'true'"].map(of);
     assert_eq!(results, [Some(true), Some(false), None, Some(false), None]);
+}
+
+#[test]
+fn a_form_omits_null_values_and_refuses_a_null_name() {
+    let form = evaluate("form_encode('a b', 1, 'absent', payload ->> 'absent', 'c[0]', 2.5, 'empty', '')");
+    assert_eq!(form.unwrap().bytes(), b"a+b=1&c%5B0%5D=2.5&empty=");
+    assert!(evaluate("form_encode(NULL, 1)").unwrap_err().contains("name is NULL"));
+}
+
+proptest::proptest! {
+    #[test]
+    fn a_form_has_each_text_in_its_own_field(text in "([&=+%; \n\0]|%26|.){0,8}") {
+        let event = Event { key: Some(text.as_str().into()), ..order() };
+        let query = Query::new("form_encode('a', key, key, 'b')").unwrap();
+        let form = Sandbox::open().unwrap().evaluate(&query, &event, payload).flatten().unwrap();
+        let fields: Vec<_> = form_urlencoded::parse(form.bytes()).into_owned().collect();
+        proptest::prop_assert_eq!(fields, [("a".to_owned(), text.clone()), (text, "b".to_owned())]);
+    }
 }

@@ -4,6 +4,7 @@
 //! the server echoes; no response occupies more memory than a bound.
 
 use std::error::Error as _;
+use std::sync::Arc;
 
 use litepost_connect::http::{from_now_ms, retry_after};
 use litepost_connect::mask;
@@ -13,11 +14,15 @@ use reqwest::{Method, Response, StatusCode};
 
 use super::Endpoint;
 use super::addresses::Refused;
+use super::route::{Route, Target};
+use crate::expression::evaluated;
 
 /// How much of an error's body is looked at, bytes.
 const ERROR_BODY_MAX: usize = 2 << 10;
 /// How much of a success's body is read so that the connection can be used again, bytes.
 const DRAIN_MAX: usize = 64 << 10;
+/// The largest body that `delivered_if` judges, bytes.
+const JUDGED_BODY_MAX: usize = 4 << 20;
 /// How much of an error's body is shown, characters.
 const SHOWN_MAX: usize = 300;
 /// How long an endpoint that is gone is left alone, at least: an hour.
@@ -26,25 +31,62 @@ const GONE_PAUSE_MS: i64 = 3_600_000;
 /// minutes, and the request takes some time itself.
 const SKEW_MAX_MS: i64 = 290_000;
 
-/// Sorts a response.
-pub(super) async fn outcome(endpoint: &Endpoint, method: &Method, mut response: Response) -> Outcome {
-    let status = response.status();
-    let is_deleted = method == Method::DELETE && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
-    if status.is_success() || is_deleted {
-        read(&mut response, DRAIN_MAX).await;
-        return Outcome::Delivered;
-    }
-    let retry_after_ms = response.headers().get(RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(retry_after);
+/// Sorts a response. An error if `delivered_if` needs its body, and that breaks off.
+pub(super) async fn outcome(
+    endpoint: &Endpoint,
+    route: &Route,
+    method: &Method,
+    mut response: Response,
+) -> reqwest::Result<Outcome> {
+    let (status, mut body) = (response.status(), Vec::new());
+    let Some((key, condition)) = route.delivered_if.of(status) else {
+        let is_deleted = method == Method::DELETE && matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
+        let is_delivered = status.is_success() || is_deleted;
+        // The status has already decided.
+        let _ = read(&mut response, if is_delivered { DRAIN_MAX } else { ERROR_BODY_MAX }, &mut body).await;
+        let message = || describe(endpoint, &route.target, status, &body);
+        return Ok(if is_delivered { Outcome::Delivered } else { refusal(endpoint, route, &response, message()) });
+    };
+    read(&mut response, JUDGED_BODY_MAX + 1, &mut body).await?;
+    let (key, start) = (format!("delivered_if.{key}"), body[..body.len().min(ERROR_BODY_MAX)].to_vec());
+    let judged = if body.len() > JUDGED_BODY_MAX {
+        Err(Rejection::never("expression", format!("`{key}` failed: the response has more than 4 MiB")))
+    } else {
+        let (evaluator, condition, key) = (Arc::clone(&endpoint.routes.evaluator), Arc::clone(condition), key.clone());
+        let may_block = condition.may_block(body.len());
+        let accepts = move || evaluator.accepts(&key, &condition, status.as_u16(), &String::from_utf8_lossy(&body));
+        evaluated(may_block, accepts).await
+    };
+    let rejection = match judged {
+        Ok(true) => return Ok(Outcome::Delivered),
+        Ok(false) => Rejection::new(status.as_str(), format!("`{key}` is false")),
+        Err(rejection) => rejection,
+    };
+    // SQLite may quote the response.
+    let why = masked(endpoint, &rejection.message);
+    let message = format!("{} ({why})", describe(endpoint, &route.target, status, &start));
+    Ok(if status.is_success() {
+        Outcome::Rejected(Rejection { message, retry_after_ms: retry_after_ms(&response), ..rejection })
+    } else {
+        refusal(endpoint, route, &response, message)
+    })
+}
+
+fn retry_after_ms(response: &Response) -> Option<i64> {
+    response.headers().get(RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(retry_after)
+}
+
+/// The outcome of a status that is no success.
+fn refusal(endpoint: &Endpoint, route: &Route, response: &Response, mut message: String) -> Outcome {
+    let (status, retry_after_ms) = (response.status(), retry_after_ms(response));
     let date = response.headers().get(DATE).and_then(|v| v.to_str().ok());
     let skew_ms = date.and_then(from_now_ms).filter(|ms| ms.abs() >= SKEW_MAX_MS && endpoint.signer.signs());
-    let body = read(&mut response, ERROR_BODY_MAX).await;
-    let mut message = describe(endpoint, status, &body);
     if let Some(ms) = skew_ms {
         message =
             format!("{message} (its clock differs from this machine's by {} s; synchronise them)", ms.abs() / 1_000);
     }
     // Only this event's resource is gone, not the endpoint.
-    if status == StatusCode::GONE && endpoint.url_template.is_some() {
+    if status == StatusCode::GONE && route.target.is_templated() {
         return Outcome::Rejected(Rejection { retry_after_ms, ..Rejection::hold(status.as_str(), message) });
     }
     match classify(status, message, retry_after_ms) {
@@ -87,14 +129,19 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
     }
 }
 
-fn describe(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> String {
-    let mut message = format!("{} answered {status}", endpoint.shown);
+/// The start of a server's text, on one line and without secrets.
+fn masked(endpoint: &Endpoint, text: &str) -> String {
+    // Before the text is cut, which could leave the start of a secret.
+    let text = endpoint.secrets.mask(&mask::apply(&endpoint.destination, text));
+    text.trim().chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+fn describe(endpoint: &Endpoint, target: &Target, status: StatusCode, body: &[u8]) -> String {
+    let mut message = format!("{} answered {status}", target.shown);
     if status.is_redirection() {
         message.push_str(" (redirects are not followed; set url to the new address)");
     }
-    // Before the text is cut, which could leave the start of a secret.
-    let text = endpoint.secrets.mask(&mask::apply(&endpoint.destination, &String::from_utf8_lossy(body)));
-    let text: String = text.trim().chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let text = masked(endpoint, &String::from_utf8_lossy(body));
     if !text.is_empty() {
         message.push_str(": ");
         message.push_str(&text);
@@ -102,20 +149,18 @@ fn describe(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> String {
     message
 }
 
-/// Reads up to `max` bytes; an error half-way ends it, the status has already decided.
-async fn read(response: &mut Response, max: usize) -> Vec<u8> {
-    let mut body = Vec::new();
-    while body.len() < max {
-        match response.chunk().await {
-            Ok(Some(chunk)) => body.extend_from_slice(&chunk[..chunk.len().min(max - body.len())]),
-            Ok(None) | Err(_) => break,
-        }
+/// Reads up to `max` bytes.
+async fn read(response: &mut Response, max: usize, body: &mut Vec<u8>) -> reqwest::Result<()> {
+    while body.len() < max
+        && let Some(chunk) = response.chunk().await?
+    {
+        body.extend_from_slice(&chunk[..chunk.len().min(max - body.len())]);
     }
-    body
+    Ok(())
 }
 
 /// No response at all.
-pub(super) fn failed(endpoint: &Endpoint, e: reqwest::Error) -> Unavailable {
+pub(super) fn failed(target: &Target, e: reqwest::Error) -> Unavailable {
     let kind =
         match std::iter::successors(e.source(), |&cause| cause.source()).any(<dyn std::error::Error>::is::<Refused>) {
             true => UnavailableKind::Denied,
@@ -123,7 +168,7 @@ pub(super) fn failed(endpoint: &Endpoint, e: reqwest::Error) -> Unavailable {
             false => UnavailableKind::Connect,
         };
     let unsent = e.is_connect();
-    let message = format!("{}: {}", endpoint.shown, litepost_connect::one_line(&e.without_url()));
+    let message = format!("{}: {}", target.shown, litepost_connect::one_line(&e.without_url()));
     Unavailable { unsent, ..Unavailable::new(kind, message) }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 use reqwest::Client;
 
 use super::limit::{Limiter, Pass, TooLate};
@@ -15,6 +15,7 @@ use super::method::has_body;
 use super::request::{self, Parts};
 use super::{Endpoint, SharedClient, answer};
 use crate::clock;
+use crate::expression::evaluated;
 use crate::shared::lines::{Width, side_by_side};
 use crate::shared::message::Mapping;
 use crate::sink::{Batch, Sink};
@@ -44,7 +45,7 @@ impl Sink for HttpSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         if let (Some(pass), [event]) = (self.prepared.take(), &batch.events[..]) {
             return Box::pin(async move {
-                vec![match request::single(&self.endpoint, &self.mapping, event) {
+                vec![match self.request(event).await {
                     Ok(parts) => self.send(parts, Some(pass), true).await,
                     Err(rejection) => Outcome::Rejected(rejection),
                 }]
@@ -77,6 +78,12 @@ impl Sink for HttpSink {
 }
 
 impl HttpSink {
+    async fn request(&self, event: &EventRef) -> Result<Parts, Rejection> {
+        let (endpoint, original) = (Arc::clone(&self.endpoint), event.original().clone());
+        let route = evaluated(endpoint.routes.may_block(&original), move || endpoint.routes.of(&original)).await?;
+        request::single(&self.endpoint, route, &self.mapping, event)
+    }
+
     /// All events in one request.
     async fn whole(&self, batch: &Batch, until: Instant) -> Result<Outcome, Outcome> {
         let pass = self.pass(until, true).await?;
@@ -87,7 +94,7 @@ impl HttpSink {
     /// One event in one request: the future sends it.
     async fn begin(&self, batch: &Batch, at: usize, until: Instant) -> Result<impl Future<Output = Outcome>, Outcome> {
         let pass = self.pass(until, at == 0).await?;
-        let parts = request::single(&self.endpoint, &self.mapping, &batch.events[at]).map_err(Outcome::Rejected)?;
+        let parts = self.request(&batch.events[at]).await.map_err(Outcome::Rejected)?;
         Ok(self.send(parts, pass, batch.events.len() == 1))
     }
 
@@ -105,7 +112,7 @@ impl HttpSink {
         if !first {
             return Err(Outcome::Deferred);
         }
-        let (limits, shown) = (&self.endpoint.limits, &self.endpoint.shown);
+        let (limits, shown) = (&self.endpoint.limits, &self.endpoint.base.shown);
         let (message, wait) = match late {
             TooLate::Parallel => {
                 (format!("{} has reached its limit of concurrent requests (host_parallel)", limits.host), None)
@@ -132,15 +139,17 @@ impl HttpSink {
             (true, false) => request.body(parts.body),
         };
         let request = request.timeout(if alone { self.timeout_alone } else { self.timeout });
-        let outcome = match request.send().await {
-            Ok(response) => answer::outcome(&self.endpoint, &parts.method, response).await,
+        let answered =
+            async { answer::outcome(&self.endpoint, &parts.route, &parts.method, request.send().await?).await };
+        let outcome = match answered.await {
+            Ok(outcome) => outcome,
             // Nothing was sent, and no later attempt builds it better.
             Err(e) if e.is_builder() => {
-                Outcome::Rejected(Rejection::never("request", answer::failed(&self.endpoint, e).message))
+                Outcome::Rejected(Rejection::never("request", answer::failed(&parts.route.target, e).message))
             }
             Err(e) => {
                 self.shared_client.discard();
-                Outcome::Unavailable(answer::failed(&self.endpoint, e))
+                Outcome::Unavailable(answer::failed(&parts.route.target, e))
             }
         };
         drop(pass);

@@ -29,7 +29,7 @@ fn has_connected(error: &(dyn Error + 'static)) -> bool {
 
 /// An error when no delivery could succeed.
 pub(super) async fn inspect(endpoint: &Endpoint) -> Result<(), Unavailable> {
-    let url = endpoint.url.expose();
+    let url = endpoint.base.url.expose();
     let secrets = endpoint.headers.iter().filter_map(|(name, value)| match value {
         Value::Secret(value) => Some((name.clone(), value.clone())),
         Value::Template(_) => None,
@@ -42,14 +42,14 @@ pub(super) async fn inspect(endpoint: &Endpoint) -> Result<(), Unavailable> {
     let response = match client.request(Method::OPTIONS, url.clone()).headers(headers).send().await {
         Ok(response) => response,
         Err(error) if has_connected(&error) => return Ok(()),
-        Err(error) => return Err(answer::failed(endpoint, error)),
+        Err(error) => return Err(answer::failed(&endpoint.base, error)),
     };
     // This request is not signed, so a receiver that verifies signatures may answer 401 whatever the credentials are.
     // 403 is inconclusive: gateways use it for methods that they do not route.
     let status = response.status();
     let challenged = response.headers().contains_key(WWW_AUTHENTICATE) || !endpoint.signer.signs();
     if (status == StatusCode::UNAUTHORIZED && challenged) || status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
-        let message = format!("{} refused the credentials ({status})", endpoint.shown);
+        let message = format!("{} refused the credentials ({status})", endpoint.base.shown);
         return Err(Unavailable::new(UnavailableKind::Denied, message));
     }
     Ok(())

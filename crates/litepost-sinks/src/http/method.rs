@@ -30,12 +30,12 @@ pub(super) enum Methods {
 }
 
 impl Methods {
-    pub(super) fn new(given: &MethodSetting) -> Result<Self, SinkConfigError> {
+    pub(super) fn new(key: &str, given: &MethodSetting) -> Result<Self, SinkConfigError> {
         match given {
-            MethodSetting::One(name) => parse("method", name).map(Self::One),
-            MethodSetting::ByType(all) if all.is_empty() => Err(error("method", "must name at least one event type")),
+            MethodSetting::One(name) => parse(key, name).map(Self::One),
+            MethodSetting::ByType(all) if all.is_empty() => Err(error(key, "must name at least one event type")),
             MethodSetting::ByType(all) => {
-                let parsed = all.iter().map(|(kind, name)| Ok((kind.clone(), parse(&format!("method.{kind}"), name)?)));
+                let parsed = all.iter().map(|(kind, name)| Ok((kind.clone(), parse(&format!("{key}.{kind}"), name)?)));
                 parsed.collect::<Result<_, _>>().map(Self::ByType)
             }
         }

@@ -7,35 +7,37 @@
 mod addresses;
 mod answer;
 mod deliver;
+mod delivered_if;
 mod inspect;
 mod limit;
 mod method;
 mod request;
+mod route;
 mod sign;
 mod url_template;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_connect::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
+use litepost_connect::hidden::SecretUrl;
 use litepost_connect::mask::{HIDDEN, Secrets};
 use litepost_connect::{defaults, settings};
 use litepost_core::{Event, EventRef, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use reqwest::header::{HeaderName, HeaderValue};
-use reqwest::{Certificate, Client, ClientBuilder, Url};
+use reqwest::{Certificate, Client, ClientBuilder};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use self::deliver::HttpSink;
+use self::delivered_if::DeliveredIfSetting;
 use self::limit::{Limiter, Limits};
-use self::method::{MethodSetting, Methods};
+use self::method::MethodSetting;
+use self::route::{RequestSetting, Routes, Target};
 use self::sign::Signer;
-use self::url_template::UrlTemplate;
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
 use crate::shared::message::Body;
@@ -45,7 +47,7 @@ use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, Sink
 pub(crate) const TYPE: SinkType = SinkType {
     name: "http",
     summary: "posts events to a URL, optionally signed (Standard Webhooks)",
-    acknowledged: "the server has responded with a 2xx status",
+    acknowledged: "the server has responded with a 2xx status, or as `delivered_if` requires",
     duplicates: "events are resent after a lost response or a crash. Deduplicate by `id`; single-event requests also \
         carry it in the headers `webhook-id` and `Idempotency-Key`",
     statements: false,
@@ -68,6 +70,14 @@ struct Connection {
     /// `POST`, `PUT`, `PATCH`, `DELETE` or `GET`, or a table of them by event type, which rejects events of other types.
     #[serde(default)]
     method: MethodSetting,
+    /// Table of SQLite expressions that [judge a response](webhooks.md#judge-the-response), under the key `2xx` or a
+    /// 4xx status. True means delivered.
+    #[serde(default)]
+    delivered_if: DeliveredIfSetting,
+    /// List of [requests](webhooks.md#choose-the-request), each with an optional `when`, `method`, `path` and
+    /// `delivered_if`. The first whose `when` is true or absent applies.
+    #[serde(default)]
+    requests: Option<Vec<RequestSetting>>,
     /// Additional request headers, such as `Authorization`. Values are templates. Constant values are treated as
     /// secrets and never logged.
     #[serde(default)]
@@ -112,7 +122,7 @@ struct Connection {
     #[serde(default)]
     host_per_second: Option<u32>,
     /// Connection timeout in milliseconds.
-    #[serde(default = "defaults::number::<3_000>")]
+    #[serde(default = "defaults::number::<10_000>")]
     connect_timeout_ms: u64,
     /// Request timeout in milliseconds, including connecting. If unset, the destination's `timeout`. If both are set,
     /// the shorter one applies.
@@ -132,12 +142,11 @@ enum BatchForm {
 
 /// The checked settings, shared by all connections of the destination.
 struct Endpoint {
-    /// Without any placeholders.
-    url: Hidden<Url>,
-    url_template: Option<UrlTemplate>,
-    methods: Methods,
-    /// The URL as people may see it.
-    shown: String,
+    /// `url` itself, without the paths of `requests`.
+    base: Target,
+    routes: Routes,
+    /// Whether the sink has a `body` expression.
+    has_body: bool,
     headers: Vec<(HeaderName, Value)>,
     signer: Signer,
     /// Configured values that must never appear in a message.
@@ -232,12 +241,7 @@ fn error(key: &str, message: impl Into<String>) -> SinkConfigError {
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
-    let url_template = UrlTemplate::compile(given.url.expose()).map_err(|why| error("url", why))?;
-    let url_with = |value| match &url_template {
-        Some(template) => url(&given, &template.with_every_value(value)),
-        None => url(&given, given.url.expose()),
-    };
-    let (url, pattern) = (url_with("")?, url_with("*")?);
+    let base = Target::new(&given, "url", given.url.expose())?;
     settings::within([
         ("parallel", given.parallel as u64, None),
         ("host_parallel", given.host_parallel.unwrap_or(1) as u64, None),
@@ -248,19 +252,14 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     // Set by the configuration if the sink has a `body` expression.
     let has_body = settings.options.contains_key("body");
     let format = given.format.unwrap_or(if has_body { Body::Raw } else { Body::Json });
-    let (methods, content_type) = (Methods::new(&given.method)?, content_type(&given, format)?);
-    if given.batch.is_some() {
-        if format == Body::CloudeventsBinary || (format == Body::Raw && !has_body) {
-            let message =
-                "requires format = \"json\" or \"cloudevents\", or a `body` expression whose results are joined";
-            return Err(error("batch", message));
-        }
-        if url_template.is_some() || !methods.allows_batches() {
-            return Err(error("batch", "requires a url without placeholders, and one method: POST, PUT or PATCH"));
-        }
+    let content_type = content_type(&given, format)?;
+    if given.batch.is_some() && (format == Body::CloudeventsBinary || (format == Body::Raw && !has_body)) {
+        let message = "requires format = \"json\" or \"cloudevents\", or a `body` expression whose results are joined";
+        return Err(error("batch", message));
     }
+    let routes = Routes::new(&given, &settings.destination)?;
     let (headers, shown) = headers(&given)?;
-    let mut secrets = hidden_parts(&url);
+    let (mut secrets, url) = (routes.secrets(), base.url.expose());
     let signing = given.signing_secrets.iter().map(|secret| secret.expose_secret().to_owned());
     shown.into_iter().chain(signing).for_each(|secret| secrets.add(&secret, HIDDEN));
     let host = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
@@ -269,10 +268,9 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         limiter: Limiter::of(&limits),
         client: SharedClient::default(),
         endpoint: Arc::new(Endpoint {
-            shown: without_secrets(&pattern),
-            url: Hidden::new(url),
-            url_template,
-            methods,
+            base,
+            routes,
+            has_body,
             headers,
             signer: Signer::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
             secrets,
@@ -304,27 +302,6 @@ fn content_type(given: &Connection, format: Body) -> Result<Option<Template>, Si
         return Err(error("content_type", "cannot use a template together with `batch`; remove one of them"));
     }
     Ok(Some(template))
-}
-
-fn url(given: &Connection, text: &str) -> Result<Url, SinkConfigError> {
-    let url = Url::parse(text).map_err(|e| error("url", format!("is not a URL: {e}")))?;
-    if !matches!(url.scheme(), "http" | "https") {
-        return Err(error("url", format!("must begin with http:// or https://, not {}:", url.scheme())));
-    }
-    if given.tls_root_cert.is_some() && url.scheme() != "https" {
-        return Err(error("url", "must begin with https:// when tls_root_cert is set"));
-    }
-    // Names are judged when they are resolved; an address never is.
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    match host.parse::<IpAddr>() {
-        Ok(address) if !given.allow_private_addresses && !addresses::is_public(address) => Err(error(
-            "url",
-            format!(
-                "points to {address}, which is not a public address; set allow_private_addresses = true to allow it"
-            ),
-        )),
-        _ => Ok(url),
-    }
 }
 
 /// The configured headers, and what of them must never be shown.
@@ -373,7 +350,7 @@ impl SinkFactory for Factory {
     }
 
     fn sends_payload(&self, event: &Event) -> bool {
-        self.endpoint.methods.of(event).is_ok_and(method::has_body)
+        self.endpoint.routes.of(event).is_ok_and(|route| route.methods.of(event).is_ok_and(method::has_body))
     }
 
     fn per_event(&self) -> Option<PerEvent> {
@@ -427,7 +404,7 @@ fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuild
         })?;
         client = client.tls_certs_only(roots);
     }
-    adjust(client).build().map_err(|e| answer::failed(endpoint, e))
+    adjust(client).build().map_err(|e| answer::failed(&endpoint.base, e))
 }
 
 /// Read for each new client, so that a renewed file is used after a failed handshake.

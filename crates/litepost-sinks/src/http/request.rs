@@ -13,6 +13,7 @@ use reqwest::{Method, Url};
 use sha2::{Digest as _, Sha256};
 
 use super::method::has_body;
+use super::route::Route;
 use super::{BatchForm, Endpoint, Value};
 use crate::clock;
 use crate::shared::encode;
@@ -27,6 +28,7 @@ const HEADER_BYTES_MAX: usize = 1 << 20;
 
 /// What is sent.
 pub(super) struct Parts {
+    pub(super) route: Arc<Route>,
     pub(super) method: Method,
     pub(super) url: Url,
     pub(super) headers: HeaderMap,
@@ -69,7 +71,8 @@ pub(super) fn mapping(endpoint: &Endpoint, origin: &Arc<str>) -> Mapping {
 
 /// The request for one event, without anything that would let a reader send it.
 pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<Preview, Rejection> {
-    let Parts { method, mut url, headers, uncompressed, .. } = single(endpoint, mapping, event)?;
+    let route = endpoint.routes.of(event.original())?;
+    let Parts { method, mut url, headers, uncompressed, .. } = single(endpoint, route, mapping, event)?;
     let shown = |(name, value): (&HeaderName, &HeaderValue)| {
         let value = if value.is_sensitive() { HIDDEN.into() } else { String::from_utf8_lossy(value.as_bytes()) };
         (name.to_string(), value.into_owned())
@@ -83,15 +86,27 @@ pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) 
 }
 
 /// The request for one event.
-pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<Parts, Rejection> {
+pub(super) fn single(
+    endpoint: &Endpoint,
+    route: Arc<Route>,
+    mapping: &Mapping,
+    event: &EventRef,
+) -> Result<Parts, Rejection> {
     if endpoint.batch.is_some() {
         return batch(endpoint, mapping, std::slice::from_ref(event));
     }
-    let has_body = has_body(endpoint.methods.of(event)?);
+    let has_body = has_body(route.methods.of(event)?);
+    // `body` was skipped for a method without one, so this request would carry the whole payload.
+    if has_body && endpoint.has_body && std::ptr::eq(event.original(), event) {
+        return Err(Rejection::new(
+            "expression",
+            "`when` has changed its result for the event; it should depend on no clock",
+        ));
+    }
     // A URL can carry any key, so the header `litepost-key` is omitted where it cannot.
     let is_unfit = |key: &str| key.contains(char::is_control) || key.trim_matches(' ') != key;
     let omits_key =
-        endpoint.url_template.is_some() && endpoint.body == Body::Raw && event.key.as_deref().is_some_and(is_unfit);
+        route.target.is_templated() && endpoint.body == Body::Raw && event.key.as_deref().is_some_and(is_unfit);
     let keyless = omits_key.then(|| event.replaced_by(Event { key: None, ..Event::clone(event) }));
     let message = mapping.message(keyless.as_ref().unwrap_or(event))?;
     let count = message.headers.len();
@@ -119,7 +134,7 @@ pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -
             set(&mut headers, name.as_str(), &template.render(event)?)?;
         }
     }
-    finish(endpoint, event, headers, &event.id, if has_body { message.body } else { Bytes::new() })
+    finish(endpoint, route, event, headers, &event.id, if has_body { message.body } else { Bytes::new() })
 }
 
 /// The request for these events together. They stand in the body with all that they have; of the headers, only what
@@ -151,7 +166,7 @@ pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[EventRef])
         [event] => event.id.to_string(),
         _ => batch_id(events),
     };
-    finish(endpoint, &events[0], headers, &id, body.into())
+    finish(endpoint, endpoint.routes.of(&events[0])?, &events[0], headers, &id, body.into())
 }
 
 /// Adds a payload as exactly one JSON value on one line. An encrypted one becomes a string.
@@ -176,16 +191,13 @@ fn batch_id(events: &[EventRef]) -> String {
 /// Compression, the headers of Standard Webhooks, and those that are configured. The method and the URL are those of `event`.
 fn finish(
     endpoint: &Endpoint,
+    route: Arc<Route>,
     event: &EventRef,
     mut headers: HeaderMap,
     id: &str,
     plain: Bytes,
 ) -> Result<Parts, Rejection> {
-    let method = endpoint.methods.of(event)?.clone();
-    let url = match &endpoint.url_template {
-        Some(template) => template.render(event)?,
-        None => endpoint.url.expose().clone(),
-    };
+    let (method, url) = (route.methods.of(event)?.clone(), route.target.render(event)?);
     let (body, coding) = match endpoint.compression {
         Some(compression) => compression.compressed(plain.clone()),
         None => (plain.clone(), None),
@@ -214,7 +226,7 @@ fn finish(
             headers.insert(name, value.clone());
         }
     }
-    Ok(Parts { method, url, headers, body, uncompressed: plain })
+    Ok(Parts { route, method, url, headers, body, uncompressed: plain })
 }
 
 /// Sets one header, as UTF-8. HTTP takes blanks from the ends of a value, so a value that has them is refused.

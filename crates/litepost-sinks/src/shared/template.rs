@@ -269,6 +269,22 @@ fn payload_field(event: &Event, path: &str) -> Option<String> {
     litepost_core::header_text(found?)
 }
 
+/// The first fallback in `template` that looks like a placeholder, although it is only text.
+#[must_use]
+pub fn placeholder_as_fallback(template: &str) -> Option<String> {
+    static ANY: Rules = Rules {
+        what: "template",
+        bytes_max: usize::MAX,
+        plain: |_| true,
+        otherwise: Otherwise::Reject,
+        check: |_| Ok(()),
+    };
+    Template::compile(template, &ANY).ok()?.parts.into_iter().find_map(|part| match part {
+        Part::Value { fallback, .. } => fallback.filter(|text| value(text).is_ok()),
+        Part::Text(_) => None,
+    })
+}
+
 /// What stands between the braces.
 fn value(inside: &str) -> Result<Part, String> {
     let (name, fallback) = match inside.split_once('|') {

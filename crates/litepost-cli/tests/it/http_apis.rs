@@ -1,0 +1,212 @@
+//! HTTP APIs that choose their own requests and answers: `requests`, `delivered_if`, forms, and the warnings about them.
+
+use std::io::{Read as _, Write as _};
+
+use serde_json::{Value, json};
+
+use crate::daemon::Daemon;
+use crate::expressions::{FILE, configure, hook, insert, insert_series, shop, summary};
+use crate::receiver::Receiver;
+use crate::support::Place;
+
+/// One attempt in each run.
+const RETRY: &str = "retry = { first = '1000h', cap = '1000h' }";
+
+fn status(place: &Place) -> Value {
+    serde_json::from_str::<Value>(&place.good(&["status", "--json"])).unwrap()["destinations"][0].take()
+}
+
+/// What became of the only event.
+fn fate(place: &Place) -> &'static str {
+    place.litepost(&["run", "--until-idle"]);
+    let (found, attempts) = (status(place), "SELECT coalesce(max(attempts), 0) FROM litepost_blocked");
+    match (found["delivered"].as_i64(), found["dead"].as_i64(), found["condition"].as_str()) {
+        (Some(1), ..) => "delivered",
+        (_, Some(1), _) => "dead",
+        _ if crate::support::column(&place.path("shop.db"), attempts) == [1] => "attempt",
+        _ => "pending",
+    }
+}
+
+#[test]
+fn delivered_if_judges_only_the_statuses_that_it_lists() {
+    let rules = "connection.delivered_if = { 2xx = \"response ->> 'ok'\", 404 = \"response ->> 'gone'\", 409 = 'status = 409' }";
+    let large = format!("{{\"ok\": true, \"pad\": \"{}\"}}", "x".repeat(4 << 20));
+    let long = format!("{{\"pad\": \"{}\", \"ok\": true}}", "x".repeat(1 << 20));
+    for (method, code, body, expected) in [
+        ("POST", 201, r#"{"ok": true}"#, "delivered"),
+        ("POST", 200, &long, "delivered"),
+        ("POST", 200, r#"{"ok": false}"#, "attempt"),
+        ("POST", 200, r#"{"okay": true}"#, "dead"),
+        ("POST", 200, "<html>", "dead"),
+        ("POST", 200, &large, "dead"),
+        ("POST", 409, "", "delivered"),
+        ("POST", 422, r#"{"ok": true}"#, "attempt"),
+        ("DELETE", 404, r#"{"gone": true}"#, "delivered"),
+        ("DELETE", 404, r#"{"gone": false}"#, "pending"),
+        ("DELETE", 404, "404 page not found", "pending"),
+        ("DELETE", 410, "", "delivered"),
+    ] {
+        let answer = body.to_owned();
+        let receiver = Receiver::start(move |_| (code, answer.clone()));
+        let place = shop(&[&hook(&receiver, "/{key}"), &format!("connection.method = '{method}'"), rules, RETRY]);
+        insert_series(&place, 1, "1");
+        assert_eq!((fate(&place), receiver.count("")), (expected, 1), "{method} {code} {:.40}", body);
+    }
+}
+
+#[test]
+fn a_body_that_breaks_off_is_no_response() {
+    let (listener, receiver) =
+        (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Receiver::start(|_| (200, "".into())));
+    let sink = hook(&receiver, "/").replace(&receiver.address, &listener.local_addr().unwrap().to_string());
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let _ = client.read(&mut [0; 4096]);
+            let _ = client.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nfine so far");
+        }
+    });
+    let place = shop(&[&sink, "connection.delivered_if.2xx = \"response NOT LIKE '%error%'\"", RETRY]);
+    insert_series(&place, 1, "1");
+    assert_eq!(fate(&place), "pending");
+}
+
+#[test]
+fn a_refused_batch_is_resent_singly_and_only_the_start_of_its_answer_is_stored() {
+    let refusal = format!("error for t0ken-of-the-api {}", "y".repeat(5_000));
+    let receiver = Receiver::start(move |request| {
+        (201, if request.contains("\"total\":3") { refusal.clone() } else { "stored".into() })
+    });
+    let connection = "connection.batch = 'array'\nconnection.headers.Authorization = 'Bearer t0ken-of-the-api'\n\
+        connection.delivered_if.2xx = \"response NOT LIKE 'error%'\"";
+    let place = shop(&[&hook(&receiver, "/"), connection, "max_attempts = 1"]);
+    insert_series(&place, 5, "n");
+    assert!(place.litepost(&["run", "--until-idle"]).says("4 delivered, 1 dead"));
+    let dead = place.good(&["dead", "list", "--json"]);
+    assert!(dead.contains("error for") && !dead.contains("t0ken") && !dead.contains(&"y".repeat(300)), "{dead}");
+}
+
+#[test]
+fn the_first_matching_request_applies_to_the_original_event() {
+    let receiver = Receiver::start(|request| (if request.starts_with("DELETE") { 404 } else { 200 }, "1".into()));
+    let requests = "connection.delivered_if.2xx = 'response = 1'\nconnection.requests = [\
+        { when = \"type = 'deleted' OR NOT payload ->> 'public'\", method = 'DELETE', path = '/{key}', delivered_if.404 = '1' },\
+        { when = \"type = 'saved'\", method = 'PUT', path = '/{key}?t=${TOKEN}' }, { when = \"type = 'ping'\" }]";
+    let place = shop(&[&hook(&receiver, "/posts/"), "ordering = 'strict'\nbody = \"payload -> 'row'\"", requests]);
+    place.write(".env", "TOKEN=s3cretly\n");
+    insert(
+        &place,
+        r#"VALUES ('a/b', 'saved', '{"public":true,"row":1}'), ('a/b', 'saved', '{"public":false}'),
+            ('c', 'deleted', '{}'), ('d', 'saved', '{"row":2}'), ('e', 'other', '{"public":true,"row":3}'),
+            ('f', 'ping', '{"public":true,"row":4}')"#,
+    );
+    let preview = place.good(&["tail", "--preview", "shop.out"]);
+    assert!(preview.contains("event 2: DELETE") && !preview.contains("s3cretly"), "{preview}");
+    assert!(place.litepost(&["run", "--until-idle"]).says("4 delivered, 2 dead"));
+    let sent = ["PUT /posts/a%2Fb?t=s3cretly 1", "DELETE /posts/a%2Fb ", "DELETE /posts/c ", "POST /posts/ 4"];
+    assert_eq!(summary(&receiver), sent);
+    let dead = place.good(&["dead", "list", "--json"]);
+    assert!(dead.contains("`when` failed: the result is NULL") && dead.contains("no entry of connection.requests"));
+}
+
+#[test]
+fn check_refuses_mistakes_at_their_line() {
+    let receiver = Receiver::start(|_| (200, String::new()));
+    let place = shop(&[FILE]);
+    for (mistake, path, message) in [
+        ("connection.delivered_if.500 = '1'", "/", "use 2xx, or one status"),
+        ("connection.delivered_if.201 = '1'", "/", "use 2xx, or one status"),
+        ("connection.delivered_if.2xx = 'payload = 1'", "/", "no such column: payload"),
+        ("connection.requests = []", "/", "at least one entry"),
+        ("connection.requests = [{ path = 'x' }]", "/", "requests[0].path: must begin with /"),
+        ("connection.requests = [{}, { when = 'status = 1' }]", "/", "requests[1].when: no such column"),
+        ("connection.requests = [{ method = 'SEND' }]", "/", "requests[0].method: must be POST"),
+        ("connection.batch = 'array'\nconnection.requests = [{}]", "/", "cannot be combined"),
+        ("body = \"form_encode('a', 1, 'b')\"", "/", "wrong number of arguments"),
+    ] {
+        configure(&place, &[mistake, &hook(&receiver, path)]);
+        let answer = place.litepost(&["check"]);
+        assert!(answer.code == 1 && answer.says("litepost.toml:5:") && answer.says(message), "{answer:?}");
+    }
+    configure(&place, &[&hook(&receiver, "/?a=1"), "connection.requests = [{ path = '/x' }]"]);
+    assert!(place.bad(1, &["check"]).contains("cannot have a query"));
+}
+
+#[test]
+fn check_warns_of_traps_and_passes_with_strict() {
+    let receiver = Receiver::start(|_| (200, String::new()));
+    let place = shop(&[FILE]);
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    let reads_404 = "connection.delivered_if.404 = '1'";
+    for (settings, warning) in [
+        (&["connection.method = { gone = 'delete' }"][..], Some("after any 404")),
+        (&["connection.method = 'DELETE'", reads_404], None),
+        (&["connection.requests = [{ method = 'DELETE' }]", reads_404], None),
+        (&["connection.requests = [{ method = 'DELETE', delivered_if.2xx = '1' }]", reads_404], Some("after any 404")),
+        (&["connection.method = 'DELETE'", "connection.requests = [{ method = 'PUT' }]"], None),
+        (&["where = \"payload ->> 'paid' = 'true'\""], Some("1 or 0")),
+        (&["connection.requests = [{ when = \"payload ->> 'paid' = 'true'\" }]"], Some("1 or 0")),
+        (&["connection.requests = [{ path = '/{payload.a|payload.b}' }]"], Some("is no placeholder")),
+        (&["connection.headers.X-Id = '{key|id}'"], Some("is no placeholder")),
+    ] {
+        configure(&place, &[&hook(&receiver, "/"), &settings.join("\n")]);
+        let answer = place.litepost(&["check", "--strict"]);
+        assert_eq!((answer.code, answer.says("warning")), (0, warning.is_some()), "{answer:?}");
+        assert!(warning.is_none_or(|text| answer.says(text)), "{answer:?}");
+    }
+}
+
+#[test]
+fn left_out_events_are_counted_once_and_keep_their_total_through_a_rename() {
+    let place = shop(&[FILE, "where = \"payload ->> 'total' > 100\""]);
+    insert_series(&place, 110, "n");
+    assert!(place.litepost(&["run", "--until-idle"]).says("shop.out: 10 delivered, 0 dead, 100 left out\n"));
+    insert_series(&place, 1, "500");
+    assert!(place.litepost(&["run", "--until-idle"]).says("shop.out: 1 delivered, 0 dead\n"));
+
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("sink.out", "sink.renamed"));
+    insert_series(&place, 3, "n");
+    assert!(place.litepost(&["run", "--until-idle"]).says("0 delivered, 0 dead, 3 left out\n"));
+    assert_eq!(status(&place)["left_out"], json!(103));
+    assert!(place.good(&["status"]).contains("LEFT OUT"));
+    let metrics = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None).get("/metrics");
+    assert!(metrics.contains("litepost_events_total{destination=\"shop.renamed\",outcome=\"left_out\"} 103\n"));
+}
+
+mod system {
+    use std::io::{BufRead as _, BufReader};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn a_refused_certificate_is_explained() {
+        let key = "-nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=receiver -keyout key.pem";
+        let (ca, leaf) = (format!("openssl req -x509 {key} -out cert.pem"), "-addext basicConstraints=CA:FALSE");
+        // Newer versions of OpenSSL need the option, and older ones do not have it.
+        let version_1 = format!(
+            "{ca} -x509v1 -config /dev/null || openssl req -new {key} | openssl x509 -req -signkey key.pem -out cert.pem"
+        );
+        for (make, root, words) in [
+            (ca.clone(), "connection.tls_root_cert = 'cert.pem'", "CA:FALSE"),
+            (version_1, "connection.tls_root_cert = 'cert.pem'", "X.509 version 1"),
+            (format!("{ca} {leaf}"), "", "self-signed, or its CA is not trusted"),
+        ] {
+            let place = shop(&[FILE]);
+            assert!(
+                Command::new("sh").args(["-c", &make]).current_dir(place.folder()).output().unwrap().status.success()
+            );
+            let mut server = Command::new("openssl");
+            server.args("s_server -www -cert cert.pem -key key.pem -accept 127.0.0.1:0".split(' '));
+            let mut server = server.current_dir(place.folder()).stdout(Stdio::piped()).spawn().unwrap();
+            let mut lines = BufReader::new(server.stdout.take().unwrap()).lines().map(Result::unwrap);
+            let address = lines.find_map(|line| Some(line.strip_prefix("ACCEPT ")?.to_owned())).unwrap();
+            let url = format!("connection.url = 'https://{address}/'\nconnection.allow_private_addresses = true");
+            configure(&place, &["type = 'webhook'", &url, root]);
+            let answer = place.litepost(&["check", "--connect", "--json"]);
+            server.kill().and_then(|()| server.wait()).unwrap();
+            assert!(answer.code == 1 && answer.says(words), "{answer:?}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Warns of a sink's settings that are valid, but can lose work unnoticed. They may be intended, so they pass `check --strict`.
+
+use litepost_sinks::traps::{compares_quoted_boolean, placeholder_as_fallback};
+
+use super::problem::{Problem, Span};
+use super::reader::{Entry, Node, Value, join};
+use super::spec::TargetSpec;
+use super::webhook::is_webhook;
+
+/// The types whose settings are no templates.
+const WITHOUT_TEMPLATES: [&str; 4] = ["exec", "file", "handler", "stdout"];
+
+pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
+    for given in [&target.expressions.r#where, &target.expressions.body].into_iter().flatten() {
+        problems.extend(quoted_boolean(&given.key, given.value.text(), given.span.clone()));
+    }
+    if target.statements || target.kind.as_ref().is_none_or(|kind| WITHOUT_TEMPLATES.contains(&&*kind.value)) {
+        return;
+    }
+    let path = format!("{}.connection", target.path);
+    let mut all = Vec::new();
+    target.connection.iter().for_each(|entry| texts_of(&path, entry, &mut all));
+    for (key, text, span) in all {
+        let below = &key[path.len()..];
+        let is_expression = is_webhook(target) && (below.ends_with("].when") || below.contains(".delivered_if."));
+        problems.extend(if is_expression { quoted_boolean(&key, text, span) } else { fallback(&key, text, span) });
+    }
+    if is_webhook(target) {
+        problems.extend(trusting_deletes(&path, &target.connection));
+    }
+}
+
+/// Adds each string in `entry`, with its key.
+fn texts_of<'a>(path: &str, entry: &'a Entry, all: &mut Vec<(String, &'a str, Option<Span>)>) {
+    fn of_node<'a>(key: String, node: &'a Node, all: &mut Vec<(String, &'a str, Option<Span>)>) {
+        match &node.value {
+            Value::Text(text) => all.push((key, text, node.span.clone())),
+            Value::Array(items) => {
+                items.iter().enumerate().for_each(|(at, item)| of_node(format!("{key}[{at}]"), item, all));
+            }
+            Value::Table(entries) => entries.iter().for_each(|entry| texts_of(&key, entry, all)),
+            _ => {}
+        }
+    }
+    entry.node.iter().for_each(|node| of_node(join(path, &entry.key), node, all));
+}
+
+fn quoted_boolean(key: &str, expression: &str, span: Option<Span>) -> Option<Problem> {
+    compares_quoted_boolean(expression).then(|| {
+        Problem::advice(
+            key,
+            format!("{key}: ->> returns a JSON boolean as 1 or 0, which never equals 'true' or 'false'"),
+        )
+        .at(span)
+        .hint("remove the quotes, as in payload ->> 'paid' = true, unless the field is a string")
+    })
+}
+
+fn fallback(key: &str, template: &str, span: Option<Span>) -> Option<Problem> {
+    placeholder_as_fallback(template).map(|name| {
+        Problem::advice(key, format!("{key}: the fallback {name:?} is sent as this text, and is no placeholder"))
+            .at(span)
+            .hint("use a value that every event has, such as {key}; a webhook can choose a path with `requests`")
+    })
+}
+
+fn find<'a>(entries: &'a [Entry], key: &str) -> Option<&'a Node> {
+    entries.iter().find(|entry| entry.key == key)?.node.as_ref()
+}
+
+fn has_delete(method: &Node) -> bool {
+    match &method.value {
+        Value::Text(name) => name.eq_ignore_ascii_case("DELETE"),
+        Value::Table(by_type) => by_type.iter().filter_map(|entry| entry.node.as_ref()).any(has_delete),
+        _ => false,
+    }
+}
+
+/// One warning for each DELETE that takes any 404 for success.
+fn trusting_deletes(path: &str, connection: &[Entry]) -> Vec<Problem> {
+    let requests: Vec<(String, &[Entry])> = match find(connection, "requests").map(|node| &node.value) {
+        Some(Value::Array(items)) => {
+            let entries = items.iter().map(|item| item.entries().unwrap_or_default());
+            entries.enumerate().map(|(at, entries)| (format!("{path}.requests[{at}]"), entries)).collect()
+        }
+        _ => vec![(path.to_owned(), connection)],
+    };
+    let warning = |(key, request): (String, &[Entry])| {
+        let setting = |name| find(request, name).or_else(|| find(connection, name));
+        let method = setting("method").filter(|method| has_delete(method))?;
+        let reads_404 = setting("delivered_if").and_then(|node| find(node.entries()?, "404")).is_some();
+        let message = format!("{key}: a DELETE counts as delivered after any 404, also that of a proxy or a wrong URL");
+        (!reads_404).then(|| {
+            Problem::advice(&key, message)
+                .at(method.span.clone())
+                .hint("set delivered_if.404, as in the REST recipe of docs/how-to/http-apis.md")
+        })
+    };
+    requests.into_iter().filter_map(warning).collect()
+}

@@ -1,0 +1,70 @@
+//! Evaluates one destination's expressions, and turns their failures into rejections.
+//!
+//! Invariant: a message is masked, because SQLite may quote the expression.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use litepost_connect::mask;
+use litepost_core::{Event, Rejection};
+use rusqlite::types::ValueRef;
+
+use super::query::Query;
+use super::sandbox::Sandbox;
+
+/// The error code of a rejected event.
+const CODE: &str = "expression";
+
+pub(crate) struct Evaluator {
+    pub(super) destination: Arc<str>,
+    idle: Mutex<Vec<Sandbox>>,
+}
+
+impl Evaluator {
+    pub(crate) fn new(destination: Arc<str>) -> Self {
+        Self { destination, idle: Mutex::default() }
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Sandbox>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `key` is the setting that has the expression.
+    pub(super) fn run<T>(
+        &self,
+        key: &str,
+        evaluate: impl FnOnce(&Sandbox) -> Result<T, String>,
+    ) -> Result<T, Rejection> {
+        let idle = self.idle().pop();
+        let sandbox = idle.map_or_else(Sandbox::open, Ok).map_err(|why| Rejection::hold(CODE, why))?;
+        let result = evaluate(&sandbox);
+        self.idle().push(sandbox);
+        result
+            .map_err(|why| Rejection::never(CODE, format!("`{key}` failed: {}", mask::apply(&self.destination, &why))))
+    }
+
+    /// Whether `condition` is true for `event`.
+    pub(crate) fn selects(&self, key: &str, condition: &Query, event: &Event) -> Result<bool, Rejection> {
+        let otherwise = if key == "where" { "to leave such events out" } else { "to take it for false" };
+        self.run(key, |sandbox| sandbox.evaluate(condition, event, |value| truth(value, otherwise)).flatten())
+    }
+
+    /// Whether `condition`, which is from [`Query::of_response`], is true for a response.
+    pub(crate) fn accepts(&self, key: &str, condition: &Query, status: u16, body: &str) -> Result<bool, Rejection> {
+        let (row, read) = ([ValueRef::Integer(status.into()), body.into()], |value: ValueRef<'_>| {
+            truth(value, "to take it for false")
+        });
+        self.run(key, |sandbox| sandbox.evaluate_row(condition, row, body.len(), read).flatten())
+    }
+}
+
+fn truth(value: ValueRef<'_>, otherwise: &str) -> Result<bool, String> {
+    match value {
+        ValueRef::Integer(number) => Ok(number != 0),
+        ValueRef::Real(number) => Ok(number != 0.0),
+        ValueRef::Null => Err(format!("the result is NULL; check the field names, or write (…) IS TRUE {otherwise}")),
+        // SQLite takes most text for false, even 'true'.
+        ValueRef::Text(_) | ValueRef::Blob(_) => {
+            Err("the result is a string, not true or false; compare it with a value".into())
+        }
+    }
+}

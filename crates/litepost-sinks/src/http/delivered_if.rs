@@ -1,0 +1,40 @@
+//! `delivered_if`: expressions that judge a response by its body.
+//!
+//! Invariant: it applies only to the statuses that it lists, which are 2xx and 4xx.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use reqwest::StatusCode;
+
+use super::error;
+use crate::expression::Query;
+use crate::sink::SinkConfigError;
+
+const SUCCESS: &str = "2xx";
+
+/// Expressions by status.
+pub(super) type DeliveredIfSetting = BTreeMap<String, String>;
+
+/// A checked [`DeliveredIfSetting`].
+pub(super) struct DeliveredIf(BTreeMap<String, Arc<Query>>);
+
+impl DeliveredIf {
+    pub(super) fn new(key: &str, given: &DeliveredIfSetting) -> Result<Self, SinkConfigError> {
+        let compile = |(status, expression): (&String, &String)| {
+            let key = format!("{key}.{status}");
+            if status != SUCCESS && !status.parse::<StatusCode>().is_ok_and(|status| status.is_client_error()) {
+                return Err(error(&key, "is not allowed; use 2xx, or one status from 400 to 499"));
+            }
+            let query = Query::of_response(expression)
+                .map_err(|why| error(&key, format!("{why}; write one SQLite expression over status and response")))?;
+            Ok((status.clone(), Arc::new(query)))
+        };
+        given.iter().map(compile).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// The key that lists `status`, and its expression.
+    pub(super) fn of(&self, status: StatusCode) -> Option<(&String, &Arc<Query>)> {
+        self.0.get_key_value(if status.is_success() { SUCCESS } else { status.as_str() })
+    }
+}

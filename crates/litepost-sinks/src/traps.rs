@@ -1,0 +1,64 @@
+//! Finds parts of expressions and templates that are valid, but rarely do what their author expects.
+
+use litepost_sql::dialect::Dialect;
+use litepost_sql::dialect::lexer::{Kind, Token, lex};
+
+pub use crate::shared::template::placeholder_as_fallback;
+
+/// Whether `expression` directly compares the result of `->>` with `'true'` or `'false'`. For a JSON boolean, that result is 1 or 0.
+#[must_use]
+pub fn compares_quoted_boolean(expression: &str) -> bool {
+    let Ok(tokens) = lex(expression, Dialect::Sqlite) else { return false };
+    let tokens: Vec<&Token<'_>> = tokens.iter().filter(|token| !token.is_blank()).collect();
+    // A header is a string, and a function's result is no direct comparison.
+    let shape = |(at, token): (usize, &&Token<'_>)| match token.kind {
+        Kind::Text if matches!(token.text, "'true'" | "'false'") => "B",
+        Kind::Text => "S",
+        Kind::Word if token.is("is") => "=",
+        Kind::Word if token.is("not") => "",
+        Kind::Word if token.is("headers") => "H",
+        Kind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| token.is(word)) => " ",
+        Kind::Word if tokens.get(at + 1).is_some_and(|next| next.text == "(") => "F",
+        Kind::Word => "C",
+        _ => token.text,
+    };
+    let shape: String = tokens.iter().enumerate().map(shape).collect();
+    let mut shape = shape.replace("==", "=").replace("!=", "=").replace("<>", "=");
+    while shape.contains("C->S") {
+        shape = shape.replace("C->S", "C");
+    }
+    let shape = shape.replace("C->>S", "V").replace("F(V)", "C").replace("(V)", "V");
+    shape.contains("V=B") || shape.contains("B=V")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_direct_comparison_with_a_quoted_boolean_is_found() {
+        for (expression, is_found) in [
+            ("payload ->> 'paid' = 'true'", true),
+            ("type = 'a' AND (payload->>'$.a.b') <> 'false'", true),
+            ("'true' == payload -> 'after' ->> 'paid'", true),
+            ("response ->> 'ok' IS NOT 'true'", true),
+            ("payload -> 'paid' = 'true'", false),
+            ("payload ->> 'zip' = '10115'", false),
+            ("payload ->> 'paid' = true", false),
+            ("headers ->> 'paid' = 'true'", false),
+            ("lower(payload ->> 'paid') = 'true'", false),
+            ("key = 'payload ->> ''a'' = ''true'''", false),
+        ] {
+            assert_eq!(compares_quoted_boolean(expression), is_found, "{expression}");
+        }
+    }
+
+    #[test]
+    fn only_a_fallback_that_names_a_placeholder_is_found() {
+        assert_eq!(placeholder_as_fallback("/{key}/{payload.a|payload.b}").as_deref(), Some("payload.b"));
+        assert_eq!(placeholder_as_fallback("{key|id|none}").as_deref(), Some("id|none"));
+        for harmless in ["{key|none}", "{{key|id}}", "key|id", "{key|payload}"] {
+            assert_eq!(placeholder_as_fallback(harmless), None, "{harmless}");
+        }
+    }
+}
