@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use litepost_relay::config::{Config, OutboxFile, Problem};
-use litepost_store::routing::older_events;
+use litepost_relay::config::{Config, OutboxFile, Problem, Succession};
+use litepost_store::lanes::Start;
+use litepost_store::routing::{older_events, would_continue};
 use serde::Serialize;
 
 use crate::output;
@@ -16,29 +17,55 @@ pub(crate) struct Older {
     events: u64,
     #[serde(skip)]
     is_new: bool,
+    /// Whether it takes a topic from another sink, and its `start` was probably not chosen for that.
+    #[serde(skip)]
+    should_continue: bool,
 }
 
 /// Reads the outboxes of `config`; those in PostgreSQL only if `connects`. Callers report one that cannot be read.
 pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
-    let mut all = BTreeMap::new();
+    let mut all = BTreeMap::<String, Older>::new();
     let is_readable = |file: &OutboxFile| file.location().file().map_or(connects, Path::exists);
     for source in config.relay_for(&is_readable).sources {
-        let outbox = source.location();
-        let found = outbox.store().route_state().and_then(|state| older_events(&*state, &source.filters(), &|_| true));
-        for one in found.unwrap_or_default() {
-            let (events, is_new) = all.entry(one.destination).or_insert((0, false));
-            *events += one.events;
-            *is_new |= one.is_new;
+        let (outbox, filters) = (source.location().store(), source.filters());
+        let Ok(state) = outbox.route_state() else { continue };
+        for one in older_events(&*state, &filters, &|_| true).unwrap_or_default() {
+            let older = all.entry(one.destination).or_insert_with_key(|name| Older::none(name));
+            older.events += one.events;
+            older.is_new |= one.is_new;
+        }
+        let heirs = would_continue(&*state, &filters).unwrap_or_default();
+        for sink in source.destinations.iter().filter(|sink| heirs.iter().any(|name| **name == *sink.name)) {
+            if sink.start == Start::Now || sink.factory.extra_settings().succession == Some(Succession::Unspecified) {
+                all.entry(sink.name.to_string()).or_insert_with_key(|name| Older::none(name)).should_continue = true;
+            }
         }
     }
-    all.into_iter().map(|(destination, (events, is_new))| Older { destination, events, is_new }).collect()
+    all.into_values().collect()
 }
 
 impl Older {
+    fn none(destination: &str) -> Self {
+        Self { destination: destination.to_owned(), events: 0, is_new: false, should_continue: false }
+    }
+
+    pub(crate) fn has_events(&self) -> bool {
+        self.events > 0
+    }
+
     pub(crate) fn warning(&self) -> Problem {
-        let Self { destination, events, is_new } = self;
+        let Self { destination, events, is_new, should_continue } = self;
         let key = format!("app.{}", destination.replacen('.', ".sink.", 1));
         let events = output::count(*events, "older event");
+        if *should_continue {
+            let app = destination.split('.').next().unwrap_or_default();
+            let repeats = if self.has_events() { format!(", and will receive {events}") } else { String::new() };
+            let message = format!("{destination} is a new destination that takes a topic from another sink{repeats}");
+            return Problem::warning(key, message).hint(format!(
+                "set start = \"continue\" in [app.{app}], and no other start in the sink, before a relay reads this \
+                 configuration; it then gets the pending and scheduled events, and no finished ones"
+            ));
+        }
         if !is_new {
             return Problem::warning(key, format!("{destination} will receive {events} under its changed filter"));
         }

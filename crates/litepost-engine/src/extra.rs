@@ -25,6 +25,16 @@ pub enum OnCopy {
     New,
 }
 
+/// What the `start` of a sink without a ledger says beyond its position. The released enums `Start` can get no variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Succession {
+    /// `start` is omitted.
+    Unspecified,
+    /// `start = "continue"`.
+    Continue,
+}
+
 /// The kind of user's program that a destination runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
@@ -52,6 +62,9 @@ pub struct ExtraSettings {
     pub code: Arc<[PathBuf]>,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.
     pub receiver: Option<String>,
+    /// `None` if that sink has another `start`.
+    #[doc(hidden)]
+    pub succession: Option<Succession>,
     /// A sink's `where` and `body`.
     pub transform: Option<Arc<dyn Transform>>,
     /// Whether a delivery is one call of a handler, which limits its own time, and defers a batch that fails.

@@ -3,6 +3,8 @@
 //! The writer does this between settlements, in rounds. Invariants: while other programs write, they have the outbox to
 //! themselves for most of the time, unless pruning has been behind for a while.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use litepost_core::Millis;
@@ -10,9 +12,11 @@ use litepost_store::LaneWrite;
 use litepost_store::StoreError;
 use litepost_store::lanes::Retention;
 use litepost_store::receipts::{PruneBudget, PrunedBatches, Written};
+use litepost_store::routing::Removed;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
+use crate::coverage::Coverage;
 use crate::explain;
 use crate::outbox::LaneConnection;
 
@@ -58,6 +62,8 @@ pub struct Housekeeping {
     keep: Retention,
     /// Names the outbox in messages.
     database: String,
+    /// Without it, no destination counts as removed.
+    coverage: Option<Coverage>,
     /// Events settled that make a round due before its time.
     cleanup_every: i64,
     /// Events settled since the last round.
@@ -88,6 +94,7 @@ impl Housekeeping {
         Self {
             keep,
             database,
+            coverage: None,
             cleanup_every,
             settled: 0,
             due_at: Millis(0),
@@ -100,6 +107,12 @@ impl Housekeeping {
             trouble: String::new(),
             deferred_until: None,
         }
+    }
+
+    /// Also tends the destinations that the outbox has, and `coverage` lacks.
+    #[must_use]
+    pub fn covering(self, coverage: Coverage) -> Self {
+        Self { coverage: Some(coverage), ..self }
     }
 
     /// Continues from an earlier turn, so that a short turn soon after it does not prune.
@@ -212,6 +225,7 @@ impl Housekeeping {
         }
         let writes_rarely = connection.writes_rarely();
         let store = connection.lanes();
+        let more_removed = self.pass_removed(store);
         let more_aside = self.tend_aside(store);
         let before = store.data_version().ok();
         let Written { more: unwritten, pruned } = self.write_receipts(store);
@@ -221,7 +235,18 @@ impl Housekeeping {
         }
         self.deleted(rows, batches);
         let more_pruning = if writes_rarely { batches == PRUNE_BATCHES } else { rows > 0 };
-        more_pruning || unwritten > 0 || more_aside
+        more_pruning || unwritten > 0 || more_aside || more_removed
+    }
+
+    /// True when there may be more to do.
+    fn pass_removed(&mut self, store: &mut dyn LaneWrite) -> bool {
+        let Some(coverage) = &self.coverage else { return false };
+        let removed = store.pass_removed(&coverage.names()).unwrap_or_else(|error| {
+            self.complain(&error, "cannot move the cursor of a removed sink");
+            Removed::default()
+        });
+        removed.blocking.iter().for_each(|destination| warn_of_removed(&self.database, destination));
+        removed.more
     }
 
     /// True when there may be more to do.
@@ -286,6 +311,22 @@ impl Housekeeping {
             tracing::warn!(error = text, "{what}");
             self.trouble = text;
         }
+    }
+}
+
+/// Warns at most hourly about a destination, however many files have it and however often they are opened.
+fn warn_of_removed(database: &str, destination: &str) {
+    const EVERY_MS: i64 = 3_600_000;
+    static WARNED: Mutex<BTreeMap<String, Millis>> = Mutex::new(BTreeMap::new());
+    let (mut warned, now) = (WARNED.lock().unwrap_or_else(PoisonError::into_inner), clock::mono());
+    if warned.get(destination).is_none_or(|at| now.since(*at) >= EVERY_MS) {
+        warned.insert(destination.to_owned(), now);
+        tracing::warn!(
+            database,
+            destination,
+            "{destination} is not in the configuration, and keeps delivered events from being pruned; run \
+             `litepost rename {destination} NEW` if it was renamed, or `litepost forget {destination}` to remove it"
+        );
     }
 }
 

@@ -263,6 +263,10 @@ impl LaneWrite for Lanes {
         receipts::write(&self.db, keep_ms, now_wall, limit)
     }
 
+    fn pass_removed(&mut self, configured: &[String]) -> Result<routing::Removed, StoreError> {
+        routing::pass_removed(&self.db, configured)
+    }
+
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
         aside::tend(self, steps, now_wall)
     }

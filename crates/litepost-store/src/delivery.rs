@@ -16,7 +16,7 @@ use crate::lineage::Lineage;
 use crate::loss::LossReport;
 use crate::out_of_order;
 use crate::receipts::{PruneBudget, Written};
-use crate::routing::{Configured, Differences, LanePosition, Routed};
+use crate::routing::{Configured, Differences, LanePosition, Removed, Routed};
 
 /// The answer to [`LaneWrite::load_until`].
 #[derive(Debug)]
@@ -220,6 +220,9 @@ pub trait LaneWrite: Send {
     ) -> Result<Written, StoreError> {
         self.write_receipts(keep_ms, now_wall, limit).map(|more| Written { more, pruned: None })
     }
+
+    /// See [`crate::routing::pass_removed`].
+    fn pass_removed(&mut self, configured: &[String]) -> Result<Removed, StoreError>;
 
     /// Takes up to `steps` steps of classifying, expiring and deleting events that are set aside.
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError>;

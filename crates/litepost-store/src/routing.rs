@@ -21,6 +21,7 @@ mod older;
 mod queue;
 mod ranges;
 mod receivers;
+mod removed;
 mod replicas;
 mod routes;
 mod state;
@@ -45,10 +46,11 @@ pub use self::ending::{
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
 pub use self::moved::{Predecessor, is_taking_over, predecessors};
-pub use self::older::{OlderEvents, older_events};
+pub use self::older::{OlderEvents, older_events, would_continue};
 pub(crate) use self::ranges::{common, settled_in_lane, span, top};
 pub(crate) use self::receivers::note_rename;
 pub use self::receivers::{Differences, Profile, Rename, compare, renames};
+pub use self::removed::{Removed, pass_removed};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, last_change};
@@ -65,6 +67,9 @@ pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
 /// The setting that holds the position up to which every needed event is set aside.
 pub const ASIDE_UPTO: &str = "aside_upto";
 
+/// The setting that holds the log's head when a copy became an independent outbox.
+pub(crate) const DETACHED_AT: &str = "detached_at";
+
 const BAD_SETTING: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
 
 /// A destination of the configuration.
@@ -74,6 +79,8 @@ pub struct Configured {
     pub routing: Routing,
     /// Where it starts.
     pub start: Start,
+    /// `start = "continue"`: every sink without a ledger that gives it a topic counts as having its receiver.
+    pub continues: bool,
     /// Whether the outbox is a file of a `db_dir`. There, a destination that gains a table is registered like a new one, and the
     /// relay itself guards a move between a ledger and a `writer_class`.
     pub is_table_file: bool,
@@ -92,6 +99,7 @@ impl Configured {
             .map(|routing| Self {
                 routing: routing.clone(),
                 start,
+                continues: false,
                 is_table_file: false,
                 profile: Profile { receiver: None, holds: true },
             })
@@ -106,6 +114,11 @@ impl Configured {
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
 pub fn aside_upto(store: &dyn RouteState) -> Result<Seq, StoreError> {
     number(store, ASIDE_UPTO).map(Seq)
+}
+
+/// The events up to here belong to the original of a detached copy, so `routing` gains none of them. A replica needs no event.
+fn detached_at(store: &dyn RouteState, routing: &Routing) -> Result<Seq, StoreError> {
+    if routing.topics.is_internal() { Ok(Seq::ZERO) } else { number(store, DETACHED_AT).map(Seq) }
 }
 
 /// Declares everything before the oldest event of the log pruned, so that a blocked line may start there.

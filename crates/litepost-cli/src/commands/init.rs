@@ -252,6 +252,7 @@ fn configuration(answers: &Answers) -> String {
          {key} = {place}                  # {remark}\n\
          \n\
          retain = \"7d\"                    # keeps delivered events, to fill a restored SQL destination again\n\
+         start = \"continue\"               # a topic that moves to another sink repeats no finished event\n\
          # batch_size = 500               # maximum events per batch\n\
          \n\
          [app.{app}.sink.{name}]\n\

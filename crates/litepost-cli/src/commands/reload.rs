@@ -107,7 +107,8 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     let answer = |(pid, mut detail): (u32, serde_json::Value)| {
         let own = served([&detail]);
         let waiting: Vec<_> = waiting.iter().filter(|change| own.contains(&*change.destination)).collect();
-        let older: Vec<_> = older.iter().filter(|older| own.contains(&*older.destination)).collect();
+        let older: Vec<_> =
+            older.iter().filter(|older| older.has_events() && own.contains(&*older.destination)).collect();
         if !older.is_empty() {
             detail["older_events"] = serde_json::json!(older);
         }

@@ -22,7 +22,7 @@ for batch in map(json.loads, sys.stdin):
 ";
 
 /// Each sink is `name:file:topic,topic`.
-fn config(sinks: &str) -> String {
+pub(crate) fn config(sinks: &str) -> String {
     let mut text = "[app.shop]\ndatabase = 'shop.db'\nretain = '1d'\n".to_owned();
     for sink in sinks.split(' ') {
         let [name, file, topics] = sink.split(':').collect::<Vec<_>>().try_into().unwrap();
@@ -33,7 +33,7 @@ fn config(sinks: &str) -> String {
     text
 }
 
-fn shop(sinks: &str) -> Place {
+pub(crate) fn shop(sinks: &str) -> Place {
     let place = Place::new();
     place.write("litepost.toml", config(sinks));
     place.write("sink.py", SINK);
@@ -41,7 +41,7 @@ fn shop(sinks: &str) -> Place {
     place
 }
 
-fn write(place: &Place, topics: &[&str]) {
+pub(crate) fn write(place: &Place, topics: &[&str]) {
     let outbox = Connection::open(place.path("shop.db")).unwrap();
     for topic in topics {
         outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES (?, '{}')", [topic]).unwrap();
@@ -49,7 +49,7 @@ fn write(place: &Place, topics: &[&str]) {
 }
 
 /// The positions in a file, sorted.
-fn received(place: &Place, file: &str) -> Vec<i64> {
+pub(crate) fn received(place: &Place, file: &str) -> Vec<i64> {
     let text = std::fs::read_to_string(place.path(file)).unwrap_or_default();
     let mut found: Vec<i64> = text.lines().filter_map(|line| line.parse().ok()).collect();
     found.sort_unstable();

@@ -38,6 +38,7 @@ mod log_story;
 mod logging;
 mod masking;
 mod migrate;
+mod moves;
 mod operate;
 mod patterns;
 mod readme_configs;

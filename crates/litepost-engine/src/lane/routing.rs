@@ -15,6 +15,7 @@ use litepost_store::routing::{Configured, Profile, Routed};
 
 use super::{End, LaneTask};
 use crate::destination::DestinationConfig;
+use crate::extra::Succession;
 use crate::lease::{Asked, Watch};
 use crate::report::Drained;
 use crate::writer::WriteError;
@@ -29,11 +30,13 @@ pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Ar
     let of = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
         let (topics, headers, statements_only) =
             (pipeline.topics.clone(), pipeline.headers.clone(), pipeline.statements_only);
+        let extra = factory.extra_settings();
         Configured {
             routing: Routing { destination: name.to_string(), topics, headers, statements_only },
             start: *start,
+            continues: extra.succession == Some(Succession::Continue),
             is_table_file,
-            profile: Profile { receiver: factory.extra_settings().receiver, holds: pipeline.on_dead == OnDead::Hold },
+            profile: Profile { receiver: extra.receiver, holds: pipeline.on_dead == OnDead::Hold },
         }
     };
     destinations.iter().map(of).collect()

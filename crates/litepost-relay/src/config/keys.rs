@@ -374,7 +374,8 @@ keys! {
         #[scope = Delivery]
         max_dead: Limit,
         /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
-        /// at the first event written at or after a given time.
+        /// at the first event written at or after a given time. `continue` is `earliest`, except that a sink
+        /// [skips what another one has settled](changing-configuration.md#move-a-topic) of a topic that it takes over.
         #[default = "\"earliest\""]
         #[scope = Delivery]
         start: Start,

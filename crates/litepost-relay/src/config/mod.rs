@@ -45,6 +45,8 @@ mod words;
 mod writer;
 
 pub use litepost_engine::extra::OnCopy;
+#[doc(hidden)]
+pub use litepost_engine::extra::Succession;
 
 pub use admin::Admin;
 pub use admin_values::{Address, HeartbeatUrl, Token};

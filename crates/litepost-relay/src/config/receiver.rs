@@ -5,11 +5,11 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use litepost_engine::extra::ExtraSettings;
+use litepost_engine::extra::{ExtraSettings, Succession};
 use serde_json::{Value as Json, json};
 
 use super::reader::{Node, Value};
-use super::spec::TargetSpec;
+use super::spec::{AppSpec, TargetSpec};
 use super::words::Start;
 use crate::sink::{SinkFactory, SinkType};
 
@@ -35,16 +35,22 @@ const ADDRESS: [&str; 15] = [
 /// A URL's parameter is a credential if its name ends with one of these.
 const CREDENTIALS: [&str; 8] = ["token", "password", "passphrase", "secret", "key", "sig", "signature", "auth"];
 
-/// Marks the factory of a sink without a ledger with its receiver. `start` is `None` unless the configuration sets it.
+/// Marks the factory of a sink without a ledger with its receiver, and it and its fingerprint with `start = "continue"`.
 pub(super) fn attach(
-    factory: Arc<dyn SinkFactory>,
+    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
     kind: &SinkType,
+    app: &AppSpec,
     target: &TargetSpec,
-    start: Option<Start>,
-) -> Arc<dyn SinkFactory> {
+) -> (Arc<dyn SinkFactory>, u64) {
     if kind.statements || factory.remembers() {
-        return factory;
+        return (factory, fingerprint);
     }
+    let (start, succession) = match [&target.level, &app.level].into_iter().find(|level| level.delivery.start.is_some())
+    {
+        None => (None, Some(Succession::Unspecified)),
+        Some(level) if level.continues => (None, Some(Succession::Continue)),
+        Some(level) => (level.delivery.start.as_ref().map(|given| given.value), None),
+    };
     let start = start.map(|start| match start {
         Start::Earliest => json!("earliest"),
         Start::Now => json!("now"),
@@ -57,7 +63,8 @@ pub(super) fn attach(
         let _ = write!(hash, "{byte:02x}");
         hash
     });
-    ExtraSettings::attach(factory, |extra| extra.receiver = Some(hash))
+    let fingerprint = fingerprint.wrapping_add((succession == Some(Succession::Continue)).into());
+    (ExtraSettings::attach(factory, |extra| (extra.receiver, extra.succession) = (Some(hash), succession)), fingerprint)
 }
 
 fn as_written(node: &Node) -> Json {

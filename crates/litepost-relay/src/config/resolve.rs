@@ -251,7 +251,7 @@ fn destination(
         .iter()
         .map(|table| {
             let (delivery, retry) =
-                inherit(&table.level, &Level { delivery: delivery.clone(), retry: retry.clone(), keyed: false });
+                inherit(&table.level, &Level { delivery: delivery.clone(), retry: retry.clone(), ..Level::default() });
             if !table.level.delivery.given().is_empty() || table.level.retry != RetryKeys::default() {
                 policy::impossible(&delivery, &retry, minutes, problems);
             }
@@ -260,8 +260,8 @@ fn destination(
         .collect();
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
     let built = connection::build(kind, &name, app, target, context, problems)?;
-    let (factory, settings) = super::keyed::apply(built, app, target, problems);
-    let factory = super::receiver::attach(factory, kind, target, delivery.start.as_ref().map(|given| given.value));
+    let (factory, settings) =
+        super::receiver::attach(super::keyed::apply(built, app, target, problems), kind, app, target);
     let mut policy = Policy::of(&delivery, &retry, minutes);
     super::webhook::extend_timeout(target, &delivery, &mut policy);
     if factory.needs_watermark()

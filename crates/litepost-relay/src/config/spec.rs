@@ -53,6 +53,8 @@ pub(crate) struct Level {
     pub(crate) retry: RetryKeys,
     /// Whether `ordering` is `keyed`.
     pub(crate) keyed: bool,
+    /// Whether `start` is `continue`.
+    pub(crate) continues: bool,
 }
 
 /// `[app.NAME.sink.S]`, `[app.NAME.db.D]` or `[app.NAME.replica.R]`.
@@ -417,11 +419,13 @@ pub fn table_name(name: &str) -> Result<(), &'static str> {
 
 impl Level {
     fn take(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> bool {
-        if entry.key == "ordering" {
-            self.keyed = entry
-                .node
-                .as_ref()
-                .is_some_and(|node| matches!(&node.value, Value::Text(word) if word == super::words::KEYED));
+        let is = |wanted: &str| {
+            entry.node.as_ref().is_some_and(|node| matches!(&node.value, Value::Text(word) if word == wanted))
+        };
+        match &*entry.key {
+            "ordering" => self.keyed = is(super::words::KEYED),
+            "start" => self.continues = is(super::words::CONTINUE),
+            _ => {}
         }
         if entry.key != "retry" {
             return self.delivery.take(entry, path, problems);

@@ -85,6 +85,9 @@ words!(OnCopy, [("stop", OnCopy::Stop), ("continue", OnCopy::Continue), ("new", 
 words!(OnDead, [("continue", OnDead::Continue), ("hold", OnDead::Hold)]);
 words!(Dedupe, [("ledger", Dedupe::Ledger), ("outbox_seq", Dedupe::OutboxSeq), ("none", Dedupe::None)]);
 
+/// The value of `start` under which a sink succeeds those that give it a topic. It reads as `earliest`; see `receiver.rs`.
+pub(super) const CONTINUE: &str = "continue";
+
 /// Where a new destination begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Start {
@@ -100,7 +103,7 @@ pub enum Start {
 impl Kind for Start {
     fn read(node: &Node) -> Result<Self, String> {
         let text = match &node.value {
-            Value::Text(word) if word == "earliest" => return Ok(Self::Earliest),
+            Value::Text(word) if word == "earliest" || word == CONTINUE => return Ok(Self::Earliest),
             Value::Text(word) if word == "now" => return Ok(Self::Now),
             Value::Text(text) | Value::Datetime(text) => text,
             _ => return expected(&Self::describe(), node),
@@ -108,9 +111,9 @@ impl Kind for Start {
         crate::parse::time(text).map(|time| Self::At(time.0)).or_else(|_| expected(&Self::describe(), node))
     }
     fn schema() -> serde_json::Value {
-        json!({"anyOf": [{"enum": ["earliest", "now"]}, {"type": "string", "format": "date-time"}]})
+        json!({"anyOf": [{"enum": ["earliest", CONTINUE, "now"]}, {"type": "string", "format": "date-time"}]})
     }
     fn describe() -> String {
-        "\"earliest\", \"now\" or a time such as 2026-11-30T04:05:06Z".into()
+        "\"earliest\", \"continue\", \"now\" or a time such as 2026-11-30T04:05:06Z".into()
     }
 }

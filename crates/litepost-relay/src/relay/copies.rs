@@ -31,9 +31,7 @@ impl SourceConfig {
                 }
             }
             OnCopy::New => {
-                let names: Vec<String> =
-                    self.destinations.iter().map(|destination| destination.name.to_string()).collect();
-                if let Some(skipped) = operator("new")?.detach(&names)? {
+                if let Some(skipped) = operator("new")?.detach()? {
                     tracing::warn!(database = %location, skipped, "this copy is now an independent outbox; its pending events are skipped");
                 }
             }

@@ -63,7 +63,8 @@ pub(super) fn open(
 
     let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, Coverage::default());
     coverage.set(&config.destinations);
-    let house = Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle);
+    let house =
+        Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle).covering(coverage.clone());
     let no_thread =
         |error: std::io::Error| StoreError::Unavailable { doing: "starting a thread", reason: error.to_string() };
     let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;

@@ -112,7 +112,8 @@ impl Opening {
             capture: ReplicaCapture::default(),
             opened,
         };
-        let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle);
+        let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle)
+            .covering(coverage.clone());
         let house = if is_disk_low { house } else { house.after(unpruned) };
         let no_thread =
             |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };

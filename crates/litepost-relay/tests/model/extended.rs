@@ -38,6 +38,22 @@ fn search_edit_plans_in_postgres() {
     search(Plan::with_edits, 4, Some(&crate::postgres()));
 }
 
+#[test]
+fn search_successor_plans_in_sqlite() {
+    search(Plan::with_successors, 16, None);
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+fn search_successor_plans_in_postgres() {
+    search(Plan::with_successors, 4, Some(&crate::postgres()));
+}
+
+#[test]
+fn search_regained_tables_in_sqlite() {
+    search(Plan::with_regained_table, 8, None);
+}
+
 /// With over 1,000 scheduled events, lanes change and a destination is forgotten in several transactions.
 #[test]
 fn many_scheduled_events_survive_a_kill_during_a_change_of_lanes_and_a_replacement() {

@@ -144,13 +144,13 @@ impl Layout {
             topics.push(format!("unused{slot}"));
             let (section, kind, list) =
                 if is_sql(slot) { ("db", "sqlite", "tables") } else { ("sink", "file", "topics") };
-            let start = if destination.starts_now { "now" } else { "earliest" };
+            let (start, address) = if plan.continues { ("continue", slot) } else { ("earliest", place(slot)) };
+            let start = if destination.starts_now { "now" } else { start };
             writeln!(
                 text,
-                "[app.shop.{section}.{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.path = 'place{}.db'\n\
+                "[app.shop.{section}.{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.path = 'place{address}.db'\n\
                  start = '{start}'\nlanes = {}\nordering = '{}'\n{}",
                 &self.name(slot)["shop.".len()..],
-                place(slot),
                 1 + destination.extra_lanes,
                 if (slot, destination.ordering) == (KEYED, Ordering::Key) {
                     "keyed"

@@ -121,6 +121,8 @@ pub(crate) struct Plan {
     pub(crate) retain: bool,
     /// Whether the outbox starts with format 1.
     pub(crate) format_1: bool,
+    /// Whether sinks have `start = "continue"`, and each its own address. Those that share a receiver here still do.
+    pub(crate) continues: bool,
     pub(crate) on_reject: OnReject,
     pub(crate) steps: Vec<Step>,
 }
@@ -128,7 +130,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// A plan with the default settings.
     pub(crate) fn of(steps: &[Step]) -> Self {
-        Self { retain: false, format_1: false, on_reject: OnReject::Retry, steps: steps.to_vec() }
+        Self { retain: false, format_1: false, continues: false, on_reject: OnReject::Retry, steps: steps.to_vec() }
     }
 
     pub(crate) fn random(seed: u64) -> Self {
@@ -163,7 +165,8 @@ impl Plan {
             }
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        let plan = Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, on_reject, steps };
+        let plan =
+            Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, continues: false, on_reject, steps };
         if seed % 4 == 3 { plan.with_moves(&mut choice) } else { plan }
     }
 
@@ -193,7 +196,7 @@ impl Plan {
             ]));
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        Self { retain: true, format_1: false, on_reject, steps }
+        Self { retain: true, format_1: false, continues: false, on_reject, steps }
     }
 
     /// Sinks with one receiver that are renamed, split and rolled back. No relay is killed, so nothing may repeat.
@@ -245,7 +248,38 @@ impl Plan {
             undo.push((before, rollback));
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        Self { retain: choice.below(4) != 0, format_1: false, on_reject, steps }
+        Self { retain: choice.below(4) != 0, format_1: false, continues: false, on_reject, steps }
+    }
+
+    /// As [`Plan::with_edits`], between sinks that only `start = "continue"` relates. Some stay removed while others are pruned.
+    pub(crate) fn with_successors(seed: u64) -> Self {
+        let (mut plan, mut chance) = (Self { continues: true, ..Self::with_edits(seed) }, Chance(!seed));
+        let pruned = [Step::Write(2, 0, Kind::Plain), Step::Write(1, 1, Kind::Plain), Step::Drain, Step::Prune];
+        let after = |step| if matches!(step, Step::Replace(..)) && chance.below(2) == 0 { &pruned[..] } else { &[] };
+        let insertions: Vec<_> = plan.steps.iter().copied().map(after).collect();
+        plan.steps = plan.steps.iter().zip(insertions).flat_map(|(step, more)| [&[*step], more].concat()).collect();
+        plan
+    }
+
+    /// A SQL destination with a paused key and a pending replay changes its lanes, drops a table, and regains it before a kill.
+    pub(crate) fn with_regained_table(seed: u64) -> Self {
+        use Step::{Add, Crash, Drain, Kill, Lanes, PauseKey, Reject, Repair, ReplayInOrder, Start, Wait, Write};
+        let mut choice = Choice { chance: Chance(seed), slots: vec![5], topics: 2 };
+        let (key, table, mut steps) = (choice.below(KEYS), choice.topic(), vec![Add(5, 0), Add(5, 1), Drain]);
+        let rejected = choice.one_of(&[key, key, (key + 1) % KEYS]);
+        steps.extend([Reject(5, rejected), Write(choice.topic(), rejected, Kind::Plain), Drain, Repair]);
+        for step in [PauseKey(5, key), Step::Replay(5), Lanes(5, choice.one_of(&[2, 3])), Step::Drop(5, table)] {
+            steps.push(step);
+            steps.extend((0..=choice.below(3)).map(|_| Write(choice.topic(), key, Kind::Plain)));
+            steps.extend(choice.one_of::<&[Step]>(&[&[Drain], &[Drain], &[Start], &[Drain, Step::Prune], &[]]));
+        }
+        steps.push(ReplayInOrder(5, rejected));
+        steps.extend(choice.one_of::<&[Step]>(&[&[], &[Start], &[Drain]]));
+        steps.push(Add(5, table));
+        steps.extend(choice.one_of::<&[Step]>(&[&[Kill], &[Start, Kill], &[Wait, Kill], &[Crash]]));
+        steps.extend([Write(table, key, Kind::Plain), Step::Resume, Drain]);
+        let on_reject = choice.one_of(&[OnReject::DeadLetter, OnReject::Hold]);
+        Self { retain: choice.below(2) == 0, on_reject, ..Self::of(&steps) }
     }
 
     /// Replaces the first half of the steps with a topic that passes through several destinations.

@@ -10,14 +10,14 @@ use serde_json::json;
 use super::lost::clear_confirmed;
 use super::{Operator, cursors};
 use crate::admin::{AdminTx, Commit};
-use crate::{StoreError, lineage};
+use crate::{StoreError, lineage, routing};
 
 const DOING: &str = "making a copy independent";
 
 impl Operator {
     /// Does nothing unless the outbox is a copy. Otherwise it returns the number of pending events, which become skipped dead
-    /// letters. Those of the `configured` destinations that the original does not have skip all of them.
-    pub fn detach(&mut self, configured: &[String]) -> Result<Option<usize>, StoreError> {
+    /// letters. No destination gains an event that the copy has now.
+    pub fn detach(&mut self) -> Result<Option<usize>, StoreError> {
         if !self.read(|state| Ok(state.is_copy()))? {
             return Ok(None);
         }
@@ -31,13 +31,14 @@ impl Operator {
             let origin: String = self.admin.random_id().chars().rev().collect();
             tx.set_meta(DOING, "origin", Some(&origin))?;
             [lineage::FIRST_ORIGIN, lineage::REPAIR].iter().try_for_each(|name| tx.set_meta(DOING, name, None))?;
-            let skipped = skip_pending(tx, configured)?;
+            tx.set_meta(DOING, routing::DETACHED_AT, Some(&cursors::head(tx)?.to_string()))?;
+            let skipped = skip_pending(tx)?;
             Ok((Some(skipped), json!({ "origin": origin, "former_origin": former.origin, "skipped": skipped })))
         })
     }
 }
 
-fn skip_pending(tx: &dyn AdminTx, configured: &[String]) -> Result<usize, StoreError> {
+fn skip_pending(tx: &dyn AdminTx) -> Result<usize, StoreError> {
     let (registered, head, mut pending) = (cursors::destinations(tx)?, cursors::head(tx)?, BTreeSet::<Seq>::new());
     for destination in &registered {
         cursors::each_pending(tx, destination, (cursors::settled_up_to(tx, destination)?, head), &mut |event| {
@@ -50,9 +51,6 @@ fn skip_pending(tx: &dyn AdminTx, configured: &[String]) -> Result<usize, StoreE
         })?;
         tx.clear_loss(destination)?;
         clear_confirmed(tx, destination)?;
-    }
-    for destination in configured.iter().filter(|name| !registered.contains(name)) {
-        pending.iter().try_for_each(|seq| tx.mark_skipped(destination, *seq).map(drop))?;
     }
     Ok(pending.len())
 }

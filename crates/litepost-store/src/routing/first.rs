@@ -11,7 +11,7 @@ use super::group::members;
 use super::lane::LaneView;
 use super::ranges::{gapless_end, up_to};
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, RouteState, gains, oldest_stored, topics, unrouted, writers};
+use super::{BAD_SETTING, Configured, RouteState, detached_at, gains, oldest_stored, topics, unrouted, writers};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 
@@ -41,13 +41,17 @@ pub(super) fn routes(
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
         // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
         // too, or cannot give it up yet, or is a writer or has its receiver, or may have a backlog that `start` would leave out.
+        // That change also passes over the events of a detached copy's original.
+        let has_foreign_events = lane.top() < detached_at(store, &routing)?;
         let held = if is_fresh { held_topics(store, history, wanted, &routing, may_cut_backlog)? } else { Vec::new() };
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
             let one = std::slice::from_ref(&pattern);
             let may_wait =
                 !routing.topics.is_internal() && (topics::overlap(one, &gained) || topics::overlap(one, &held));
-            if !is_fresh || (!may_wait && writers::former(store, (history, wanted), at, one)?.is_empty()) {
+            if !is_fresh
+                || (!may_wait && !has_foreign_events && writers::former(store, (history, wanted), at, one)?.is_empty())
+            {
                 own.push(pattern);
             }
         }

@@ -11,8 +11,8 @@ use litepost_core::{Event, Line, LineKind, Millis, Seq, SeqRanges};
 use super::lane::LaneView;
 use super::queue::Plan;
 use super::routes::{History, Route};
-use super::writers::Former;
-use super::{Configured, RouteState, each_event, envelope, topics, unrouted};
+use super::writers::{self, Former};
+use super::{Configured, RouteState, detached_at, each_event, envelope, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 use crate::text::quoted;
@@ -238,6 +238,7 @@ pub(super) fn plan(
     let dead: BTreeSet<Seq> = dead.into_iter().collect();
     let after = if is_new { Seq::ZERO } else { sources.floor() };
     let after = if next.start == Start::Now { after.max(start_after) } else { after };
+    let detached_at = detached_at(store, routing)?;
     let mut plan = Plan::read(store, lane, routing, (after, now), |event, is_blocked| {
         let has_started = match next.start {
             Start::Earliest => true,
@@ -246,11 +247,12 @@ pub(super) fn plan(
         };
         let is_gained = || {
             has_started
+                && event.seq > detached_at
                 && (is_new || !route.accepts(event))
                 && ((is_new && event.seq <= start_after) || sources.offers(event, routing))
                 && !dead.contains(&event.seq)
                 && !history.is_taken_by(&routing.destination, event)
-                && !former.iter().any(|old| old.has_settled(event))
+                && !writers::is_settled(former, event)
         };
         (is_blocked && route.accepts(event)) || is_gained()
     })?;

@@ -84,7 +84,7 @@ impl Member<'_> {
     }
 }
 
-fn is_held(at: &LanePosition) -> bool {
+pub(super) fn is_held(at: &LanePosition) -> bool {
     at.holder.as_deref().is_some_and(|holder| !holder_is_gone(holder))
 }
 

@@ -10,7 +10,7 @@ use litepost_core::{Event, Seq};
 use super::group::{Member, members};
 use super::lane::LaneView;
 use super::routes::History;
-use super::{Configured, RouteState, each_event, first, gains, receivers, topics, writers};
+use super::{Configured, RouteState, detached_at, each_event, first, gains, receivers, topics, writers};
 use crate::lanes::Start;
 use crate::{StoreError, clock};
 
@@ -32,9 +32,7 @@ pub fn older_events(
     is_asked: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<OlderEvents>, StoreError> {
     let _snapshot = store.begin_read("counting older events")?;
-    let history = History::load(store)?.with_profiles(wanted);
-    let first = first::routes(store, &history, wanted)?;
-    let history = history.with(first);
+    let history = history_under(store, wanted)?;
     let (differences, mut found) = (receivers::differences(store, &history, wanted)?, Vec::new());
     let last = history.lanes.iter().map(|at| at.acked).max().unwrap_or_default();
     for own in wanted.iter().filter(|own| !own.routing.statements_only && !own.routing.topics.is_internal()) {
@@ -53,6 +51,41 @@ pub fn older_events(
     Ok(found)
 }
 
+/// The new sinks of `wanted` that take a topic from another sink, and that `start = "continue"` would make its successor.
+pub fn would_continue(store: &dyn RouteState, wanted: &[Configured]) -> Result<Vec<String>, StoreError> {
+    let _snapshot = store.begin_read("comparing the configuration with the outbox")?;
+    let (history, mut found) = (history_under(store, wanted)?, Vec::new());
+    let (known, renames) = ((&history, wanted), receivers::differences(store, &history, wanted)?.renames);
+    let last = history.lanes.iter().map(|at| at.acked).max().unwrap_or_default();
+    for own in wanted.iter().filter(|own| own.profile.receiver.is_some() && !own.continues) {
+        let name = &own.routing.destination;
+        if history.lanes_of(name).next().is_some() || renames.iter().any(|rename| rename.to == *name) {
+            continue;
+        }
+        let [plain, continued] =
+            [false, true].map(|continues| Configured { start: Start::Earliest, continues, ..own.clone() });
+        let givers = |heir: &Configured| {
+            let former = writers::former_where(store, known, heir, &topics::patterns(&own.routing.topics), |_| false);
+            former.map(|former| former.iter().filter(|old| old.is_open()).count())
+        };
+        // The topic may have been given up by an earlier edit.
+        let gets_fewer = || Ok(of_new_sink(store, known, &continued, last)? < of_new_sink(store, known, &plain, last)?);
+        let has_ended_routes = history.recorded().iter().any(|route| route.through.is_some());
+        let is_late_move: Result<bool, StoreError> = if has_ended_routes { gets_fewer() } else { Ok(false) };
+        if givers(&continued)? > if own.start == Start::Now { 0 } else { givers(&plain)? } || is_late_move? {
+            found.push(name.clone());
+        }
+    }
+    Ok(found)
+}
+
+/// The routes that a relay with this configuration would begin with.
+fn history_under(store: &dyn RouteState, wanted: &[Configured]) -> Result<History, StoreError> {
+    let history = History::load(store)?.with_profiles(wanted);
+    let first = first::routes(store, &history, wanted)?;
+    Ok(history.with(first))
+}
+
 fn of_new_sink(
     store: &dyn RouteState,
     known: (&History, &[Configured]),
@@ -65,7 +98,7 @@ fn of_new_sink(
         Start::Earliest => None,
     };
     let former = writers::former_where(store, known, own, &topics::patterns(&own.routing.topics), |_| false)?;
-    count(store, (Seq::ZERO, last), |event| {
+    count(store, (detached_at(store, &own.routing)?, last), |event| {
         own.routing.takes(event)
             && first_time.is_none_or(|time| event.created_at >= time)
             && !former.iter().any(|old| old.accounts_for(event))
@@ -87,7 +120,7 @@ fn of_lane(
         Err(error) => return Err(error),
     };
     let after = queued.first().map_or(lane.state.acked, |first| first.prev().min(lane.state.acked));
-    count(store, (after, last.max(lane.top())), |event| {
+    count(store, (after.max(detached_at(store, &member.next.routing)?), last.max(lane.top())), |event| {
         let is_ahead = lane.owns(event) && !lane.has_passed(event.seq) && !member.route.accepts(event);
         ((is_ahead && member.next.routing.takes(event)) || queued.binary_search(&event.seq).is_ok())
             && !former.iter().any(|old| old.accounts_for(event))

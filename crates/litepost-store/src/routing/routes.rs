@@ -394,6 +394,13 @@ impl History {
             && !self.takers(event).any(|route| route.routing.statements_only)
     }
 
+    /// Whether the route is that of a sink without a ledger. Releases up to 0.1.2 stored no receiver.
+    pub(super) fn is_plain_sink(&self, route: &Route) -> bool {
+        let is_present_sink = route.forgotten.is_none() && !route.routing.statements_only;
+        route.profile.receiver.is_some()
+            || (is_present_sink && self.lanes_of(route.destination()).next().is_some_and(|at| !at.has_ledger))
+    }
+
     /// Whether this destination took the event.
     pub(super) fn is_taken_by(&self, destination: &str, event: &Event) -> bool {
         self.of_present(destination).any(|route| route.took(event))

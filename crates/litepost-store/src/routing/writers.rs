@@ -1,5 +1,6 @@
 //! Moves in which no ledger shows whether the two destinations share a database: to or from a SQL destination without a ledger,
-//! such as a `writer_class`, between Redis destinations, and between sinks with the same receiver (`receivers.rs`).
+//! such as a `writer_class`, between Redis destinations, and between sinks with the same receiver (`receivers.rs`) or under
+//! `start = "continue"`.
 //!
 //! The new destination is never given an event that the old one has settled, nor a statement that precedes the old one's start.
 //! A rewind asks for those.
@@ -13,7 +14,7 @@ use super::group::{Member, members};
 use super::lane::LaneView;
 use super::ranges::top;
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, LanePosition, RouteState, each_event, set, topics};
+use super::{BAD_SETTING, Configured, LanePosition, RouteState, detached_at, each_event, set, topics};
 use crate::StoreError;
 use crate::lanes::{HolderInfo, Routing, Start, holder_is_gone};
 use crate::lineage::state_name;
@@ -27,6 +28,22 @@ pub(super) struct Former<'a> {
     kept: Routing,
     /// Its lane, if the route is open.
     lane: Option<LaneView<'a>>,
+    /// Whether the heir has `start = "continue"`.
+    is_continued: bool,
+    /// If only that makes it count, and it gave its topics up earlier: the open routes of the other sinks that stay as they are.
+    keepers: Vec<&'a Route>,
+}
+
+/// Whether a sink with `route` counts as having the receiver of `heir`.
+fn has_receiver_of(history: &History, route: &Route, heir: &Configured) -> bool {
+    route.profile.has_receiver_of(&heir.profile) || (heir.continues && history.is_plain_sink(route))
+}
+
+/// Whether the heir of `former` passes over the event. Under `start = "continue"`, several sinks may each have had it, and it moves
+/// if any of them has it pending.
+pub(super) fn is_settled(former: &[Former<'_>], event: &Event) -> bool {
+    former.iter().any(|old| old.has_settled(event))
+        && !former.iter().any(|old| old.is_continued && old.hands_over(event))
 }
 
 /// Whether a table's move from `old` to the lane `at` follows these rules.
@@ -99,7 +116,7 @@ pub(super) fn former_where<'a>(
     let mut found = Vec::new();
     for route in history.recorded().iter().filter(|route| route.routing.statements_only == own.routing.statements_only)
     {
-        let (name, is_same) = (route.destination(), route.profile.has_receiver_of(&own.profile));
+        let (name, is_same) = (route.destination(), has_receiver_of(history, route, own));
         // The name of a forgotten sink may now belong to another one.
         let kept = Configured::find(wanted, name).filter(|_| !is_same || route.forgotten.is_none());
         let kept = kept.map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
@@ -109,7 +126,18 @@ pub(super) fn former_where<'a>(
             && topics::overlap(&topics::only_in(&route.routing, &kept), gained)
         {
             let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
+            let is_assumed = is_same && !route.profile.has_receiver_of(&own.profile) && route.through.is_some();
+            let keeps = |other: &&Route| {
+                let next = Configured::find(wanted, other.destination());
+                is_assumed
+                    && other.destination() != own.routing.destination
+                    && !other.routing.statements_only
+                    && next
+                        .is_some_and(|next| !topics::overlap(&topics::only_in(&other.routing, &next.routing), gained))
+            };
             found.push(Former {
+                is_continued: own.continues,
+                keepers: history.open().map(|(_, other)| other).filter(keeps).collect(),
                 history,
                 route,
                 kept,
@@ -127,9 +155,9 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
     for (at, route) in history.open().filter(|(at, _)| at.lane == 0) {
         let is_sql = route.routing.statements_only;
         let is_heir = |heir: &Member<'_>| {
-            if is_sql { inherits((heir.next, heir.at), at) } else { route.profile.has_receiver_of(&heir.next.profile) }
+            if is_sql { inherits((heir.next, heir.at), at) } else { has_receiver_of(history, route, heir.next) }
         };
-        if Configured::find(wanted, &at.destination).is_none() && (is_sql || route.profile.receiver.is_some()) {
+        if Configured::find(wanted, &at.destination).is_none() && (is_sql || history.is_plain_sink(route)) {
             let moved: Vec<String> = members(history, wanted).filter(is_heir).flat_map(|heir| heir.gained()).collect();
             // One pattern cannot be subtracted from another, so it goes as a whole.
             let is_moved = |pattern: &String| topics::overlap(std::slice::from_ref(pattern), &moved);
@@ -139,6 +167,7 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
             found.push(Configured {
                 routing,
                 start: Start::Earliest,
+                continues: false,
                 is_table_file: false,
                 profile: route.profile.clone(),
             });
@@ -151,27 +180,46 @@ impl Former<'_> {
     /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
     /// counts if no SQL destination takes it, because it must not follow the later ones. For a sink, the earlier one must have had
     /// the same receiver.
-    pub(super) fn has_settled(&self, event: &Event) -> bool {
+    ///
+    /// It does not count if another sink has continued after it, and keeps the topic: the heir is then added beside that one.
+    fn has_settled(&self, event: &Event) -> bool {
         let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
         let is_past = || {
             if self.route.routing.statements_only {
                 return takers().any(|route| route.through.is_some())
                     || (takers().next().is_none() && !self.route.is_new);
             }
-            self.history
-                .takers(event)
-                .any(|route| route.through.is_some() && route.profile.has_receiver_of(&self.route.profile))
+            let is_same = |route: &Route| {
+                route.profile.has_receiver_of(&self.route.profile)
+                    || (self.is_continued && self.route.through.is_none() && self.history.is_plain_sink(route))
+            };
+            self.history.takers(event).any(|route| route.through.is_some() && is_same(route))
         };
+        let has_continued =
+            |keeper: &&Route| keeper.accepts(event) && !self.history.is_taken_by(keeper.destination(), event);
         let is_earlier = self.route.before.contains(event.seq);
         (self.route.took(event) || (is_earlier && self.route.accepts(event) && is_past()))
             && !self.kept.takes(event)
-            && !self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
+            && !self.is_pending(event)
+            && !self.keepers.iter().any(has_continued)
+    }
+
+    fn is_pending(&self, event: &Event) -> bool {
+        self.lane.as_ref().is_some_and(|lane| lane.is_pending(event))
+    }
+
+    fn hands_over(&self, event: &Event) -> bool {
+        self.is_pending(event) && self.route.accepts(event) && !self.kept.takes(event)
     }
 
     /// Whether it has settled the event, or hands it over as part of its backlog.
     pub(super) fn accounts_for(&self, event: &Event) -> bool {
-        let is_pending = self.lane.as_ref().is_some_and(|lane| lane.is_pending(event));
-        self.has_settled(event) || (is_pending && self.route.accepts(event) && !self.kept.takes(event))
+        self.has_settled(event) || self.hands_over(event)
+    }
+
+    /// Whether it has yet to give its topics up.
+    pub(super) fn is_open(&self) -> bool {
+        self.lane.is_some()
     }
 
     /// Fails if statements may be both applied and pending, and only the old destination can tell which.
@@ -206,8 +254,8 @@ impl Former<'_> {
     }
 }
 
-/// What a lane passes over, under its old `route`, so that it does not read the statements that `former` have settled: its
-/// ranges above the cursor afterwards, and the number of new positions. `None` if it has no such statement ahead.
+/// What a lane passes over, under its old `route`, so that it reads neither what `former` have settled, nor what the original of a
+/// detached copy had: its ranges above the cursor afterwards, and the number of new positions. `None` if it has no such event ahead.
 pub(super) fn pass_over(
     store: &dyn RouteState,
     former: &[Former<'_>],
@@ -216,11 +264,12 @@ pub(super) fn pass_over(
 ) -> Result<Option<(SeqRanges, i64)>, StoreError> {
     let end = |old: &Former<'_>| old.route.through.as_ref().map(top).or(old.lane.as_ref().map(LaneView::top));
     let (mut above, mut passed, mut is_needed) = (lane.state.acked_above.clone(), 0, false);
-    each_event(store, lane.state.acked, former.iter().filter_map(end).max().unwrap_or_default(), |envelope| {
+    let detached_at = detached_at(store, next)?;
+    each_event(store, lane.state.acked, former.iter().filter_map(end).fold(detached_at, Seq::max), |envelope| {
         let event = envelope.event();
         let is_gained = lane.owns(&event) && next.takes(&event);
-        let is_settled = || former.iter().any(|old| old.has_settled(&event));
-        if !lane.has_passed(event.seq) && !route.accepts(&event) && (!is_gained || is_settled()) {
+        let is_excluded = || event.seq <= detached_at || is_settled(former, &event);
+        if !lane.has_passed(event.seq) && !route.accepts(&event) && (!is_gained || is_excluded()) {
             above.insert(event.seq);
             (passed, is_needed) = (passed + 1, is_needed || is_gained);
         }

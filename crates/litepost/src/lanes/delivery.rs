@@ -240,6 +240,10 @@ impl LaneWrite for LaneStore {
         self.write_receipts_and_prune(keep_ms, now_wall, limit, Some(budget))
     }
 
+    fn pass_removed(&mut self, configured: &[String]) -> Result<routing::Removed, StoreError> {
+        routing::pass_removed(&Routes(&self.connection), configured)
+    }
+
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
         Self::tend_aside(self, steps, now_wall)
     }

@@ -96,6 +96,7 @@ fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     let to_wanted = |(routing, (_, policy)): (_, &(Destination, Policy))| Configured {
         routing,
         start: lanes::Start::Earliest,
+        continues: false,
         is_table_file: false,
         profile: Profile { receiver: None, holds: policy.on_dead == litepost_core::pipeline::OnDead::Hold },
     };

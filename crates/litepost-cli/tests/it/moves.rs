@@ -1,0 +1,112 @@
+//! `start = "continue"`, sinks that a rollback has removed, and staging copies.
+
+use litepost_testkit::until;
+
+use crate::daemon::{Daemon, log_of};
+use crate::edits::{config, received, shop, write};
+use crate::support::{Place, column};
+
+const CONTINUE: &str = "retain = '1d'\nstart = 'continue'";
+
+/// `app` replaces the app's `retain`.
+fn configure(place: &Place, app: &str, sinks: &str) {
+    place.write("litepost.toml", config(sinks).replace("retain = '1d'", app));
+}
+
+fn run(place: &Place, app: &str, sinks: &str) {
+    configure(place, app, sinks);
+    place.litepost(&["run", "--until-idle"]);
+}
+
+#[test]
+fn a_successor_gets_what_any_giver_has_pending_and_a_sink_beside_it_gets_everything() {
+    let (place, before) = (shop("audit:audit:a"), "audit:audit:a one:one:a,b two:two:a,b");
+    write(&place, &["a", "a"]);
+    run(&place, CONTINUE, before);
+    place.good(&["pause", "shop.two"]);
+    write(&place, &["a"]);
+    run(&place, CONTINUE, before);
+    let after = "audit:audit:a one:one:b two:two:b heir:heir:a";
+    write(&place, &["a"]);
+    run(&place, CONTINUE, after);
+    assert_eq!([received(&place, "one"), received(&place, "heir")], [&[1, 2, 3][..], &[3, 4]]);
+
+    run(&place, CONTINUE, &format!("{after} beside:beside:a"));
+    assert_eq!([received(&place, "audit"), received(&place, "beside")], [[1, 2, 3, 4]; 2]);
+    place.good(&["verify"]);
+}
+
+#[test]
+fn a_topic_can_move_in_two_edits() {
+    let place = shop("old:old:a,b");
+    write(&place, &["a", "a"]);
+    run(&place, CONTINUE, "audit:audit:a old:old:a,b");
+    run(&place, CONTINUE, "audit:audit:a old:old:b");
+    write(&place, &["a"]);
+    run(&place, CONTINUE, "audit:audit:a old:old:b new:new:a");
+    assert_eq!(received(&place, "new"), [3]);
+}
+
+#[test]
+fn check_advises_continue_only_for_a_sink_that_takes_a_topic_over() {
+    let place = shop("old:old:a,b");
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    write(&place, &["a", "b"]);
+    run(&place, "retain = '1d'", "old:old:a,b");
+    for (sinks, start, is_advised) in [
+        ("old:old:b new:new:a", "", true),
+        ("old:old:b new:new:a", "start = 'now'", true),
+        ("old:old:b new:new:a", "start = 'earliest'", false),
+        ("old:old:b new:new:a", "start = 'continue'", false),
+        ("old:old:b new:old:a", "", false),
+        ("old:old:a,b new:new:a", "", false),
+    ] {
+        place.write("litepost.toml", config(sinks) + start);
+        let answer = place.litepost(&["check", "--strict"]);
+        assert_eq!((answer.code, answer.says("start = \"continue\" in [app.shop]")), (0, is_advised), "{answer:?}");
+    }
+}
+
+#[test]
+fn a_removed_sink_holds_the_log_only_from_its_own_first_event() {
+    for (topics, cursor) in [("sms", 3), ("sms*", 1)] {
+        let (place, all) = (shop("mail:mail:mail"), format!("mail:mail:mail sms:sms:{topics}"));
+        let number = |sql| column(&place.path("shop.db"), sql)[0];
+        write(&place, &["sms"]);
+        run(&place, "", &all);
+        write(&place, &["mail", "mail", "sms", "mail"]);
+        configure(&place, "", "mail:mail:mail");
+        let relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+        until("the relay warns", || log_of(&place).contains("shop.sms is not in the configuration"));
+        assert_eq!(number("SELECT acked FROM litepost_cursor WHERE destination = 'shop.sms'"), cursor);
+        until("passed events are pruned", || number("SELECT min(seq) FROM litepost_outbox") > cursor);
+        assert!(relay.get("/ready").starts_with("HTTP/1.1 200"));
+        drop(relay);
+
+        run(&place, "", &all);
+        assert_eq!(received(&place, "sms"), [1, 4]);
+        place.good(&["verify"]);
+    }
+}
+
+#[test]
+fn no_sink_of_a_staging_copy_gains_an_event_of_the_original() {
+    let (production, staging) = (shop("mail:mail:a"), shop("mail:mail:a"));
+    write(&production, &["a", "b", "c"]);
+    run(&production, "retain = '1d'", "mail:mail:a slow:slow:c");
+    production.good(&["pause", "shop.slow"]);
+    write(&production, &["a", "b", "c"]);
+    std::fs::remove_file(staging.path("shop.db")).unwrap();
+    production.good(&["backup", "--database", "shop.db", staging.path("shop.db").to_str().unwrap()]);
+
+    let app = "retain = '1d'\non_copy = 'new'";
+    run(&staging, app, "mail:mail:a slow:slow:c first:first:*");
+    write(&staging, &["a", "b"]);
+    let sinks = "mail:mail:a,b slow:slow:a,c first:first:* later:later:*";
+    run(&staging, app, sinks);
+    staging.good(&["resume", "shop.slow"]);
+    run(&staging, app, sinks);
+    assert_eq!(["mail", "first", "later"].map(|file| received(&staging, file)), [[7, 8]; 3]);
+    assert_eq!(received(&staging, "slow"), [7]);
+    staging.good(&["verify"]);
+}

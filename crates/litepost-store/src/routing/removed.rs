@@ -1,0 +1,109 @@
+//! Moves the cursor of a sink that is no longer configured past the events of other topics, so that they can be pruned.
+//!
+//! Invariant: the sink stays owed every event that its stored filter takes, and gets them if it is configured again.
+
+use std::ops::ControlFlow;
+
+use litepost_core::{Seq, SeqRanges};
+
+use super::group::is_held;
+use super::lane::LaneView;
+use super::routes::{self, History, Route};
+use super::{LanePosition, RouteState, each_event, topics};
+use crate::StoreError;
+
+const DOING: &str = "moving the cursor of a removed sink";
+
+/// The most events that one call passes in one lane.
+const STEP_EVENTS: i64 = 10_000;
+
+/// What [`pass_removed`] has found.
+#[derive(Clone, Debug, Default)]
+pub struct Removed {
+    /// The destinations that no relay holds, and that keep events from being pruned.
+    pub blocking: Vec<String>,
+    /// Whether another call would get further.
+    pub more: bool,
+}
+
+/// Advances the lanes of the destinations that are not among `configured`, as far as the fastest configured one.
+pub fn pass_removed(store: &dyn RouteState, configured: &[String]) -> Result<Removed, StoreError> {
+    let (kept, mut removed): (Vec<_>, Vec<_>) =
+        store.lane_positions()?.into_iter().partition(|at| configured.contains(&at.destination));
+    let cursors = || kept.iter().map(|at| at.acked);
+    let (slowest, fastest) = (cursors().min().unwrap_or_default(), cursors().max().unwrap_or_default());
+    removed.retain(|at| at.acked < fastest && !is_held(at));
+    let mut found = Removed::default();
+    if removed.is_empty() {
+        return Ok(found);
+    }
+    let (version, history) = (routes::routes_version(store)?, History::load(store)?);
+    let mut passes = Vec::new();
+    for at in &removed {
+        let route = history.route_of(at);
+        // `litepost replicate` needs no configuration.
+        if route.is_some_and(|route| route.routing.topics.is_internal()) {
+            continue;
+        }
+        let route = route.filter(|route| may_pass(&history, at, route));
+        let pass = route.map(|route| Pass::plan(store, at, route, fastest)).transpose()?;
+        let is_partial = pass.as_ref().is_some_and(|pass| pass.events == STEP_EVENTS);
+        let is_behind = pass.as_ref().map_or(at.acked, |pass| pass.acked) < slowest;
+        found.more |= is_partial;
+        if is_behind && !is_partial && found.blocking.last() != Some(&at.destination) {
+            found.blocking.push(at.destination.clone());
+        }
+        passes.extend(pass.filter(|pass| pass.events > 0));
+    }
+    if !passes.is_empty() {
+        write(store, version, &passes)?;
+    }
+    Ok(found)
+}
+
+/// A ledger may be ahead of the cursor. A move empties a filter with a `*`, which then no longer shows the sink's backlog.
+fn may_pass(history: &History, at: &LanePosition, route: &Route) -> bool {
+    let has_wildcard = |route: &Route| topics::patterns(&route.routing.topics).iter().any(|topic| topic.contains('*'));
+    !(at.has_ledger || route.routing.statements_only || route.is_changing() || at.is_changing_lanes())
+        && !history.of_present(&at.destination).any(has_wildcard)
+}
+
+/// The new cursor of one lane.
+struct Pass<'a> {
+    at: &'a LanePosition,
+    acked: Seq,
+    above: SeqRanges,
+    events: i64,
+}
+
+impl<'a> Pass<'a> {
+    /// Stops at the first event that the lane takes, and at a gap in the log.
+    fn plan(store: &dyn RouteState, at: &'a LanePosition, route: &Route, last: Seq) -> Result<Self, StoreError> {
+        let lane = LaneView::load(store, at)?;
+        let (mut above, mut next, mut events) = (lane.state.acked_above.clone(), at.acked.next(), 0);
+        each_event(store, at.acked, last, |envelope| {
+            let is_new = !lane.has_passed(next);
+            if envelope.seq() != next || events == STEP_EVENTS || (is_new && route.accepts(&envelope.event())) {
+                return Ok(ControlFlow::Break(()));
+            }
+            above.insert(next);
+            (next, events) = (next.next(), events + i64::from(is_new));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(Self { at, acked: above.advance(at.acked), above, events })
+    }
+}
+
+/// Writes nothing if a route has changed since `version`, or somebody has taken one of the lanes since it was read.
+fn write(store: &dyn RouteState, version: i64, passes: &[Pass<'_>]) -> Result<(), StoreError> {
+    let tx = store.begin_write(DOING)?;
+    let state = |at: &LanePosition| (at.destination.clone(), at.lane, at.token, at.acked, at.passed_over);
+    let current: Vec<_> = store.lane_positions()?.iter().map(state).collect();
+    if routes::routes_version(store)? != version || !passes.iter().all(|pass| current.contains(&state(pass.at))) {
+        return Ok(());
+    }
+    passes.iter().try_for_each(|pass| store.pass_over(pass.at, pass.acked, &pass.above, pass.events))?;
+    // A change of filters may have been planned from the old cursors.
+    routes::touch(store)?;
+    tx.commit()
+}
