@@ -291,6 +291,8 @@ fn options(app: &AppSpec, target: &TargetSpec) -> toml::Table {
     }
     if let Some(class) = &target.writer_class {
         words.insert("writer_class".into(), class.value.clone().into());
+    } else if app.keys.db_dir.is_some() {
+        words.insert("allows_affinity".into(), true.into());
     }
     words
 }

@@ -35,19 +35,34 @@ pub(crate) const LIBSQL: SinkType = SinkType {
 pub(crate) const TURSO: SinkType = SinkType { name: "turso", summary: "alias of `libsql`", ..LIBSQL };
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    Ok(shared::factory(Database::new(settings)?, Options::read_with_outbox_seq(settings)?))
+    let (database, options) = (Database::new(settings)?, Options::read_with_outbox_seq(settings)?);
+    Ok(shared::factory(LibSql { database, allows_affinity: options.allows_affinity }, options))
 }
 
-impl Server for Database {
+struct LibSql {
+    database: Database,
+    /// See [`Options::allows_affinity`].
+    allows_affinity: bool,
+}
+
+impl std::fmt::Display for LibSql {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.database.fmt(f)
+    }
+}
+
+impl Server for LibSql {
     type Session = HranaSession;
 
     fn limits(&self) -> TimeLimits {
-        self.limits
+        self.database.limits
     }
 
     async fn session(&self, _read_only: bool) -> Result<HranaSession, Unavailable> {
-        let late = format!("{self}: no answer within {} ms", self.limits.connect.as_millis());
-        within(self.limits.connect, late, Client::connect(self)).await.map(HranaSession::new)
+        let late = format!("{self}: no answer within {} ms", self.database.limits.connect.as_millis());
+        within(self.database.limits.connect, late, Client::connect(&self.database))
+            .await
+            .map(|client| HranaSession::new(client, self.allows_affinity))
     }
 
     async fn inspect(&self, _: &SinkContext, _: &Options) -> Result<(HranaSession, Vec<Finding>), Unavailable> {

@@ -35,6 +35,7 @@ pub(crate) struct HranaSession {
     stream: Stream,
     /// Whether SQL texts are stored on the server. Off once it has refused to store one.
     stores: bool,
+    allows_affinity: bool,
 }
 
 /// Why a transaction did not commit, by the batch's own items.
@@ -59,8 +60,8 @@ impl From<Unavailable> for Stop {
 }
 
 impl HranaSession {
-    pub(super) fn new(client: Client) -> Self {
-        Self { stores: client.is_whole(), client, stream: Stream::default() }
+    pub(super) fn new(client: Client, allows_affinity: bool) -> Self {
+        Self { allows_affinity, stores: client.is_whole(), client, stream: Stream::default() }
     }
 
     /// Why the server would refuse every write, if it would. Changes nothing.
@@ -368,7 +369,7 @@ impl Session for HranaSession {
             let mut affinities = Affinities::default();
             for (at, step) in work.steps.iter().enumerate() {
                 let encode = |values: &[Value]| wire::encode_all(values).map_err(|r| Failure::Step(at, r));
-                for check in affinities.checks(step) {
+                for check in if self.allows_affinity { Vec::new() } else { affinities.checks(step) } {
                     items.push(Item { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
                     owners.push((at, Some(check.rejection)));
                 }

@@ -26,6 +26,9 @@ pub(crate) struct Options {
     /// How long the hashes of applied events are kept; 0 keeps none.
     #[serde(default = "two_days")]
     pub(crate) retain_ledger_ms: i64,
+    /// Whether SQLite may convert values as it did under sqloutbox, whose `db_dir` the outbox is.
+    #[serde(default)]
+    pub(crate) allows_affinity: bool,
     /// What holds for single tables.
     #[serde(skip)]
     tables: BTreeMap<String, TableOptions>,

@@ -59,7 +59,9 @@ impl<'t> Speaker<'t> {
             return Ok(());
         }
         let planned = self.numbered(event, statement)?;
-        self.must_be_exact(statement)?;
+        if !self.options.allows_affinity {
+            self.must_be_exact(statement)?;
+        }
         if self.careful {
             self.db.prepare_cached("SAVEPOINT litepost_event")?.execute([])?;
         }
