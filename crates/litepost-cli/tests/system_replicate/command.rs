@@ -297,3 +297,18 @@ fn a_terminal_gets_a_progress_bar() {
     let arguments = [&[steps.as_str(), env!("CARGO_BIN_EXE_litepost")][..], &with(&["--overwrite"])].concat();
     assert_eq!(json(&python(&place, "../it/top/drive.py", &arguments, &[("TERM", "xterm")]))["code"], 0);
 }
+
+#[test]
+fn a_replica_on_tursodb_goes_on_after_a_new_column_and_a_restart() {
+    let (place, server) =
+        (site("CREATE TABLE users (id INTEGER PRIMARY KEY)"), litepost_testkit::servers::Turso::start());
+    for change in [
+        "INSERT INTO users VALUES (1)",
+        "ALTER TABLE users ADD COLUMN city TEXT",
+        "INSERT INTO users VALUES (2, 'Oslo')",
+    ] {
+        execute(&place, "app.db", change);
+        place.good(&["replicate", "app.db", &server.url(), "--until-idle"]);
+    }
+    place.good(&["replicate", "app.db", &server.url(), "--verify"]);
+}

@@ -136,7 +136,8 @@ pub(super) fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
         }
         Dialect::MySql(_) => vec![format!("{start}PRIMARY KEY ({key})){} COMMENT '{MARKER}'", mysql_options(engine))],
         Dialect::Sqlite => {
-            vec![format!("{start}CONSTRAINT {SQLITE_MARKER} PRIMARY KEY ({key})){}", sqlite_options(engine, layout))]
+            let options = sqlite_options(engine, layout);
+            vec![format!("{start}PRIMARY KEY ({key}), CONSTRAINT {SQLITE_MARKER} CHECK (1)){options}")]
         }
     }
 }

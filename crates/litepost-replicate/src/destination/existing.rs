@@ -229,7 +229,8 @@ fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<Str
     Ok(found)
 }
 
-/// SQLite has no comments on tables, so the primary key's constraint has this name.
+/// SQLite has no comments on tables, so a constraint has this name. It is a CHECK, because tursodb drops the name of a
+/// primary key, which releases up to 0.1.3 used, when a column is added.
 pub(super) const SQLITE_MARKER: &str = "replicated_by_litepost";
 
 fn key_has_collation(session: &mut dyn Session, table: &str) -> Result<bool, Fault> {

@@ -63,7 +63,8 @@ fn rebuild(context: &Context<'_>, counts: bool) -> Vec<String> {
         .map(|(name, collation)| collated(&quote(name), collation));
     let counter = if counts { " AUTOINCREMENT" } else { "" };
     let key = format!("PRIMARY KEY ({}{counter})", key.collect::<Vec<_>>().join(", "));
-    parts.push(format!("CONSTRAINT {SQLITE_MARKER} {}", if source.has_primary_key() { &key } else { "CHECK (1)" }));
+    parts.extend(source.has_primary_key().then_some(key));
+    parts.push(format!("CONSTRAINT {SQLITE_MARKER} CHECK (1)"));
     parts.extend(source.checks.iter().map(|check| format!("CHECK ({check})")));
     parts.extend(source.foreign_keys.iter().map(|key| foreign_key(context, key)));
     let plain = columns().filter(|(column, _)| column.generated.is_none()).map(|(_, field)| &field.name);
