@@ -5,5 +5,5 @@ export default defineConfig({
   schema: "./src/schema.ts",
   dbCredentials: { url: "shop.db" },
   // Without this, `drizzle-kit push` drops litepost's tables.
-  tablesFilter: ["!litepost_*"],
+  tablesFilter: ["!litepost_*", "!inbox"],
 });

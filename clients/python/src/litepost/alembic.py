@@ -29,10 +29,15 @@ def include_name(name: str | None, type_: str, parent_names: object = None) -> b
 
 
 def include_object(object: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:  # noqa: ARG001
-    """The same filter as an ``include_object`` hook. It also keeps an inbox table that no model describes."""
-    if type_ == "table" and name == "litepost_inbox" and reflected and compare_to is None:
+    """The same filter as an ``include_object`` hook. It also keeps each inbox table that no model describes."""
+    if type_ == "table" and reflected and compare_to is None and (name == "litepost_inbox" or _is_inbox(object)):
         return False
     return include_name(name, type_)
+
+
+def _is_inbox(table: Any) -> bool:
+    key = [column.name for column in table.primary_key]
+    return key == ["scope", "message_id"] and "processed_at" in table.columns
 
 
 def install(*, from_version: int | None = None) -> None:

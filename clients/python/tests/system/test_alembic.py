@@ -10,9 +10,15 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
 
 import litepost
+import litepost.alembic
 from conftest import ROOT, log
+from litepost.inbox import Inbox
 
 MODELS = """
 import sqlalchemy as sa
@@ -106,3 +112,14 @@ def test_upgrading_format_1(project, offline):
     sql(alembic("upgrade head --sql") if offline else alembic("upgrade head"))
     assert litepost.migrate("shop.db") == (3, 3)
     assert log("shop.db") == before
+
+
+def test_autogenerate_keeps_an_inbox_of_any_name_but_not_a_table_named_inbox():
+    with sa.create_engine("sqlite://").begin() as connection:
+        context = MigrationContext.configure(connection, opts={"include_object": litepost.alembic.include_object})
+        for statement in Inbox("handled", results=True).schema_statements("sqlite"):
+            Operations(context).execute(statement)
+        Operations(context).execute("CREATE TABLE inbox (message_id TEXT PRIMARY KEY, scope TEXT, processed_at INT)")
+        assert len(sa.inspect(connection).get_indexes("handled")) == 1
+        changes = compare_metadata(context, sa.MetaData())
+    assert [(change, table.name) for change, table in changes] == [("remove_table", "inbox")]
