@@ -173,7 +173,7 @@ impl Cleaner {
         let mut low = Moment::MIN;
         loop {
             let page = Page { low, cutoff, filter, limit: self.batch };
-            let mut conflicts = Conflicts::default();
+            let (mut conflicts, began) = (Conflicts::default(), crate::clock::mono());
             let batch = loop {
                 match driver.delete(&self.inbox, page).await {
                     Err(error) => conflicts.pass(error)?,
@@ -187,11 +187,16 @@ impl Cleaner {
                 }
                 return Ok(deleted);
             }
+            let took = crate::clock::mono().saturating_sub(began);
             deleted += batch.deleted;
             low = batch.latest.unwrap_or(low);
             tracing::debug!(table = %self.inbox.table(), batch = batch.deleted, deleted, "inbox batch cleaned");
             if let Some(progress) = &mut self.progress {
                 progress(Progress { batch: batch.deleted, deleted });
+            }
+            // A waiting consumer polls for the write lock, and would never find it free.
+            if matches!(D::DIALECT, Dialect::Sqlite) {
+                driver.pause(took).await;
             }
         }
     }

@@ -121,6 +121,10 @@ pub trait CleanDriver {
     ) -> impl Future<Output = Result<Option<Moment>, InboxError>>;
     /// Deletes one page in a transaction of its own, READ COMMITTED, skipping locked markers.
     fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> impl Future<Output = Result<Batch, InboxError>>;
+    /// Waits between two batches. Only called for SQLite.
+    fn pause(&mut self, time: std::time::Duration) -> impl Future<Output = ()> {
+        crate::clock::sleep(time)
+    }
     /// Counts the markers before a moment.
     fn count(
         &mut self,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import json
+import time
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -141,10 +142,14 @@ class InboxCleaner:
         """
         low = deleted = 0
         while True:
+            began = time.monotonic()
             if dates := self._one_batch(owned, low, cutoff, scopes, only=only):
-                deleted, low = deleted + len(dates), max(dates)
+                deleted, low, took = deleted + len(dates), max(dates), time.monotonic() - began
                 if self.on_batch is not None:
                     self.on_batch(len(dates))
+                if owned.driver.dialect == "sqlite":
+                    # A waiting consumer polls for the write lock, and would never find it free.
+                    time.sleep(took)
             elif low and owned.driver.dialect == "mysql":
                 # InnoDB may lock more markers than a batch deletes, so two cleaners can each pass over the other's.
                 low = 0

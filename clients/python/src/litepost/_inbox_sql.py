@@ -77,8 +77,8 @@ def quote(part: str, dialect: Dialect) -> str:
     return mark + part.replace(mark, mark + mark) + mark
 
 
-def schema(table: Table, dialect: Dialect) -> str:
-    """The DDL: several statements, each ended by a semicolon. It is safe to run again."""
+def schema(table: Table, dialect: Dialect) -> list[str]:
+    """The statements of the DDL, without semicolons. They are safe to run again."""
     name, index = table.quoted(dialect), quote(f"{table.name}_processed_at", dialect)
     blob = {
         "postgres": ("bytea", "bytea"),
@@ -88,30 +88,34 @@ def schema(table: Table, dialect: Dialect) -> str:
     more = f"\n    result {blob[dialect][0]}," if table.results else ""
     more += f"\n    digest {blob[dialect][1]}," if table.digests else ""
     if dialect == "postgres":
-        return (
-            f"CREATE TABLE IF NOT EXISTS {name} (\n"
+        columns = (
             "    scope varchar(255) NOT NULL,\n    message_id varchar(255) NOT NULL,\n"
-            f"    processed_at timestamptz NOT NULL DEFAULT now(),{more}\n    PRIMARY KEY (scope, message_id)\n);\n"
-            f"CREATE INDEX IF NOT EXISTS {index} ON {name} (processed_at);\n"
+            f"    processed_at timestamptz NOT NULL DEFAULT now(),{more}\n    PRIMARY KEY (scope, message_id)\n"
         )
+        return [
+            f"CREATE TABLE IF NOT EXISTS {name} (\n{columns})",
+            f"CREATE INDEX IF NOT EXISTS {index} ON {name} (processed_at)",
+        ]
     if dialect == "mysql":
-        return (
-            f"CREATE TABLE IF NOT EXISTS {name} (\n"
+        columns = (
             "    scope VARBINARY(1020) NOT NULL,\n    message_id VARBINARY(1020) NOT NULL,\n"
             f"    processed_at DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),{more}\n"
             f"    PRIMARY KEY (scope, message_id),\n    INDEX {index} (processed_at),\n"
             "    CHECK (CHAR_LENGTH(CONVERT(scope USING utf8mb4)) BETWEEN 1 AND 255),\n"
-            "    CHECK (CHAR_LENGTH(CONVERT(message_id USING utf8mb4)) BETWEEN 1 AND 255)\n) ENGINE = InnoDB;\n"
+            "    CHECK (CHAR_LENGTH(CONVERT(message_id USING utf8mb4)) BETWEEN 1 AND 255)\n"
         )
+        return [f"CREATE TABLE IF NOT EXISTS {name} (\n{columns}) ENGINE = InnoDB"]
     if table.schema:
         index = f"{quote(table.schema, dialect)}.{index}"
-    return (
-        f"CREATE TABLE IF NOT EXISTS {name} (\n"
+    columns = (
         "    scope TEXT NOT NULL CHECK (length(scope) BETWEEN 1 AND 255),\n"
         "    message_id TEXT NOT NULL CHECK (length(message_id) BETWEEN 1 AND 255),\n"
         f"    processed_at INTEGER NOT NULL DEFAULT ({_SQLITE_NOW}),{more}\n    PRIMARY KEY (scope, message_id)\n"
-        f") WITHOUT ROWID;\nCREATE INDEX IF NOT EXISTS {index} ON {quote(table.name, dialect)} (processed_at);\n"
     )
+    return [
+        f"CREATE TABLE IF NOT EXISTS {name} (\n{columns}) WITHOUT ROWID",
+        f"CREATE INDEX IF NOT EXISTS {index} ON {quote(table.name, dialect)} (processed_at)",
+    ]
 
 
 def texts(table: Table, dialect: Dialect) -> Texts:

@@ -171,6 +171,10 @@ class Inbox:
 
     def schema(self, dialect: Dialect) -> str:
         """The DDL, for your own migrations. It is safe to run again."""
+        return "".join(f"{statement};\n" for statement in self.schema_statements(dialect))
+
+    def schema_statements(self, dialect: Dialect) -> list[str]:
+        """The statements of ``schema``, for drivers and tools that execute one at a time."""
         return sql.schema(self._table, dialect)
 
     def claim(self, conn: Any, scope: str, message_id: str, *, digest: bytes | None = None) -> bool:

@@ -116,6 +116,10 @@ fn unsigned(number: i64) -> u64 {
 impl CleanDriver for Connection {
     const DIALECT: Dialect = Dialect::Sqlite;
 
+    async fn pause(&mut self, time: std::time::Duration) {
+        std::thread::sleep(time);
+    }
+
     async fn flaw(&mut self, inbox: &Inbox) -> Result<Option<String>, InboxError> {
         flaw(self, inbox)
     }

@@ -185,6 +185,25 @@ fn the_table_refuses_what_the_types_refuse() {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods, reason = "a pause can only be too short on a fast machine")]
+fn each_batch_is_followed_by_a_pause_of_its_length() {
+    const BATCH_TAKES: Duration = Duration::from_millis(100);
+    let database = Database::new();
+    database.markers("old", 3, 8);
+    let (mut connection, (sender, commits)) = (database.connect(), std::sync::mpsc::channel());
+    let slow_commit = move || {
+        sender.send(std::time::Instant::now()).unwrap();
+        std::thread::sleep(BATCH_TAKES);
+        false
+    };
+    connection.commit_hook(Some(slow_commit)).unwrap();
+    let mut cleaner = Cleaner::new(&database.inbox, hours(7 * 24), NO_HORIZON).unwrap().batch_size(1).unwrap();
+    assert_eq!(cleaner.run_blocking(&mut connection).unwrap().deleted, 3);
+    let commits: Vec<_> = commits.try_iter().collect();
+    assert!(commits[2] - commits[0] >= 4 * BATCH_TAKES);
+}
+
+#[test]
 fn cleaning_in_batches_with_one_cutoff() {
     let database = Database::new();
     database.markers("old", 2_500, 8);
