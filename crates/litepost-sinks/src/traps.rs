@@ -11,18 +11,18 @@ pub fn compares_quoted_boolean(expression: &str) -> bool {
     let Ok(tokens) = lex(expression, Dialect::Sqlite) else { return false };
     let tokens: Vec<&Token<'_>> = tokens.iter().filter(|token| !token.is_blank()).collect();
     // A header is a string, and a function's result is no direct comparison.
-    let shape = |(at, token): (usize, &&Token<'_>)| match token.kind {
-        Kind::Text if matches!(token.text, "'true'" | "'false'") => "B",
+    let shape = |at: usize| match tokens[at].kind {
+        Kind::Text if matches!(tokens[at].text, "'true'" | "'false'") => "B",
         Kind::Text => "S",
-        Kind::Word if token.is("is") => "=",
-        Kind::Word if token.is("not") => "",
-        Kind::Word if token.is("headers") => "H",
-        Kind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| token.is(word)) => " ",
+        Kind::Word if tokens[at].is("is") => "=",
+        Kind::Word if tokens[at].is("not") => "",
+        Kind::Word if tokens[at].is("headers") => "H",
+        Kind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| tokens[at].is(word)) => " ",
         Kind::Word if tokens.get(at + 1).is_some_and(|next| next.text == "(") => "F",
         Kind::Word => "C",
-        _ => token.text,
+        _ => tokens[at].text,
     };
-    let shape: String = tokens.iter().enumerate().map(shape).collect();
+    let shape: String = (0..tokens.len()).map(shape).collect();
     let mut shape = shape.replace("==", "=").replace("!=", "=").replace("<>", "=");
     while shape.contains("C->S") {
         shape = shape.replace("C->S", "C");

@@ -244,7 +244,9 @@ fn sizes(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure
     }
     let has_file = files.values().any(|(_, file)| file.location.file().is_some());
     let mut groups = BTreeMap::<Group<'_>, Vec<&OutboxRow>>::new();
-    files.into_values().for_each(|(group, file)| groups.entry(group).or_default().push(file));
+    for (group, file) in files.into_values() {
+        groups.entry(group).or_default().push(file);
+    }
     let mut table = if has_file {
         output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"])
     } else {

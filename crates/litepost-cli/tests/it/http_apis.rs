@@ -51,14 +51,14 @@ fn delivered_if_judges_only_the_statuses_that_it_lists() {
         let receiver = Receiver::start(move |_| (code, answer.clone()));
         let place = shop(&[&hook(&receiver, "/{key}"), &format!("connection.method = '{method}'"), rules, RETRY]);
         insert_series(&place, 1, "1");
-        assert_eq!((fate(&place), receiver.count("")), (expected, 1), "{method} {code} {:.40}", body);
+        assert_eq!((fate(&place), receiver.count("")), (expected, 1), "{method} {code} {body:.40}");
     }
 }
 
 #[test]
 fn a_body_that_breaks_off_is_no_response() {
     let (listener, receiver) =
-        (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Receiver::start(|_| (200, "".into())));
+        (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Receiver::start(|_| (200, String::new())));
     let sink = hook(&receiver, "/").replace(&receiver.address, &listener.local_addr().unwrap().to_string());
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {

@@ -124,7 +124,7 @@ mod system {
             let relay = start(if is_allowed { &new } else { &old });
             until("all jobs have run", || shop.ran().len() >= 7);
             stop(relay);
-            assert_eq!(shop.ran(), Vec::from_iter(0..=6), "{case}");
+            assert_eq!(shop.ran(), [0, 1, 2, 3, 4, 5, 6], "{case}");
             new.good(&["verify"]);
         }
     }

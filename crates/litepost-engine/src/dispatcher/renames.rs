@@ -97,7 +97,7 @@ impl Renames {
                 continue;
             }
             let watch = self.0.entry((at.destination, at.lane)).or_default();
-            match watch.ask(&writer, from, at.lane, &claim, false).await? {
+            match watch.ask(&writer, from, at.lane, &claim, async { Ok(false) }).await? {
                 Asked::Granted(lease) => drop(writer.release(lease).await?),
                 Asked::Held { by, .. } if watch.has_seen_renewal() || watch.is_served(settings.final_drain) => {
                     return Ok(Some((by, false)));

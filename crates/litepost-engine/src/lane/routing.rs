@@ -108,7 +108,7 @@ impl LaneTask {
         let mut may_expire = true;
         for at in positions.iter().filter(|at| at.destination == destination && at.holder.is_some()) {
             let watch = watches.entry((destination.clone(), at.lane)).or_default();
-            match watch.ask(&self.writer, &destination, at.lane, &claim, false).await? {
+            match watch.ask(&self.writer, &destination, at.lane, &claim, async { Ok(false) }).await? {
                 Asked::Granted(lease) => {
                     tracing::warn!(%destination, lane = at.lane, "ended the expired lease of a removed destination");
                     let held = lease.clone();

@@ -13,7 +13,8 @@ const FIELDS_MAX: i32 = 63;
 /// Each even number of arguments is registered, so that an odd one fails when the expression is compiled.
 pub(super) fn register(connection: &Connection) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
-    (1..=FIELDS_MAX).try_for_each(|fields| connection.create_scalar_function("form_encode", 2 * fields, flags, encode))
+    (1..=FIELDS_MAX)
+        .try_for_each(|fields| connection.create_scalar_function("form_encode", 2 * fields, flags, |call| encode(call)))
 }
 
 fn encode(call: &Context<'_>) -> rusqlite::Result<String> {

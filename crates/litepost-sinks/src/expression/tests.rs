@@ -75,7 +75,7 @@ fn an_evaluation_is_limited_in_time_and_size() {
 
 #[test]
 fn only_a_number_is_a_truth_value() {
-    let of = |text| Sandbox::open().unwrap().evaluate(&Query::new(text).unwrap(), &order(), truth).unwrap().ok();
+    let of = |text| Evaluator::new("shop.api".into()).selects("where", &Query::new(text).unwrap(), &order()).ok();
     let results = ["key = 7", "0.0", "payload ->> 'totl' > 1", "(payload ->> 'totl' > 1) IS TRUE", "'true'"].map(of);
     assert_eq!(results, [Some(true), Some(false), None, Some(false), None]);
 }
@@ -83,7 +83,7 @@ fn only_a_number_is_a_truth_value() {
 #[test]
 fn a_form_omits_null_values_and_refuses_a_null_name() {
     let form = evaluate("form_encode('a b', 1, 'absent', payload ->> 'absent', 'c[0]', 2.5, 'empty', '')");
-    assert_eq!(form.unwrap().bytes(), b"a+b=1&c%5B0%5D=2.5&empty=");
+    assert_eq!(form.unwrap().as_str(), Some("a+b=1&c%5B0%5D=2.5&empty="));
     assert!(evaluate("form_encode(NULL, 1)").unwrap_err().contains("name is NULL"));
 }
 

@@ -64,8 +64,9 @@ pub fn pass_removed(store: &dyn RouteState, configured: &[String]) -> Result<Rem
 /// A ledger may be ahead of the cursor. A move empties a filter with a `*`, which then no longer shows the sink's backlog.
 fn may_pass(history: &History, at: &LanePosition, route: &Route) -> bool {
     let has_wildcard = |route: &Route| topics::patterns(&route.routing.topics).iter().any(|topic| topic.contains('*'));
-    !(at.has_ledger || route.routing.statements_only || route.is_changing() || at.is_changing_lanes())
-        && !history.of_present(&at.destination).any(has_wildcard)
+    let (is_plain_sink, is_changing) =
+        (!at.has_ledger && !route.routing.statements_only, route.is_changing() || at.is_changing_lanes());
+    is_plain_sink && !is_changing && !history.of_present(&at.destination).any(has_wildcard)
 }
 
 /// The new cursor of one lane.

@@ -38,8 +38,8 @@ impl LaneStore {
                  FROM main.litepost_cursor AS c WHERE destination = ?1";
         let mut demand = Demand::default();
         for destination in destinations {
-            let rows: Vec<(u32, i64, i64, bool, bool, bool, Option<i64>)> =
-                self.connection.rows(doing, sql, params![destination, owner], |row| row.try_into())?;
+            let read = |row: &rusqlite::Row<'_>| <(u32, i64, i64, bool, bool, bool, Option<i64>)>::try_from(row);
+            let rows = self.connection.rows(doing, sql, params![destination, owner], read)?;
             demand.ready |= rows.is_empty();
             for (lane, acked, progress, is_closed, is_held_elsewhere, stopped, due) in rows {
                 demand.progress = demand.progress.wrapping_add(progress);
