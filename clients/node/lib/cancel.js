@@ -49,7 +49,7 @@ function cancel(db, event) {
   function* steps() {
     const args = columns(event);
     requireTransaction(db, "cancel");
-    return (yield { sql: `INSERT INTO main.${INTO} RETURNING 1 AS cancelled`, args }).length > 0;
+    return (yield { sql: `INSERT INTO main.${INTO} RETURNING 1 AS cancelled`, args, reuse: true }).length > 0;
   }
   return run(db, steps());
 }

@@ -6,11 +6,19 @@ const { LitepostError, translate } = require("./errors.js");
 const { isPostgres } = require("./postgres.js");
 
 /** @typedef {Record<string, any>} Row */
-/** @typedef {{ sql: string, args: unknown[] } | { atomic: string[] }} Request One query, or statements for all or none. */
+/** @typedef {{ sql: string, args: unknown[], reuse?: boolean }} Query With `reuse`, its statement stays prepared. */
+/** @typedef {Query | { atomic: string[] }} Request One query, or statements for all or none. */
 /**
  * @template T
  * @typedef {Generator<Request, T, Row[]>} Steps
  */
+
+/**
+ * The prepared statements of each synchronous connection, by their text. Each holds its compiled triggers, and a driver
+ * frees an unused one only after the current task.
+ * @type {WeakMap<object, Map<string, any>>}
+ */
+const prepared = new WeakMap();
 
 /**
  * Returns the result of `steps`, or a promise of it for libSQL.
@@ -73,7 +81,7 @@ function runSync(db, steps) {
     const request = step.value;
     let rows;
     try {
-      rows = "atomic" in request ? atomicSync(db, request.atomic) : db.prepare(request.sql).all(...request.args);
+      rows = "atomic" in request ? atomicSync(db, request.atomic) : querySync(db, request);
     } catch (error) {
       step = steps.throw(translate(error));
       continue;
@@ -103,6 +111,25 @@ async function runAsync(db, steps) {
     step = steps.next(rows);
   }
   return step.value;
+}
+
+/**
+ * @param {any} db
+ * @param {Query} query
+ * @returns {Row[]}
+ */
+function querySync(db, { sql, args, reuse }) {
+  if (!reuse) return db.prepare(sql).all(...args);
+  const statements = prepared.get(db) ?? new Map();
+  prepared.set(db, statements);
+  try {
+    if (statements.has(sql)) return statements.get(sql).all(...args);
+  } catch (error) {
+    // node:sqlite finalises its statements in close(), and the same object can open() again.
+    if (Object(error).code !== "ERR_INVALID_STATE") throw error;
+  }
+  statements.set(sql, db.prepare(sql));
+  return statements.get(sql).all(...args);
 }
 
 /**

@@ -99,7 +99,7 @@ function enqueue(db, topic, payload, options) {
   function* steps() {
     const { sql, args } = sqliteStatement(eventRow(topic, payload, options));
     requireTransaction(db, "enqueue");
-    const [row] = yield { sql: sql + RETURNING, args };
+    const [row] = yield { sql: sql + RETURNING, args, reuse: true };
     if (row === undefined) return { duplicate: true, seq: null, id: null, version: null };
     return { duplicate: false, seq: Number(row.seq), id: row.id, version: values.integer(row.version) };
   }
