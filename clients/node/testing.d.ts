@@ -18,6 +18,8 @@ export interface StoredEvent {
   createdAt: Date;
   deliverAfter: Date | null;
   expiresAt: Date | null;
+  /** A cancelled event is still listed. */
+  cancelled: boolean;
 }
 
 /** Returns the events in the log, oldest first. */

@@ -39,6 +39,7 @@ function storedEvent(row) {
     createdAt: new Date(Number(row.created_at)),
     deliverAfter: row.deliver_after === null ? null : new Date(Number(row.deliver_after)),
     expiresAt: row.expires_at === null ? null : new Date(Number(row.expires_at)),
+    cancelled: Number(row.cancelled) === 1,
   };
 }
 
@@ -51,9 +52,12 @@ function readEvents(db, filter = {}) {
   /** @returns {import("./drivers.js").Steps<StoredEvent[]>} */
   function* steps() {
     checkOptions(filter, ["topic"]);
+    const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
+    const cancelled = marks.length > 0 ? "seq IN (SELECT seq FROM main.litepost_relay_cancelled)" : "0";
     const rows = yield {
       sql: `SELECT seq, id, topic, key, type, payload, headers, CAST(version AS TEXT) AS version, dedup_key, source,
-        created_at, deliver_after, expires_at FROM main.litepost_outbox WHERE topic = coalesce(?, topic) ORDER BY seq`,
+        created_at, deliver_after, expires_at, ${cancelled} AS cancelled
+        FROM main.litepost_outbox WHERE topic = coalesce(?, topic) ORDER BY seq`,
       args: [filter.topic === undefined ? null : text(filter.topic, "topic")],
     };
     return rows.map(storedEvent);

@@ -5,7 +5,7 @@ const fs = require("node:fs");
 const path = require("node:path");
 const { test } = require("node:test");
 const { cancel, cancelStatement, enqueue, migrate } = require("litepost");
-const { reset } = require("litepost/testing");
+const { readEvents, reset } = require("litepost/testing");
 const { ROOT, drivers, open, project } = require("./support.js");
 
 const scheduled = { id: "a", dedupKey: "k", deliverAfter: new Date("2100-01-01") };
@@ -23,8 +23,32 @@ for (const driver of drivers) {
       assert.equal(await cancel(tx, { topic: "t", dedupKey: "k" }), true);
       await enqueue(tx, "t", "3", { dedupKey: "k" });
     });
+    const marks = (await readEvents(app.db)).map((event) => event.cancelled);
+    assert.deepEqual(marks, [true, true, false]);
     const payloads = (await app.deliver()).map((event) => event.payload);
     assert.deepEqual(payloads, [3]);
+  });
+
+  test(`${driver}: statements are reused, also after an error, a schema change and reopening`, async (t) => {
+    const app = open(t, driver);
+    await migrate(app.db);
+    const prepare = app.db.prepare && t.mock.method(app.db, "prepare");
+    const round = (id) =>
+      app.transaction(async (tx) => {
+        await assert.rejects(async () => enqueue(tx, "t", "{}", { ...scheduled, id: "x".repeat(9_999) }));
+        await enqueue(tx, "t", "{}", { ...scheduled, id });
+        assert.equal(await cancel(tx, { id }), true);
+      });
+    await round("a");
+    await reset(app.db);
+    await round("b");
+    const texts = prepare?.mock?.calls.map((call) => call.arguments[0]).filter((sql) => sql.startsWith("INSERT"));
+    assert.equal(texts?.length, prepare && 2);
+    if (typeof app.db.open === "function") {
+      app.db.close();
+      app.db.open();
+      await round("c");
+    }
   });
 
   test(`${driver}: a reset forgets cancellations`, async (t) => {

@@ -7,7 +7,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
-from datetime import date, datetime, time, timezone
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
@@ -116,3 +116,13 @@ def test_force_resets_a_format_1_file(tmp_path):
     testing.reset(path, force=True)
     assert testing.events(path) == []
     assert litepost.migrate(path) == (1, 3)
+
+
+def test_a_cancelled_event_is_listed_counted_and_marked(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        litepost.migrate(connection)
+        connection.execute("BEGIN")
+        for name in "ab":
+            litepost.enqueue(connection, "t", {}, id=name, deliver_after=timedelta(days=1))
+        assert litepost.cancel(connection, id="a")
+        assert [event.cancelled for event in testing.assert_enqueued(connection, "t", count=2)] == [True, False]

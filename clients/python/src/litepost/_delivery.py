@@ -35,24 +35,37 @@ _CANCELLED_IN_POSTGRES = (
 def unhandled(database: Source, rows: list[Row]) -> list[Row]:
     """The rows that are neither done nor cancelled. Refuses a database that a relay has used."""
     if is_postgres(database):
-        has_relay, done = apply(database, _postgres_state(rows))
+        has_relay, done = apply(database, _postgres_state())
     else:
         with opened(database) as db:
             has_relay, done = bool(db.run(_HAS_RELAY)), {int(seq) for seq in db.column(_DONE)}
-            if "litepost_relay_cancelled" in _migration.tables(_migration.installed(db) or 1):
-                done.update(db.column("SELECT seq FROM main.litepost_relay_cancelled"))
     if has_relay:
         error = LitepostError("a relay has used this database, so its events may have been delivered")
         error.hint = "if this is a test database, call litepost.testing.reset(database) before the test enqueues"
         raise error
+    done |= cancelled(database, rows)
     return [row for row in rows if row["seq"] not in done]
 
 
-def _postgres_state(rows: list[Row]) -> Steps[tuple[bool, set[int]]]:
+def cancelled(database: Source, rows: list[Row]) -> set[int]:
+    """The positions of the cancelled events among ``rows``, and perhaps of others."""
+    if is_postgres(database):
+        marks = apply(database, _cancelled_in_postgres())
+        return {row["seq"] for row in rows if (row["id"], row["created_at"], row["deliver_after"]) in marks}
+    with opened(database) as db:
+        if "litepost_relay_cancelled" not in _migration.tables(_migration.installed(db) or 1):
+            return set()
+        return set(db.column("SELECT seq FROM main.litepost_relay_cancelled"))
+
+
+def _cancelled_in_postgres() -> Steps[set[tuple[Any, ...]]]:
+    if (yield from postgres_schema.require_installed()) < 2:
+        return set()
+    return {tuple(row) for row in (yield from query(_CANCELLED_IN_POSTGRES))}
+
+
+def _postgres_state() -> Steps[tuple[bool, set[int]]]:
     done = {int(row[0]) for row in (yield from query(_DONE))}
-    if (yield from postgres_schema.require_installed()) > 1:
-        cancelled = {tuple(row) for row in (yield from query(_CANCELLED_IN_POSTGRES))}
-        done.update(row["seq"] for row in rows if (row["id"], row["created_at"], row["deliver_after"]) in cancelled)
     return bool((yield from query(_HAS_RELAY))), done
 
 

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,8 @@ class StoredEvent:
     created_at: int
     deliver_after: int | None
     expires_at: int | None
+    cancelled: bool = field(default=False, compare=False)
+    """A cancelled event is still listed and counted."""
 
 
 def events(
@@ -63,9 +65,11 @@ def events(
 ) -> list[StoredEvent]:
     """The events that match every given argument, oldest first. Delivered events remain until a relay prunes them."""
     wanted = {"topic": topic, "key": Event("", "", key).row()[2], "type": type}
+    rows = _rows(database)
+    cancelled = _delivery.cancelled(database, rows)
     return [
-        _stored(row)
-        for row in _rows(database)
+        _stored({**row, "cancelled": row["seq"] in cancelled})
+        for row in rows
         if all(value is None or row[name] == value for name, value in wanted.items())
     ]
 
@@ -79,7 +83,7 @@ def _stored(row: dict[str, Any]) -> StoredEvent:
 
 
 def _sqlite_events(database: Source) -> list[dict[str, Any]]:
-    columns = list(StoredEvent.__dataclass_fields__)
+    columns = [name for name in StoredEvent.__dataclass_fields__ if name != "cancelled"]
     with opened(database) as db:
         sources = ["litepost_outbox", "litepost_aside"] if _version(db) > 1 else ["litepost_outbox"]
         query = " UNION ".join(f"SELECT {', '.join(columns)} FROM main.{table}" for table in sources)
