@@ -4,6 +4,7 @@
 
 mod backlog;
 mod capture;
+mod commit_size;
 mod cutover;
 mod fence;
 mod fit;
@@ -94,6 +95,7 @@ pub struct Replication {
 struct Shared {
     /// How far the target's timeout is extended for the current transaction.
     timeout_factor: AtomicU32,
+    commit_size: commit_size::CommitSize,
     notices: Arc<notices::Notices>,
     /// Whether the target has been searched for values that are no longer replicated.
     has_sought_leftovers: AtomicBool,
@@ -292,8 +294,7 @@ impl Replication {
         {
             return Err(Error::Refused {
                 message: format!("the table {} still differs after the repair", table.name),
-                hint: "see --verify; a generated column, a trigger or another writer in the target may change the rows"
-                    .to_owned(),
+                hint: "see --verify; a trigger or another writer in the target may change the rows".to_owned(),
             });
         }
         Ok(comparison)

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::log::{self, Place};
 use super::progress::Reporter;
+use super::rows::BYTES_MAX;
 use super::shape::Shape;
 use super::source::{Batch, Read, Source};
 use super::state::State;
@@ -113,8 +114,12 @@ impl Replicator {
     pub fn step(&mut self) -> Result<bool, Error> {
         let mut session = self.planned_session()?;
         let seen = session.state.place.seen;
+        // Only tables without readers are committed in parts.
+        let is_in_parts = !session.state.is_live;
+        let (bytes, reads) = self.replication.shared.commit_size.split(self.reads_per_commit);
+        self.source.copy_bytes = if is_in_parts { bytes } else { BYTES_MAX };
         // A new copy passes the events that it makes obsolete, and a live target's transaction must not wait for a backlog.
-        let to_end = session.state.is_live || !session.reset.is_empty() || self.reads_per_commit <= 1;
+        let to_end = session.state.is_live || !session.reset.is_empty() || reads <= 1;
         let read = self.source.read(&mut session.state, self.rows_per_read, to_end)?;
         let Some(mut batch) = self.batch_of(read, &session.state) else {
             // Its state may be ahead of the target.
@@ -123,7 +128,13 @@ impl Replicator {
         };
         let ends_copy = batch.is_last && !session.state.is_live;
         if session.has_work || ends_copy || !batch.is_empty() || session.state.place.seen != seen || !batch.is_last {
-            match self.transact(&mut session, batch) {
+            let committed = self.transact(&mut session, batch, reads);
+            match &committed {
+                Ok(Some(_)) if is_in_parts => self.replication.shared.commit_size.grow(),
+                Err(Error::Target(_)) if is_in_parts => self.replication.shared.commit_size.shrink(),
+                _ => {}
+            }
+            match committed {
                 Ok(Some(last)) => batch = last,
                 Err(Error::Target(trouble)) if trouble.kind == UnavailableKind::Timeout && self.allow_more_time() => {
                     let (destination, error) = (&self.replication.destination, trouble.message);
@@ -244,7 +255,7 @@ impl Replicator {
 
     /// Applies `batch` and further ones in one transaction. Returns the last of them, or `None` if the transaction must
     /// be abandoned.
-    fn transact(&mut self, session: &mut Session, mut batch: Batch) -> Result<Option<Batch>, Error> {
+    fn transact(&mut self, session: &mut Session, mut batch: Batch, reads_max: usize) -> Result<Option<Batch>, Error> {
         let Session { target, state, planned, reset, has_work } = session;
         let tables: Vec<String> = std::mem::take(reset).into_iter().collect();
         if !tables.is_empty() {
@@ -253,14 +264,14 @@ impl Replicator {
         target.set_timeout_factor(self.replication.shared.timeout_factor.load(Ordering::Relaxed))?;
         target.begin(&tables)?;
         let mut reads = 1;
-        while !batch.is_last && (state.is_live || reads < self.reads_per_commit) {
+        while !batch.is_last && (state.is_live || reads < reads_max) {
             self.require_running()?;
             if let Some(shape) = planned.as_ref().filter(|_| state.is_copying()) {
                 self.reporter.report(&self.source.connection, shape, state, true);
             }
             let (source, rows) = (&mut self.source, self.rows_per_read);
             // Only at the end of the log do the copied rows agree with each other, which the target's unique indexes need.
-            let to_end = !state.is_live && reads + 1 >= self.reads_per_commit;
+            let to_end = !state.is_live && reads + 1 >= reads_max;
             let read = overlap(|| source.read(state, rows, to_end), || batch.apply(target.as_mut()))?;
             let Some(next) = self.batch_of(read, state) else { return Ok(None) };
             batch = next;

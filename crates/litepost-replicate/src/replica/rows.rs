@@ -9,7 +9,7 @@ use crate::catalog::quote;
 use crate::table::{Row, Table, Value};
 
 /// Bytes that one read holds in memory; a larger row is read alone.
-const BYTES_MAX: usize = 3 << 20;
+pub(super) const BYTES_MAX: usize = 3 << 20;
 
 /// Rows that [`estimate_rows`] counts before it extrapolates.
 const SAMPLE: u32 = 100_000;
@@ -23,6 +23,10 @@ pub(super) struct Budget {
 impl Budget {
     pub(super) fn new(rows: usize) -> Self {
         Self { rows: rows.max(1), bytes: BYTES_MAX }
+    }
+
+    pub(super) fn with_bytes(self, bytes: usize) -> Self {
+        Self { bytes, ..self }
     }
 
     pub(super) fn spend(&mut self, values: &[Value]) {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::capture::{self, Captured};
 use super::log::Followed;
-use super::rows::Budget;
+use super::rows::{BYTES_MAX, Budget};
 use super::shape::Shape;
 use super::spool::Spool;
 use super::state::{Copied, State};
@@ -33,6 +33,8 @@ const SETBACKS_MAX: u32 = 3;
 /// The source database of one replica.
 pub(super) struct Source {
     pub(super) connection: Connection,
+    /// The most bytes that one read takes of unfinished copies.
+    pub(super) copy_bytes: usize,
     replication: Replication,
     known: Option<Known>,
     /// Present in a relay, which lets a migration finish before it writes. Cancelling it ends that wait.
@@ -205,7 +207,7 @@ impl Source {
     pub(super) fn open(replication: &Replication, patience: Option<CancellationToken>) -> Result<Self, Error> {
         let connection = connection::open(&replication.database, Access::ReadWrite)?;
         connection.set_prepared_statement_cache_capacity(128);
-        Ok(Self { connection, replication: replication.clone(), known: None, patience })
+        Ok(Self { connection, copy_bytes: BYTES_MAX, replication: replication.clone(), known: None, patience })
     }
 
     /// The replica's tables now. The same `Arc` is returned as long as the schema stays the same.
@@ -238,7 +240,7 @@ impl Source {
     /// Uses a transaction for every `rows` changes as long as that gains on the writers, and then one for all the rest.
     fn read_batch(&mut self, state: &mut State, rows: usize, to_end: bool) -> Result<Batch, Halt> {
         let (mut spool, mut setbacks, mut last_head) = (None, 0, None);
-        let stop = self.patience.clone().unwrap_or_default();
+        let (stop, copy_bytes) = (self.patience.clone().unwrap_or_default(), self.copy_bytes);
         loop {
             let (mut batch, is_done) = self.in_snapshot(|snapshot, shape| {
                 if !state.fits(&shape) || stop.is_cancelled() {
@@ -257,7 +259,7 @@ impl Source {
                 match followed {
                     Followed::Gap => return Err(Halt::Gap),
                     Followed::Partly if to_end => return Ok((batch, false)),
-                    _ => batch.read_copies(snapshot, state, Budget::new(rows))?,
+                    _ => batch.read_copies(snapshot, state, Budget::new(rows).with_bytes(copy_bytes))?,
                 }
                 if followed == Followed::End {
                     (batch.is_last, state.version) = (!state.is_copying(), batch.shape.version);
