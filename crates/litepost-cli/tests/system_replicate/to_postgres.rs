@@ -175,3 +175,41 @@ fn a_statement_that_outlasts_the_timeout_gets_more_time() {
     execute(&place, "app.db", "INSERT INTO orders VALUES (12, 1, 5)");
     running.until("the row arrives", |_| server.psql("SELECT count(*) FROM orders") == "3");
 }
+
+#[test]
+fn a_column_that_the_target_generates_is_named_and_not_compared() {
+    for key in ["PRIMARY KEY", ""] {
+        let rows = "INSERT INTO boards (id, title) VALUES (1, 'spring'), (2, 'summer')";
+        let (server, place) =
+            (postgres(), site(&format!("CREATE TABLE boards (id INTEGER {key}, title TEXT, words TEXT); {rows}")));
+        let words = "words tsvector GENERATED ALWAYS AS (to_tsvector('simple', title)) STORED";
+        server.psql(&format!("CREATE TABLE boards (id int {key}, title text, {words})"));
+        let run = |flags: &str| {
+            let url = server.url();
+            place.litepost(&["replicate", "app.db", &url].into_iter().chain(flags.split(' ')).collect::<Vec<_>>())
+        };
+        for flags in
+            ["--dry-run", "--until-idle", "--verify", "--repair", "--cutover --dry-run", "--cutover", "--verify"]
+        {
+            let answer = run(flags);
+            assert!(answer.code == 0 && answer.says("boards.words is generated"), "{flags}: {answer:?}");
+        }
+        server.psql("UPDATE boards SET title = 'edited' WHERE id = 1");
+        assert_eq!(run("--verify").code, 1);
+    }
+}
+
+#[test]
+fn a_first_copy_gets_through_a_link_that_never_carries_all_of_it() {
+    let rows = "WITH RECURSIVE s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < 3000) \
+        INSERT INTO readings SELECT n, hex(randomblob(100)) FROM s";
+    let (server, place) =
+        (postgres(), site(&format!("CREATE TABLE readings (id INTEGER PRIMARY KEY, v TEXT); {rows}")));
+    let link = litepost_testkit::proxy::Proxy::start(server.port());
+    link.cut_every(250_000);
+    let url = server.url().replace(&format!(":{}", server.port()), &format!(":{}", link.port()));
+    let mut running = Running::of(place.command(&["replicate", "app.db", &url]));
+    running
+        .until("all rows have arrived", |_| self::rows(&server, "readings", "SELECT count(*) FROM readings") == "3000");
+    assert!(link.cuts() >= 2);
+}

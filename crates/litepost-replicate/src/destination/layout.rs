@@ -42,6 +42,11 @@ impl Field {
         self.codec.needs_round_trip() && !self.generated
     }
 
+    /// The target's own value need not be the source's.
+    pub(super) fn is_compared(&self) -> bool {
+        self.is_key || !self.generated
+    }
+
     pub(super) fn shown_type(&self) -> &str {
         if self.sql_type.is_empty() { "untyped" } else { &self.sql_type }
     }

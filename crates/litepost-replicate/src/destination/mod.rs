@@ -36,6 +36,7 @@ use std::collections::BTreeMap;
 
 pub use self::address::Address;
 pub use self::history::History;
+pub(crate) use self::notes::NOT_COMPARED;
 pub use self::schema::Schema;
 pub use self::shared::SourceTag;
 pub use self::shared::names::KnownSource;

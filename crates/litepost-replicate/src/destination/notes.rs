@@ -8,6 +8,9 @@ use super::layout::{Change, Layout, Layouts};
 use super::value::Kind;
 use crate::table::ROWID_COLUMN;
 
+/// Ends the note about a column that a comparison leaves out.
+pub(crate) const NOT_COMPARED: &str = "is generated in the target, and is not compared";
+
 /// The notes for the start of a replica.
 pub(super) fn at_start(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Vec<String> {
     let mut notes = layouts.replaced.clone();
@@ -40,6 +43,8 @@ pub(super) fn lasting(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Ve
         notes.extend(
             obsolete.map(|column| format!("column {table}.{} is no longer replicated, but {STALE}", column.name)),
         );
+        let generated = layout.source.columns.iter().zip(&layout.fields).filter(|(_, field)| !field.is_compared());
+        notes.extend(generated.map(|(column, _)| format!("column {table}.{} {NOT_COMPARED}", column.name)));
         if schema.is_django() && layout.record.created && layout.tag.is_none() {
             about_django(layout, engine, &mut notes);
         }

@@ -19,7 +19,7 @@ const FETCH_BYTES: usize = 1 << 20;
 fn selected(engine: &Engine, field: &Field) -> String {
     let name = engine.quote(&field.name);
     match field.codec.kind {
-        _ if field.change != Change::None => "NULL".into(),
+        _ if field.change != Change::None || !field.is_compared() => "NULL".into(),
         Kind::Interval => format!("(extract(epoch FROM {name}) * 1000000)::bigint AS litepost_microseconds"),
         _ => name,
     }
@@ -73,7 +73,7 @@ fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Res
         };
         let columns = table.columns.iter().zip(&layout.fields).zip(row.iter().zip(found));
         let differing = columns.filter_map(|((column, field), (value, found))| {
-            (!field.codec.matches(value, found)).then(|| column.name.clone())
+            (field.is_compared() && !field.codec.matches(value, found)).then(|| column.name.clone())
         });
         let differing: Vec<String> = differing.collect();
         if !differing.is_empty() {
@@ -90,7 +90,8 @@ pub(super) fn compare_all(session: &mut dyn Session, layout: &Layout, rows: &[Ro
     // Rows that match agree in these values, which have one spelling.
     let group = |value: &dyn Fn(usize) -> Value| -> Vec<Option<String>> {
         let plain = fields.iter().enumerate().filter(|(_, field)| {
-            matches!(field.codec.kind, Kind::Integer { .. } | Kind::Text { padded: false, .. } | Kind::Native(_))
+            field.is_compared()
+                && matches!(field.codec.kind, Kind::Integer { .. } | Kind::Text { padded: false, .. } | Kind::Native(_))
         });
         plain.map(|(at, field)| field.codec.encode(&value(at)).ok().map(|cell| engine.literal(&cell))).collect()
     };
@@ -105,7 +106,7 @@ pub(super) fn compare_all(session: &mut dyn Session, layout: &Layout, rows: &[Ro
             fields
                 .iter()
                 .zip(row.iter().zip(&found))
-                .all(|(field, (own, other))| field.codec.matches(own, other.clone()))
+                .all(|(field, (own, other))| !field.is_compared() || field.codec.matches(own, other.clone()))
         };
         let candidates = unmatched.get_mut(&group(&|at| fields[at].codec.decode(found[at].clone())));
         match candidates.and_then(|rows| rows.remove(rows.iter().position(is_equal)?)) {

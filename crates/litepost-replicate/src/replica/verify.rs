@@ -16,7 +16,7 @@ use super::state::State;
 use super::{Replication, capture, key, lease, log, settings};
 use crate::Error;
 use crate::catalog::Skipped;
-use crate::destination::{Difference, Target};
+use crate::destination::{Difference, NOT_COMPARED, Target};
 use crate::table::{Identity, Key};
 
 const PAGE_ROWS: usize = 5_000;
@@ -185,6 +185,10 @@ impl<'a> Verifier<'a> {
         drop(snapshot);
         let mut target = replication.connect(source)?;
         let plan = target.plan(&shape.schema)?;
+        // A cutover has these among its own notes.
+        for note in plan.notes.iter().filter(|note| scope == Scope::All && note.ends_with(NOT_COMPARED)) {
+            replication.note(note);
+        }
         let mut state = State::from_ledger(target.position()?.as_ref());
         state.keep_cut_over(&shape, &plan);
         state.place.require_same_log(source)?;

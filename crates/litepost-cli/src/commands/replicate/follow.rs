@@ -113,7 +113,7 @@ fn require_original(file: &Replica) -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_note(name: &str, note: &str) {
+pub(super) fn print_note(name: &str, note: &str) {
     report::say(&format!("{name}: note: {}", harmless(note)));
 }
 

@@ -4,6 +4,7 @@ use litepost_relay::config::Replica;
 use litepost_replicate::{Comparison, TableComparison};
 use serde::Serialize;
 
+use super::follow::print_note;
 use super::{Replicate, operations, totals};
 use crate::failure::Failure;
 use crate::output::{Out, count, harmless};
@@ -38,6 +39,7 @@ fn has_differences(comparison: &Comparison) -> bool {
 pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
     let repairs = command.repair && !command.dry_run;
     let compare = |replica: &Replica| {
+        operations(replica)?.print_notes(print_note);
         let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
         Ok(Compared { equal: comparison.is_verified(), repaired: repairs && !comparison.is_equal(), comparison })
     };
