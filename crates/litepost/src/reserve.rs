@@ -73,6 +73,16 @@ impl Reserve {
         } else {
             let _ = self.grow(size.target);
         }
+        drop(sizes);
+        if self.bytes() > bytes {
+            let _ = self.sync();
+        }
+    }
+
+    /// Without this, a power cut can leave the file empty, or without its name.
+    fn sync(&self) -> io::Result<()> {
+        self.open()?.sync_all()?;
+        File::open(crate::location::directory(&self.0))?.sync_all()
     }
 
     /// Releases one step. False if there is no more for this purpose.

@@ -205,3 +205,16 @@ fn a_closed_database_is_delivered_when_another_file_has_filled_the_disk() {
     shop.place.good(&["run", "--until-idle"]);
     shop.assert_delivered();
 }
+
+#[test]
+fn the_reserve_is_synced_when_it_has_grown_and_only_then() {
+    let Some(Shop { place, .. }) = &Shop::open("WAL", "") else { return };
+    let is_synced = || {
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-y", "-e", "trace=fsync,fdatasync", env!("CARGO_BIN_EXE_litepost"), "run", "--until-idle"]);
+        let output = strace.current_dir(place.path("")).output().expect("this test needs strace");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains(".litepost-reserve>")
+    };
+    assert_eq!([is_synced(), is_synced()], [true, false]);
+}
