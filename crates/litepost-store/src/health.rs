@@ -72,6 +72,8 @@ pub enum Problem {
         keys: i64,
         /// The error of the oldest.
         error: String,
+        /// Whether some have another error.
+        errors_differ: bool,
     },
     /// Dead letters were neither replayed nor discarded.
     DeadLetters {
@@ -141,8 +143,11 @@ impl Problem {
             return problems.push(self);
         };
         match (known, self) {
+            (
+                Self::Rejected { keys: sum, error, errors_differ },
+                Self::Rejected { keys: more, error: other, errors_differ: differ_there },
+            ) => (*sum, *errors_differ) = (*sum + more, *errors_differ || differ_there || *error != other),
             (Self::Held { keys: sum }, Self::Held { keys: more })
-            | (Self::Rejected { keys: sum, .. }, Self::Rejected { keys: more, .. })
             | (Self::CatchingUp { keys: sum }, Self::CatchingUp { keys: more })
             | (Self::DeadLetters { count: sum }, Self::DeadLetters { count: more }) => *sum += more,
             (Self::NoRelay { is_needed }, Self::NoRelay { is_needed: there }) => *is_needed |= there,

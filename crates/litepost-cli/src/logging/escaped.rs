@@ -42,10 +42,26 @@ impl Visit for Visitor<'_> {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == "message" {
-            self.record_debug(field, &format_args!("{value}"));
-        } else {
-            self.record_debug(field, &value);
+        match field.name() {
+            "message" => self.record_debug(field, &format_args!("{value}")),
+            "traceback" => self.record_debug(field, &format_args!("\n{}", value.trim_end())),
+            _ => self.record_debug(field, &value),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_traceback_has_real_lines_and_no_other_control_character() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).fmt_fields(Fields);
+        let text = "Traceback:\n  File \"a.py\"\u{1b}[2J\r\n";
+        tracing::subscriber::with_default(log.finish(), || tracing::warn!(error = text, traceback = text, "failed"));
+        let written = std::fs::read_to_string(file.path()).unwrap();
+        assert!(written.contains("traceback=\n    Traceback:\n      File \"a.py\""), "{written}");
+        assert!(written.lines().count() == 3 && !written.contains(['\u{1b}', '\r']), "{written}");
     }
 }

@@ -57,6 +57,27 @@ fn a_rejected_event_is_a_dead_letter_and_stops_no_other() {
 }
 
 #[test]
+fn status_labels_an_error_as_an_example_only_if_the_others_differ() {
+    for (error, is_example) in [("'no'", false), ("e['key']", true)] {
+        let place = program(&format!("    say({{'batch': n, 'outcomes': [{{'rejected': {error}}} for e in events]}})"));
+        place.litepost(&["run", "--until-idle"]);
+        let status = place.good(&["status"]);
+        assert!(status.contains("5 blocked keys") && status.contains("litepost blocked"), "{status}");
+        assert_eq!(status.contains("this is an example"), is_example, "{status}");
+        assert!(!place.good(&["status", "--json"]).contains("example"));
+    }
+}
+
+#[test]
+fn a_handler_whose_interpreter_lacks_the_package_gets_a_hint() {
+    let place = program(GOOD);
+    let sink = "type = 'handler'\nconnection = { python = 'mail:send', interpreter = ['python3', '-I', '-S'] }";
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.mail]\n{sink}"));
+    let answer = place.litepost(&["check", "--connect", "--json"]);
+    assert!(answer.says("`python3 -m pip install litepost`, or set connection.interpreter"), "{answer:?}");
+}
+
+#[test]
 fn a_program_that_is_not_there_is_named() {
     let place = program(GOOD);
     place.write("litepost.toml", config("'./absent'"));

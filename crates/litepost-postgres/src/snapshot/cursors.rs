@@ -70,7 +70,8 @@ impl CursorRead for PostgresSnapshot<'_> {
             count(*) FILTER (WHERE state = 'held' AND error_code IS DISTINCT FROM 'paused'), \
             count(*) FILTER (WHERE state = 'scheduled'), min(next_attempt) FILTER (WHERE state = 'scheduled'), \
             count(*) FILTER (WHERE state = 'backoff' AND error IS NOT NULL), \
-            count(*) FILTER (WHERE state = 'releasing' OR (state = 'backoff' AND error IS NULL)) \
+            count(*) FILTER (WHERE state = 'releasing' OR (state = 'backoff' AND error IS NULL)), \
+            coalesce(min(error) FILTER (WHERE state = 'backoff') <> max(error) FILTER (WHERE state = 'backoff'), false) \
             FROM litepost_blocked WHERE destination = $1 AND {}",
             not_cancelled(&self.tx)?
         );
@@ -85,6 +86,7 @@ impl CursorRead for PostgresSnapshot<'_> {
                 due: row.optional_millis(6)?,
                 retrying: row.column(7)?,
                 catching_up: row.column(8)?,
+                errors_differ: row.column(9)?,
             })
         })?;
         totals.ok_or(StoreError::BadState { table: "litepost_blocked", column: "waiting" })

@@ -105,7 +105,8 @@ impl Pool {
 
     /// Starts a process that belongs to the caller.
     pub(super) async fn start(&self, context: &SinkContext) -> Result<Host, Unavailable> {
-        let host = Host::start(&self.recipe.launch, context).await?;
+        let launch = &self.recipe.launch;
+        let host = Host::start(launch, context).await.map_err(|trouble| with_package_hint(launch, trouble))?;
         let key = if self.recipe.takes_batches && !host.takes_lists {
             "batch"
         } else if !self.shared.is_empty() && !host.is_current {
@@ -222,6 +223,18 @@ impl Pool {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn with_package_hint(launch: &Launch, mut trouble: Unavailable) -> Unavailable {
+    if ["No module named 'litepost'", "No module named litepost"].iter().any(|text| trouble.message.contains(text)) {
+        let interpreter = launch.program.display();
+        trouble.message = format!(
+            "{}; the interpreter {interpreter} lacks the package: run `{interpreter} -m pip install litepost`, or set \
+             connection.interpreter to the application's Python, such as [\".venv/bin/python\"]",
+            trouble.message
+        );
+    }
+    trouble
 }
 
 fn is_usable(host: &Host, operated_at: Option<Millis>) -> bool {

@@ -149,7 +149,8 @@ pub(crate) fn problems(
     let is_flowing = problems.is_empty() && !is_paused;
     problems.extend((!pauses.is_empty()).then_some(Problem::Paused(pauses)));
     problems.extend((blocked.held > 0).then_some(Problem::Held { keys: blocked.held }));
-    problems.extend(found.blocked_error.clone().map(|error| Problem::Rejected { keys: blocked.retrying, error }));
+    let (keys, errors_differ) = (blocked.retrying, blocked.errors_differ);
+    problems.extend(found.blocked_error.clone().map(|error| Problem::Rejected { keys, error, errors_differ }));
     problems.extend((found.dead > 0).then_some(Problem::DeadLetters { count: found.dead }));
     let keys = blocked.catching_up;
     problems.extend((is_flowing && keys > 0).then_some(Problem::CatchingUp { keys }));

@@ -21,6 +21,9 @@ pub struct Finding {
     pub summary: String,
     /// Why, if the summary does not say it.
     pub cause: Option<String>,
+    /// Whether that is one of several causes.
+    #[serde(skip)]
+    pub is_example: bool,
     /// What to do, with commands in backticks.
     pub next_step: String,
 }
@@ -28,14 +31,15 @@ pub struct Finding {
 impl Finding {
     /// A warning from outside the outbox, such as one about the configuration.
     pub const fn warning(kind: &'static str, summary: String, next_step: String) -> Self {
-        Self { kind, severity: Severity::Warning, summary, cause: None, next_step }
+        Self { kind, severity: Severity::Warning, summary, cause: None, is_example: false, next_step }
     }
 
     /// Describes a problem of the destination `name`.
     pub fn of(problem: &Problem, name: &str) -> Self {
         let (summary, cause, next_step) = describe(problem, name);
         let cause = cause.filter(|cause| !cause.is_empty()).map(str::to_owned);
-        Self { kind: problem.kind(), severity: problem.severity(), summary, cause, next_step }
+        let is_example = matches!(problem, Problem::Rejected { errors_differ: true, .. });
+        Self { kind: problem.kind(), severity: problem.severity(), summary, cause, is_example, next_step }
     }
 
     /// The summary of [`Problem::Copied`], for a caller that knows the database's name.
@@ -45,7 +49,8 @@ impl Finding {
 
     /// The summary with the cause.
     pub fn statement(&self) -> String {
-        self.cause.as_ref().map_or_else(|| self.summary.clone(), |cause| format!("{}: {cause}", self.summary))
+        let label = if self.is_example { "; the errors differ, and this is an example" } else { "" };
+        self.cause.as_ref().map_or_else(|| self.summary.clone(), |cause| format!("{}{label}: {cause}", self.summary))
     }
 }
 
@@ -88,7 +93,7 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
             None,
             "run `litepost status` for the commands that release them",
         ),
-        Problem::Rejected { keys, error } => (
+        Problem::Rejected { keys, error, .. } => (
             format!("has {}", agreeing(keys, "blocked key", "blocked keys")),
             Some(&**error),
             "they are retried automatically, and `litepost blocked` shows their attempts; skip an event only if it cannot succeed",

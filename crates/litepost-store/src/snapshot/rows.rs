@@ -128,6 +128,8 @@ pub struct BlockedTotals {
     pub held: i64,
     /// Keys in state `backoff` that have an error.
     pub retrying: i64,
+    /// Whether those have different errors.
+    pub errors_differ: bool,
     /// Keys in state `releasing`, or in `backoff` without an error.
     pub catching_up: i64,
     /// Keys in state `scheduled`.

@@ -65,7 +65,8 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
             coalesce(sum(state = 'held' AND error_code IS NOT 'paused'), 0), \
             coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)), \
             coalesce(sum(state = 'backoff' AND error IS NOT NULL), 0), \
-            coalesce(sum(state = 'releasing' OR (state = 'backoff' AND error IS NULL)), 0) \
+            coalesce(sum(state = 'releasing' OR (state = 'backoff' AND error IS NULL)), 0), \
+            coalesce(min(iif(state = 'backoff', error, NULL)) <> max(iif(state = 'backoff', error, NULL)), 0) \
             FROM main.litepost_blocked WHERE destination = ?1 AND {}",
             not_cancelled(self.connection)?
         );
@@ -80,6 +81,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
                 due: optional_millis(row, 6)?,
                 retrying: row.get(7)?,
                 catching_up: row.get(8)?,
+                errors_differ: row.get(9)?,
             })
         };
         self.connection.one(DOING, &sql, [destination], read)
