@@ -5,6 +5,7 @@
 //! The new destination is never given an event that the old one has settled, nor a statement that precedes the old one's start.
 //! A rewind asks for those.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedLine, Decisions};
@@ -30,8 +31,8 @@ pub(super) struct Former<'a> {
     lane: Option<LaneView<'a>>,
     /// Whether the heir has `start = "continue"`.
     is_continued: bool,
-    /// If only that makes it count, and it gave its topics up earlier: the open routes of the other sinks that stay as they are.
-    keepers: Vec<&'a Route>,
+    /// The topics that another sink has taken over from it, and keeps. The heir is added beside that sink.
+    taken_over: BTreeSet<String>,
 }
 
 /// Whether a sink with `route` counts as having the receiver of `heir`.
@@ -132,12 +133,15 @@ pub(super) fn former_where<'a>(
                 is_assumed
                     && other.destination() != own.routing.destination
                     && !other.routing.statements_only
-                    && next
-                        .is_some_and(|next| !topics::overlap(&topics::only_in(&other.routing, &next.routing), gained))
+                    && next.is_some_and(|next| {
+                        next.start == Start::Earliest
+                            && !topics::overlap(&topics::only_in(&other.routing, &next.routing), gained)
+                    })
             };
+            let keepers: Vec<&Route> = history.open().map(|(_, other)| other).filter(keeps).collect();
             found.push(Former {
                 is_continued: own.continues,
-                keepers: history.open().map(|(_, other)| other).filter(keeps).collect(),
+                taken_over: taken_over(store, history, route, &keepers)?,
                 history,
                 route,
                 kept,
@@ -146,6 +150,26 @@ pub(super) fn former_where<'a>(
         }
     }
     Ok(found)
+}
+
+/// The topics of which one of `keepers` has passed over an event that the ended `route` had settled.
+fn taken_over(
+    store: &dyn RouteState,
+    history: &History,
+    route: &Route,
+    keepers: &[&Route],
+) -> Result<BTreeSet<String>, StoreError> {
+    let mut topics = BTreeSet::new();
+    let Some(last) = keepers.iter().map(|keeper| top(&keeper.before)).max() else { return Ok(topics) };
+    each_event(store, Seq::ZERO, last.min(route.last()), |envelope| {
+        let event = envelope.event();
+        let has_passed = |keeper: &&Route| keeper.accepts(&event) && !history.is_taken_by(keeper.destination(), &event);
+        if route.took(&event) && keepers.iter().any(has_passed) {
+            topics.insert(event.topic.to_string());
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(topics)
 }
 
 /// The removed destinations that give tables up in such a move, with the filters that they keep. If one is configured again, the
@@ -180,8 +204,6 @@ impl Former<'_> {
     /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
     /// counts if no SQL destination takes it, because it must not follow the later ones. For a sink, the earlier one must have had
     /// the same receiver.
-    ///
-    /// It does not count if another sink has continued after it, and keeps the topic: the heir is then added beside that one.
     fn has_settled(&self, event: &Event) -> bool {
         let takers = || self.history.takers(event).filter(|route| route.routing.statements_only);
         let is_past = || {
@@ -195,13 +217,11 @@ impl Former<'_> {
             };
             self.history.takers(event).any(|route| route.through.is_some() && is_same(route))
         };
-        let has_continued =
-            |keeper: &&Route| keeper.accepts(event) && !self.history.is_taken_by(keeper.destination(), event);
         let is_earlier = self.route.before.contains(event.seq);
         (self.route.took(event) || (is_earlier && self.route.accepts(event) && is_past()))
             && !self.kept.takes(event)
             && !self.is_pending(event)
-            && !self.keepers.iter().any(has_continued)
+            && !self.taken_over.contains(&*event.topic)
     }
 
     fn is_pending(&self, event: &Event) -> bool {
