@@ -19,6 +19,7 @@ mod events_table;
 mod exec;
 mod expressions;
 mod folder;
+mod handler_command;
 mod health;
 mod heartbeat;
 mod held;

@@ -1,10 +1,10 @@
-//! `handler`: calls a Python or Node.js function for each event, or for each batch.
+//! `handler`: calls a Python or Node.js function for each event or batch, or a program for each event.
 //!
 //! The client packages provide the programs, `host.rs` runs them, and `pool.rs` assigns them to calls. Invariant: an exit or a timeout costs only the event
 //! that caused it an attempt.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactor
 
 pub(crate) const HANDLER: SinkType = SinkType {
     name: "handler",
-    summary: "calls your Python or Node.js function for each event",
+    summary: "calls your Python or Node.js function, or your program, for each event",
     acknowledged: "the function has returned",
     duplicates: "a call that fails is retried, and recent calls are repeated if the relay crashes. Deduplicate by `id`",
     statements: false,
@@ -49,12 +49,16 @@ const NODE_HOST: &str = "import('litepost/handler').then(host => host.serve(), e
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// Python function, as `"package.module:function"`. Set either `python` or `node`.
+    /// Python function, as `"package.module:function"`. Set one of `python`, `node` and `command`.
     #[serde(default)]
     python: Option<String>,
-    /// Node.js function, as `"./file.js:export"`, relative to `cwd`. Set either `python` or `node`.
+    /// Node.js function, as `"./file.js:export"`, relative to `cwd`.
     #[serde(default)]
     node: Option<String>,
+    /// A [program in any language](how-to/handlers.md#other-languages) and its arguments, run without a shell. It takes no
+    /// `interpreter`, `processes` or `batch`.
+    #[serde(default)]
+    command: Option<Vec<String>>,
     /// Interpreter and its arguments, such as `[".venv/bin/python"]`. If unset, `LITEPOST_PYTHON`, the Python next to
     /// `litepost`, or the one in `PATH`; for Node.js, `LITEPOST_NODE` or `node`.
     #[serde(default)]
@@ -89,55 +93,90 @@ struct Options {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let Connection { python, node, interpreter, env, cwd, processes, batch } = settings::connection(settings)?;
+    let connection: Connection = settings::connection(settings)?;
     let Options { mut environment, workers, detect_outages } = settings::options(settings)?;
-    settings::within([("processes", processes.unwrap_or(1) as u64, None)])?;
-    let shared = processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
-    let (name, key, form, default, host) = match (python, node) {
-        (Some(name), None) => {
-            (name, "python", "package.module:function", writer::python(), ["-m", "litepost._handler_host"])
-        }
-        (None, Some(name)) => {
-            let named = std::env::var_os("LITEPOST_NODE").filter(|name| !name.is_empty());
-            (name, "node", "./file.js:export", named.map_or_else(|| "node".into(), PathBuf::from), ["-e", NODE_HOST])
-        }
-        _ => return Err(SinkConfigError::new("connection", "requires exactly one of python and node")),
-    };
-    if !name.rsplit_once(':').is_some_and(|(module, function)| !module.is_empty() && !function.is_empty()) {
-        return Err(SinkConfigError::new(format!("connection.{key}"), format!("must be {form:?}, not {name:?}")));
-    }
-    let (program, mut arguments) = match interpreter.as_deref() {
-        None => (default, Vec::new()),
-        Some([program, rest @ ..]) if program.contains(std::path::is_separator) => {
-            (settings.base_dir.join(program), rest.to_vec())
-        }
-        Some([program, rest @ ..]) if !program.is_empty() => (program.into(), rest.to_vec()),
-        Some(_) => return Err(SinkConfigError::new("connection.interpreter", "must name a program")),
-    };
+    settings::within([("processes", connection.processes.unwrap_or(1) as u64, None)])?;
+    let shared = connection.processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
+    let (program, arguments) = connection.command_line(&settings.base_dir)?;
+    let Connection { python, node, env, cwd, batch, .. } = connection;
+    let function = python.as_ref().or(node.as_ref());
+    let options = function.map_or_else(
+        || serde_json::json!({}),
+        |name| {
+            serde_json::json!({
+                "handler": name,
+                "revision": wire::HANDLER_REVISION,
+                "concurrent": shared.is_some(),
+                "detect_outages": detect_outages,
+            })
+        },
+    );
     // A relative path would be resolved from `cwd`.
     let is_path = program.components().count() > 1;
     let program = std::path::absolute(&program).ok().filter(|_| is_path).unwrap_or(program);
-    arguments.extend(host.map(str::to_owned));
     environment.extend(env);
-    let launch = Launch {
-        program,
-        arguments,
-        env: environment,
-        folder: cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd)),
-        options: Hidden::new(serde_json::json!({
-            "handler": name,
-            "revision": wire::HANDLER_REVISION,
-            "concurrent": shared.is_some(),
-            "detect_outages": detect_outages,
-        })),
-        statements: false,
-    };
-    let code = super::code::directories(&launch, key == "python", &name);
-    let destination = settings.destination.to_string();
-    let pool = Pool::of(Recipe { destination, launch, takes_batches: batch, shared: shared.unwrap_or(0) });
+    let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
+    let launch =
+        Launch { program, arguments, env: environment, folder, options: Hidden::new(options), statements: false };
+    let code = function.map(|name| super::code::directories(&launch, python.is_some(), name)).unwrap_or_default();
+    let (destination, shared) = (settings.destination.to_string(), shared.unwrap_or(0));
+    let pool = Pool::of(Recipe { destination, launch, takes_batches: batch, shared, detect_outages });
     Ok(ExtraSettings::attach(Arc::new(Factory(pool)), |extra| {
         (extra.program, extra.code, extra.calls_with_batches) = (Some(Program::Handler), code.into(), batch);
     }))
+}
+
+impl Connection {
+    /// The program to start, and its arguments.
+    fn command_line(&self, base_dir: &Path) -> Result<(PathBuf, Vec<String>), SinkConfigError> {
+        let (name, key, form, default, host) = match (&self.python, &self.node, &self.command) {
+            (Some(name), None, None) => {
+                (name, "python", "package.module:function", writer::python(), ["-m", "litepost._handler_host"])
+            }
+            (None, Some(name), None) => {
+                let named = std::env::var_os("LITEPOST_NODE").filter(|name| !name.is_empty());
+                (
+                    name,
+                    "node",
+                    "./file.js:export",
+                    named.map_or_else(|| "node".into(), PathBuf::from),
+                    ["-e", NODE_HOST],
+                )
+            }
+            (None, None, Some(command)) => {
+                let others = [
+                    ("interpreter", self.interpreter.is_some()),
+                    ("processes", self.processes.is_some()),
+                    ("batch", self.batch),
+                ];
+                if let Some((key, _)) = others.into_iter().find(|(_, is_set)| *is_set) {
+                    let why = "cannot be used with command; each call has its own process and one event";
+                    return Err(SinkConfigError::new(format!("connection.{key}"), why));
+                }
+                return split_command(command, "connection.command", base_dir);
+            }
+            _ => return Err(SinkConfigError::new("connection", "requires exactly one of python, node and command")),
+        };
+        if !name.rsplit_once(':').is_some_and(|(module, function)| !module.is_empty() && !function.is_empty()) {
+            return Err(SinkConfigError::new(format!("connection.{key}"), format!("must be {form:?}, not {name:?}")));
+        }
+        let (program, mut arguments) = match &self.interpreter {
+            Some(words) => split_command(words, "connection.interpreter", base_dir)?,
+            None => (default, Vec::new()),
+        };
+        arguments.extend(host.map(str::to_owned));
+        Ok((program, arguments))
+    }
+}
+
+fn split_command(words: &[String], key: &str, base_dir: &Path) -> Result<(PathBuf, Vec<String>), SinkConfigError> {
+    match words {
+        [program, rest @ ..] if program.contains(std::path::is_separator) => {
+            Ok((base_dir.join(program), rest.to_vec()))
+        }
+        [program, rest @ ..] if !program.is_empty() => Ok((program.into(), rest.to_vec())),
+        _ => Err(SinkConfigError::new(key, "must name a program")),
+    }
 }
 
 struct Factory(Arc<Pool>);
@@ -223,7 +262,9 @@ impl Handler {
     async fn call_in(&self, host: &Host, argument: Argument<'_>) -> Outcome {
         match host.call(argument, &self.context.origin, self.context.deadline).await {
             Reply::Outcome(Outcome::Rejected(rejection))
-                if rejection.code == Rejection::CONNECT_FAILED && rejection.retry == RetryHint::Policy =>
+                if self.pool.recipe.detect_outages
+                    && rejection.code == Rejection::CONNECT_FAILED
+                    && rejection.retry == RetryHint::Policy =>
             {
                 Outcome::Rejected(Rejection { retry: RetryHint::Hold, ..rejection })
             }

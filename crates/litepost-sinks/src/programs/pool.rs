@@ -29,6 +29,8 @@ pub(super) struct Recipe {
     pub(super) takes_batches: bool,
     /// The number of processes that run several calls at once; 0 if each call has its own.
     pub(super) shared: usize,
+    /// Whether a failure to connect uses no attempt.
+    pub(super) detect_outages: bool,
 }
 
 pub(super) struct Pool {

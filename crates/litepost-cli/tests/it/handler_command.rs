@@ -1,0 +1,67 @@
+//! A handler that is any program which speaks the exec protocol.
+
+use crate::support::{Place, column};
+
+/// Records each call, and acts on the event's type.
+const WORKER: &str = r"
+import json, os, sys, time
+assert json.loads(sys.stdin.readline())['hello']['options'] == {}
+print(json.dumps({'ready': {'protocol': 1}}), flush=True)
+for call in map(json.loads, sys.stdin):
+    [event] = call['events']
+    with open('calls', 'a') as calls:
+        print(event['type'], call['attempt'], file=calls)
+    if event['type'] == 'crash':
+        os._exit(255)
+    time.sleep(600 if event['type'] == 'hang' else 0)
+    outcome = {'rejected': 'refused', 'code': 'connect_failed'} if event['type'] == 'refused' else {'ok': True}
+    print(json.dumps({'batch': call['batch'], 'outcomes': [outcome]}), flush=True)
+";
+
+fn shop(settings: &str, jobs: &[&str]) -> Place {
+    let place = Place::new();
+    let sink = "type = 'handler'\nordering = 'keyed'\nconnection.command = ['python3', 'worker.py']";
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.jobs]\n{sink}\n{settings}"));
+    place.write("worker.py", WORKER);
+    place.good(&["migrate", "--database", "shop.db"]);
+    for job in jobs {
+        place.good(&["enqueue", "--database", "shop.db", "--topic", "jobs", "--type", job, "--payload", "{}"]);
+    }
+    place
+}
+
+fn calls(place: &Place) -> Vec<String> {
+    let mut calls: Vec<_> = std::fs::read_to_string(place.path("calls")).unwrap().lines().map(str::to_owned).collect();
+    calls.sort();
+    calls
+}
+
+#[test]
+fn an_exit_or_a_timeout_costs_only_its_own_event_an_attempt() {
+    let settings = "concurrency = 2\ntimeout = '3s'\nretry = { first = '1ms', max_attempts = 2 }";
+    let place = shop(settings, &["hang", "a", "crash", "b"]);
+    let dead =
+        || column(&place.path("shop.db"), "SELECT seq FROM litepost_dead WHERE error_code IN ('timeout', 'exited')");
+    litepost_testkit::until("both jobs are dead letters", || {
+        place.litepost(&["run", "--until-idle"]);
+        dead().len() == 2
+    });
+    assert_eq!(calls(&place), ["a 1", "b 1", "crash 1", "crash 2", "hang 1", "hang 2"]);
+}
+
+#[test]
+fn a_failed_connection_uses_an_attempt_only_if_the_retries_are_configured() {
+    for (settings, attempts) in [("", 0), ("retry = { first = '1h' }", 1)] {
+        let place = shop(settings, &["refused"]);
+        place.litepost(&["run", "--until-idle"]);
+        assert_eq!(column(&place.path("shop.db"), "SELECT attempts FROM litepost_blocked"), [attempts]);
+    }
+}
+
+#[test]
+fn the_keys_of_functions_are_refused() {
+    for (key, value) in [("interpreter", "['ruby']"), ("processes", "1"), ("batch", "true"), ("python", "'a:b'")] {
+        let said = shop(&format!("connection.{key} = {value}"), &[]).bad(1, &["check"]);
+        assert!(said.contains("command") && said.contains(key), "{said}");
+    }
+}
