@@ -3,6 +3,8 @@
 pub mod config;
 pub mod parse;
 mod platform;
+#[doc(hidden)]
+pub mod recurring;
 pub mod relay;
 pub mod remote;
 pub mod rename;

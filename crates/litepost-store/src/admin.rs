@@ -36,6 +36,18 @@ pub enum Commit {
     VisibleFirst,
 }
 
+/// An event that a relay writes itself.
+#[derive(Clone, Copy, Debug)]
+#[expect(missing_docs, reason = "the fields are columns of the log")]
+pub struct OwnEvent<'a> {
+    pub id: &'a str,
+    pub topic: &'a str,
+    pub key: &'a str,
+    pub kind: &'a str,
+    pub payload: &'a str,
+    pub headers: &'a str,
+}
+
 /// An operator's connection. It has one snapshot or transaction at a time.
 pub trait Admin: Any + Debug + Send {
     /// Begins a read transaction, which blocks no writer.
@@ -148,7 +160,7 @@ pub trait CursorAdmin: StateRead {
     }
 }
 
-/// Changes dead letters.
+/// Changes dead letters, and appends to the log.
 pub trait DeadAdmin {
     /// Keeps others from appending to the log until this transaction ends. Later reads see all that they have appended.
     fn lock_log(&self) -> Result<(), StoreError>;
@@ -160,6 +172,9 @@ pub trait DeadAdmin {
     /// Appends a stored event to the log again, for one destination only and without its `dedup_key` and `deliver_after`.
     /// Returns as [`DeadAdmin::append_replay`] does.
     fn append_copy(&self, destination: &str, seq: Seq) -> Result<Option<Seq>, StoreError>;
+
+    /// Appends a new event to the log. Returns as [`DeadAdmin::append_replay`] does.
+    fn append_event(&self, event: OwnEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError>;
 
     /// Marks the dead letter as replayed at its own position, and lowers its topic's counts of dead and purged letters. Its
     /// event is set aside again if it was pruned and the store can do that.

@@ -154,7 +154,7 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
     let drained = (command.supervised && command.until_idle).then(|| relay.sources.clone());
     let mut relay = Relay::new(relay).when_ready(if command.supervised { supervised::ready } else { systemd::ready });
-    relay = relay.final_drain(command.timeout.filter(|_| command.supervised));
+    relay = relay.final_drain(command.timeout.filter(|_| command.supervised)).enqueues_recurring(drained.is_none());
     relay.unrouted_retention().set(config.retain_unrouted());
     relay.unrouted_retention().set_byte_limits(config.byte_limits());
     relay.unrouted_retention().set_changes(config.changes());

@@ -3,6 +3,7 @@
 //! Invariant: opens read-only, works beside a running relay, changes nothing.
 
 mod patterns;
+mod recurring;
 pub(super) mod stuck;
 mod target;
 
@@ -75,6 +76,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
         if survey.add(&file, configured) {
             has_read = true;
             notes.add(&file, configured)?;
+            notes.recurring.extend(recurring::of(&place, &file, configured)?);
         } else {
             failed_apps.extend(configured.map(|outbox| outbox.app.clone()));
         }
@@ -115,6 +117,7 @@ struct Notes {
     stuck: Vec<StuckRow>,
     unimported: Vec<Unimported>,
     capture: Vec<Incomplete>,
+    recurring: Vec<recurring::RecurringRow>,
 }
 
 impl Notes {
@@ -139,6 +142,7 @@ impl Notes {
             ("unimported", json!(self.unimported)),
             ("unfinished_capture", json!(unfinished)),
             ("capture_gaps", json!(gaps)),
+            ("recurring", json!(self.recurring)),
         ] {
             if list != json!([]) {
                 all[key] = list;
@@ -190,6 +194,7 @@ fn tell(rows: &[Row], notes: &Notes, patterns: &Patterns) -> Result<(), Failure>
     } else {
         table(rows, patterns, &mut out)?;
     }
+    recurring::print(&notes.recurring, &mut out)?;
     stuck::print(&notes.stuck, &mut out)?;
     notes.lines(!patterns.is_empty()).iter().try_for_each(|line| out.line(line))?;
     out.flush()

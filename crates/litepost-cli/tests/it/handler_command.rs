@@ -51,7 +51,7 @@ fn an_exit_or_a_timeout_costs_only_its_own_event_an_attempt() {
 
 #[test]
 fn a_failed_connection_uses_an_attempt_only_if_the_retries_are_configured() {
-    for (settings, attempts) in [("", 0), ("retry = { first = '1h' }", 1)] {
+    for (settings, attempts) in [("", 0), ("retry = { first = '10m' }", 1)] {
         let place = shop(settings, &["refused"]);
         place.litepost(&["run", "--until-idle"]);
         assert_eq!(column(&place.path("shop.db"), "SELECT attempts FROM litepost_blocked"), [attempts]);

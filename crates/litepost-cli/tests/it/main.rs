@@ -45,6 +45,7 @@ mod patterns;
 mod readme_configs;
 mod receiver;
 mod recovery;
+mod recurring;
 mod release;
 mod reload;
 mod reload_discovery;

@@ -13,6 +13,7 @@ mod incidents;
 mod locked;
 mod moving;
 mod outcomes;
+mod recurring;
 mod relay;
 mod secrets;
 mod sessions;

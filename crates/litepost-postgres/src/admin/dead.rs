@@ -1,7 +1,7 @@
 //! Replays, resolves and deletes dead letters.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::admin::DeadAdmin;
+use litepost_store::admin::{DeadAdmin, OwnEvent};
 use litepost_store::operations::NewBody;
 use litepost_store::{StoreError, Value};
 
@@ -52,6 +52,13 @@ impl DeadAdmin for PostgresSnapshot<'_> {
              NULL, expires_at, $2) FROM {EVENTS} WHERE seq = $1"
         );
         Ok(self.tx.value(DOING, &sql, &[&seq.0, &destination])?.map(Seq))
+    }
+
+    fn append_event(&self, event: OwnEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError> {
+        let OwnEvent { id, topic, key, kind, payload, headers } = event;
+        let sql = "SELECT litepost_append($1, $2, $3, $4, $5, false, $6, NULL, NULL, NULL, $7, NULL, NULL, NULL)";
+        let values: Params<'_> = &[&id, &topic, &key, &kind, &payload.as_bytes(), &headers, &now.0];
+        Ok(self.tx.value("appending an event", sql, values)?.map(Seq))
     }
 
     fn reinstate(&self, dead_id: i64, now: Millis) -> Result<(), StoreError> {

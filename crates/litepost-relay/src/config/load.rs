@@ -6,10 +6,11 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use super::admin::{self, Admin};
+use super::files::OutboxFile;
 use super::interpolate::{Resolver, mask};
 use super::problem::{ConfigError, FINDINGS_MAX, Problem, Severity, Source, folder_of};
 use super::reader::{self, Node};
-use super::resolve::{self, App, OutboxFile};
+use super::resolve::{self, App};
 use super::values::{Bytes, Kind as _, show_bytes};
 use super::variables::Variables;
 use super::{masked, spec};

@@ -18,6 +18,7 @@ mod doppler;
 mod dotenv;
 mod events_table;
 mod expressions;
+mod files;
 mod interpolate;
 mod keyed;
 pub mod keys;
@@ -29,6 +30,7 @@ mod preview;
 mod problem;
 mod reader;
 mod receiver;
+mod recurring;
 mod reference;
 mod replica;
 mod resolve;
@@ -51,6 +53,7 @@ pub use litepost_engine::extra::Succession;
 pub use admin::Admin;
 pub use admin_values::{Address, HeartbeatUrl, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
+pub use files::OutboxFile;
 pub use keys::{
     AdminLimitOptions, AdminOptions, AppOptions, ChangeFormatOptions, ChangeOptions, ConversionOptions, CopyOptions,
     DeliveryOptions, EventsTableOptions, ExpressionOptions, HeartbeatOptions, LedgerOptions, LimitOptions,
@@ -64,7 +67,7 @@ pub use preview::preview;
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};
 pub use reference::reference;
 pub use replica::{Replica, replica_types};
-pub use resolve::{App, Destination, Outbox, OutboxFile, Table};
+pub use resolve::{App, Destination, Outbox, Table};
 pub use schema::json_schema;
 pub use spec::table_name;
 pub use values::{InjectOutboxSeq, parse_duration};

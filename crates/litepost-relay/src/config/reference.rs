@@ -53,6 +53,8 @@ pub fn reference() -> String {
          `timeout` and `freshness` apply.",
         &[ReplicaKeys::KEYS, ConversionKeys::KEYS, super::keys::SourceKeys::KEYS].concat(),
     );
+    let about = "See [Recurring events](how-to/recurring.md).";
+    table(&mut page, "Keys of `[app.NAME.recurring.R]`", about, super::keys::RecurringKeys::KEYS);
     let groups = [
         (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
         (

@@ -3,7 +3,7 @@
 //!
 //! Called by `load.rs` after `spec.rs`. Invariant: a [`super::Config`] exists only when no error was found.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::build_context::BuildContext;
 use super::checks;
 use super::connection;
 use super::keys::{Delivery, RetryKeys};
-use super::policy::{self, FilePolicy, Policy};
+use super::policy::{self, Policy};
 use super::problem::Problem;
 use super::replica::{self, Replica};
 use super::spec::{AppSpec, Level, TargetSpec};
@@ -40,6 +40,9 @@ pub struct App {
     pub(crate) unrouted: super::keys::UnroutedKeys,
     pub(crate) limits: super::keys::LimitKeys,
     pub(crate) replicas: Vec<Replica>,
+    /// Its recurring events.
+    #[doc(hidden)]
+    pub recurring: Vec<crate::recurring::Recurring>,
 }
 
 /// Where an application keeps its events.
@@ -195,7 +198,9 @@ fn app(
     let (mut destinations, replicas) = destinations(spec, minutes, context, problems);
     super::copies::attach(spec, &mut destinations);
     let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
+    super::recurring::check(spec, pattern.is_some(), problems);
     Some(App {
+        recurring: spec.recurring.clone(),
         name: spec.name.clone(),
         changes: spec.changes.clone(),
         pattern,
@@ -290,166 +295,6 @@ fn topics(target: &TargetSpec) -> Vec<String> {
 /// The nearest wins, key by key.
 fn inherit(near: &Level, far: &Level) -> (Delivery, RetryKeys) {
     (near.delivery.clone().or(&far.delivery), near.retry.clone().or(&far.retry))
-}
-
-/// An outbox file and what is delivered from it.
-#[derive(Clone)]
-pub struct OutboxFile {
-    /// The app it belongs to.
-    pub app: String,
-    /// The file, or the PostgreSQL URL without its password.
-    pub path: PathBuf,
-    /// The table whose file it is, in an app with `db_dir`.
-    pub table: Option<String>,
-    /// What holds for it.
-    pub policy: FilePolicy,
-    /// What is delivered from it, with the policy that holds for this file.
-    pub routes: Vec<(Destination, Policy)>,
-}
-
-impl OutboxFile {
-    #[doc(hidden)]
-    #[must_use]
-    pub fn location(&self) -> crate::stores::Location {
-        crate::stores::Location::of(&self.path)
-    }
-}
-
-impl App {
-    /// Its outbox files. In an app with `db_dir` these are the files of the tables that its targets name, and those
-    /// in the folder that one of its sinks takes.
-    #[must_use]
-    pub fn files(&self) -> Vec<OutboxFile> {
-        match &self.outbox {
-            Outbox::Database(path) => {
-                let file = |path| OutboxFile {
-                    app: self.name.clone(),
-                    path,
-                    table: None,
-                    policy: self.database_policy(),
-                    routes: self.destinations.iter().map(|d| (d.clone(), d.policy.clone())).collect(),
-                };
-                self.pattern.as_ref().map_or_else(|| vec![path.clone()], Pattern::files).into_iter().map(file).collect()
-            }
-            Outbox::Folder(folder) => {
-                let lookup: Vec<Lookup<'_>> = self.destinations.iter().map(Lookup::new).collect();
-                self.tables(folder).into_iter().map(|table| self.table_file(folder, table, &lookup)).collect()
-            }
-        }
-    }
-
-    /// Those of its destinations that are replicas.
-    #[must_use]
-    pub fn replicas(&self) -> &[Replica] {
-        &self.replicas
-    }
-
-    /// Whether `database` is a pattern, so that its files come and go.
-    #[must_use]
-    pub fn is_pattern(&self) -> bool {
-        self.pattern.is_some()
-    }
-
-    /// Leaves a file that the pattern matches out of [`App::files`].
-    pub fn skip_file(&mut self, path: PathBuf) {
-        if let Some(pattern) = &mut self.pattern {
-            pattern.skipped.insert(path);
-        }
-    }
-
-    /// What holds for the one file of all tables: receipts stay as long as any of them asks for.
-    fn database_policy(&self) -> FilePolicy {
-        let policy = FilePolicy::of(&self.level.delivery);
-        let tables = self.destinations.iter().flat_map(|destination| destination.tables.iter());
-        let longest = tables.map(|table| FilePolicy::of(&table.file).retain_log_days).max();
-        FilePolicy {
-            retain_log_days: longest.map_or(policy.retain_log_days, |days| days.max(policy.retain_log_days)),
-            ..policy
-        }
-    }
-
-    fn tables(&self, folder: &Path) -> Vec<String> {
-        let mut names: Vec<String> = Vec::new();
-        let mut seen = HashSet::new();
-        let mut add = |name: String| {
-            if seen.insert(name.clone()) {
-                names.push(name);
-            }
-        };
-        for destination in &self.destinations {
-            destination.tables.iter().for_each(|table| add(table.name.clone()));
-            destination
-                .topics
-                .iter()
-                .filter(|topic| !topic.contains('*') && super::spec::table_name(topic).is_ok())
-                .for_each(|topic| add(topic.clone()));
-        }
-        // Other databases in the folder are nobody's business here. One that cannot be read is met again, and told, by whoever uses it.
-        for name in self.matching(folder) {
-            if litepost::sqloutbox::is_outbox(folder.join(format!("{name}.db"))).unwrap_or(true) {
-                add(name);
-            }
-        }
-        names
-    }
-
-    /// The tables of the files in the folder that a pattern takes, whether they hold an outbox or not yet.
-    fn matching(&self, folder: &Path) -> Vec<String> {
-        let filters: Vec<_> = self.destinations.iter().map(Destination::filter).collect();
-        let mut found = checks::files_in(folder);
-        found.retain(|name| filters.iter().any(|filter| filter.matches(name)));
-        found
-    }
-
-    /// Files that may hold events of the app, by their names alone: those that `database` matches as a pattern, and those of a
-    /// `db_dir` that a topic pattern takes. Such a file may come while a relay runs.
-    #[must_use]
-    pub fn candidates(&self) -> Vec<PathBuf> {
-        match &self.outbox {
-            Outbox::Database(_) => self.pattern.as_ref().map(Pattern::files).unwrap_or_default(),
-            Outbox::Folder(folder) => {
-                self.matching(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
-            }
-        }
-    }
-
-    fn table_file(&self, folder: &Path, table: String, lookup: &[Lookup<'_>]) -> OutboxFile {
-        let listed = lookup.iter().find_map(|found| found.tables.get(&*table));
-        let routes = lookup
-            .iter()
-            .filter(|found| found.takes(&table))
-            .map(|found| {
-                let policy = found.tables.get(&*table).map_or(&found.destination.policy, |table| &table.policy);
-                (found.destination.clone(), policy.clone())
-            })
-            .collect();
-        OutboxFile {
-            app: self.name.clone(),
-            path: folder.join(format!("{table}.db")),
-            policy: FilePolicy::of(listed.map_or(&self.level.delivery, |t| &t.file)),
-            table: Some(table),
-            routes,
-        }
-    }
-}
-
-/// A destination with what is looked up in it for every table.
-struct Lookup<'a> {
-    destination: &'a Destination,
-    filter: litepost_core::TopicFilter,
-    tables: HashMap<&'a str, &'a Table>,
-}
-
-impl<'a> Lookup<'a> {
-    fn new(destination: &'a Destination) -> Self {
-        let tables = destination.tables.iter().map(|table| (&*table.name, table)).collect();
-        Self { destination, filter: destination.filter(), tables }
-    }
-
-    fn takes(&self, topic: &str) -> bool {
-        // The same as the filter says, without looking at every table.
-        if self.destination.takes_statements() { self.tables.contains_key(topic) } else { self.filter.matches(topic) }
-    }
 }
 
 impl Destination {

@@ -116,6 +116,9 @@ fn app() -> Value {
     own.insert("sink".into(), family(false));
     own.insert("db".into(), family(true));
     own.insert("replica".into(), replicas());
+    let mut recurring = object(&[super::keys::RecurringKeys::KEYS], Map::new());
+    recurring["required"] = json!(["cron", "topic"]);
+    own.insert("recurring".into(), json!({ "type": "object", "additionalProperties": recurring }));
     let mut app = object(super::spec::APP_KEYS, own);
     app["oneOf"] = json!([{ "required": ["database"] }, { "required": ["db_dir"] }]);
     app

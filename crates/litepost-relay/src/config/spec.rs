@@ -10,8 +10,7 @@ use super::keys::{
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
-use super::replica;
-use super::values;
+use super::{recurring, replica, values};
 
 /// The tables of keys that `[app.NAME]` accepts.
 pub(super) const APP_KEYS: &[&[KeySpec]] = &[
@@ -42,6 +41,9 @@ pub(crate) struct AppSpec {
     pub(crate) limits: LimitKeys,
     pub(crate) level: Level,
     pub(crate) targets: Vec<TargetSpec>,
+    pub(crate) recurring: Vec<crate::recurring::Recurring>,
+    /// The key of the first recurring event, and where it is.
+    pub(crate) recurring_at: Option<(String, Option<Span>)>,
     /// Some that are not among them were reported.
     pub(crate) broken_targets: bool,
 }
@@ -210,6 +212,12 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                 spec.targets
                     .extend(list.into_iter().map(|(name, entry, path)| replica::read(name, entry, path, problems)));
             }
+            "recurring" => {
+                for (name, entry, path) in named(entry, &path, recurring::FORM, |_| false, problems) {
+                    spec.recurring.extend(recurring::read(name, entry, &path, problems));
+                    spec.recurring_at.get_or_insert((path, entry.key_span.clone()));
+                }
+            }
             _ => {
                 let own = spec.keys.take(entry, &path, problems)
                     || spec.unrouted.take(entry, &path, problems)
@@ -219,7 +227,7 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                     || spec.change_format.take(entry, &path, problems)
                     || spec.limits.take(entry, &path, problems);
                 if !own && !spec.level.take(entry, &path, problems) {
-                    unknown(entry, &path, APP_KEYS, &["sink", "db", "replica", "retry"], problems);
+                    unknown(entry, &path, APP_KEYS, &["sink", "db", "replica", "recurring", "retry"], problems);
                 }
             }
         }

@@ -78,6 +78,10 @@ impl SourceConfig {
         OutboxSettings::of(&self.destinations)?.sleep_ms.filter(|_| self.may_be_closed())
     }
 
+    pub(super) fn recurring(&self) -> Vec<crate::recurring::Recurring> {
+        OutboxSettings::of(&self.destinations).map(|settings| settings.recurring).unwrap_or_default()
+    }
+
     /// The file's name among those of its pattern.
     pub(crate) fn tenant(&self) -> Option<std::sync::Arc<str>> {
         self.destinations.first()?.factory.extra_settings().tenant

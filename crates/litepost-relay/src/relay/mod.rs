@@ -46,6 +46,7 @@ pub struct Relay {
     unrouted: UnroutedRetention,
     when_ready: Option<WhenReady>,
     final_drain: Option<Duration>,
+    enqueues_recurring: bool,
 }
 
 /// What is called once everything is under way.
@@ -63,6 +64,7 @@ impl Relay {
             unrouted: UnroutedRetention::default(),
             when_ready: None,
             final_drain: None,
+            enqueues_recurring: true,
         }
     }
 
@@ -91,6 +93,14 @@ impl Relay {
     #[must_use]
     pub fn final_drain(mut self, timeout: Option<Duration>) -> Self {
         self.final_drain = timeout;
+        self
+    }
+
+    /// With false, the relay enqueues no recurring events.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn enqueues_recurring(mut self, enqueues: bool) -> Self {
+        self.enqueues_recurring = enqueues;
         self
     }
 
@@ -126,6 +136,7 @@ impl Relay {
         let stop = CancellationToken::new();
         let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
         fleet.final_drain = self.final_drain.filter(|_| until_idle);
+        fleet.enqueues_recurring = self.enqueues_recurring;
         let started = fleet.start(self.config.sources);
         if let Some(ready) = self.when_ready {
             tokio::spawn(async move {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::{RelayConfig, SourceConfig};
 use super::notifier::Notifier;
-use super::source::{Awakened, Between, Source, Turns};
+use super::source::{Awakened, Between, Scheduler, Source, Turns};
 use super::starts;
 use super::unrouted::UnroutedRetention;
 use crate::sink::SinkFactory;
@@ -77,6 +77,7 @@ struct Running {
     config: SourceConfig,
     stop: CancellationToken,
     orders: Option<mpsc::UnboundedSender<Order>>,
+    scheduler: Scheduler,
     /// Dropped, and so answered, when its task has ended.
     ended: Vec<oneshot::Sender<()>>,
 }
@@ -93,6 +94,7 @@ pub(super) struct Fleet {
     stop: CancellationToken,
     until_idle: bool,
     pub(super) final_drain: Option<Duration>,
+    pub(super) enqueues_recurring: bool,
     reloads: bool,
     owner: String,
     notifier: Arc<Notifier>,
@@ -122,6 +124,7 @@ impl Fleet {
             stop,
             until_idle,
             final_drain: None,
+            enqueues_recurring: true,
             reloads,
             owner: rng::identity(),
             notifier: Arc::default(),
@@ -168,6 +171,10 @@ impl Fleet {
         self.next_id += 1;
         let stop = self.stop.child_token();
         let (sender, receiver) = mpsc::unbounded_channel();
+        let scheduler = Scheduler::new();
+        if self.enqueues_recurring {
+            scheduler.configure(&config.recurring());
+        }
         let source = Source {
             config: config.clone(),
             owner: self.owner.clone(),
@@ -189,11 +196,13 @@ impl Fleet {
             woken: Awakened::default(),
             memory: LaneMemory::new(self.turns.limited_for(&config)),
             between: Between::default(),
+            scheduler: scheduler.clone(),
         };
         let memory = source.memory.clone();
         let count = move |report: LaneReport| (memory.left_out(&report.destination, report.lane), report);
         self.tasks.spawn(async move { (id, source.run().await.into_iter().map(count).collect()) });
-        self.running.push(Running { id, config, stop, orders: self.reloads.then_some(sender), ended: Vec::new() });
+        let orders = self.reloads.then_some(sender);
+        self.running.push(Running { id, config, stop, orders, scheduler, ended: Vec::new() });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -251,6 +260,9 @@ impl Fleet {
             match (kept, &running.orders) {
                 (Some(source), Some(orders)) if !running.stop.is_cancelled() => {
                     running.config = source.clone();
+                    if self.enqueues_recurring {
+                        running.scheduler.configure(&source.recurring());
+                    }
                     let _ = orders.send(Order { destinations: source.destinations.clone(), done: wait() });
                 }
                 _ => {

@@ -5,6 +5,7 @@ mod closed;
 mod monitor;
 mod probe;
 mod replicas;
+mod scheduler;
 #[cfg(feature = "postgres")]
 mod server;
 mod session;
@@ -23,6 +24,7 @@ use litepost_engine::{
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::replicas::Awakened;
+pub(super) use self::scheduler::Scheduler;
 pub(super) use self::session::Between;
 pub(super) use self::turns::Turns;
 use super::bridge::Bridging;
@@ -51,6 +53,7 @@ pub(super) struct Source {
     pub(super) woken: Awakened,
     pub(super) memory: LaneMemory,
     pub(super) between: Between,
+    pub(super) scheduler: Scheduler,
 }
 
 impl Source {
@@ -100,13 +103,13 @@ impl Source {
         let snapshots = Snapshots::new(open.writer.handle(), &self.config.path, self.stop.clone());
         if self.until_idle {
             bridging.once().await;
-            lanes.drain().await;
+            self.scheduler.drain(&open.outbox, &mut lanes).await;
             drain_old_queue(&self.config.path, open, &bridging, &mut lanes, &self.stop).await;
             snapshots.drain(&mut lanes).await;
         } else {
             let bridging = tokio::spawn(bridging.run(self.stop.clone()));
             let snapshots = tokio::spawn(snapshots.run());
-            lanes.run().await;
+            self.scheduler.beside(&open.outbox, lanes.run()).await;
             snapshots.abort();
             bridging.abort();
         }

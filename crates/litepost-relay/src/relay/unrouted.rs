@@ -109,6 +109,7 @@ pub(crate) struct OutboxSettings {
     pub(crate) changes: Option<Declaration>,
     /// The `sleep` of an outbox in SQLite.
     pub(crate) sleep_ms: Option<i64>,
+    pub(crate) recurring: Vec<crate::recurring::Recurring>,
 }
 
 impl OutboxSettings {

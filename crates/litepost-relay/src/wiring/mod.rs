@@ -114,6 +114,7 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<Declaration>) -> S
     let settings = OutboxSettings {
         stored: app.map(stored).unwrap_or_default(),
         sleep_ms: app.and_then(|app| app.file_sleep_ms),
+        recurring: app.map(|app| app.recurring.clone()).unwrap_or_default(),
         changes: changes.filter(|declared| !declared.tables.is_empty()),
     };
     settings.attach(&mut destinations);

@@ -1,7 +1,7 @@
 //! Replays, resolves and deletes dead letters.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::admin::DeadAdmin;
+use litepost_store::admin::{DeadAdmin, OwnEvent};
 use litepost_store::operations::NewBody;
 use rusqlite::{Params, params};
 
@@ -64,6 +64,13 @@ impl DeadAdmin for SqliteTx<'_> {
             aside::all_events(self.connection)?
         );
         self.append(&sql, params![seq.0, destination], &format!("the copy of event {seq}"))
+    }
+
+    fn append_event(&self, event: OwnEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError> {
+        let OwnEvent { id, topic, key, kind, payload, headers } = event;
+        let sql = "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, created_at) \
+            VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
+        self.append(sql, params![id, topic, key, kind, payload, headers, now.0], &format!("the event {id}"))
     }
 
     fn reinstate(&self, dead_id: i64, now: Millis) -> Result<(), StoreError> {

@@ -91,7 +91,8 @@ impl Target {
         let config = RelayConfig { sources: vec![source] };
         let runtime = runtime()?;
         let began = clock::start();
-        let report = runtime.block_on(Relay::new(config.clone()).run_until_idle(std::future::pending()));
+        let report = runtime
+            .block_on(Relay::new(config.clone()).enqueues_recurring(false).run_until_idle(std::future::pending()));
         let took = began.elapsed();
         if report.delivered() < i64::from(events) {
             return Err(Failure::user(
@@ -101,7 +102,8 @@ impl Target {
         }
         let stop = CancellationToken::new();
         let stopped = stop.clone();
-        let running = runtime.spawn(Relay::new(config).run(async move { stopped.cancelled().await }));
+        let running =
+            runtime.spawn(Relay::new(config).enqueues_recurring(false).run(async move { stopped.cancelled().await }));
         let single = singles(scratch, &path, topic, &seen);
         stop.cancel();
         let ended = runtime.block_on(running);

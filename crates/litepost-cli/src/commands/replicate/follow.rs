@@ -67,7 +67,7 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) ->
         .collect::<Result<_, _>>()?;
     let (lanes, files) = (lanes(&sources), discovery::files(&sources));
     crate::commands::run::allow_warm_files(&sources);
-    let mut relay = Relay::new(sources).when_ready(systemd::ready);
+    let mut relay = Relay::new(sources).enqueues_recurring(false).when_ready(systemd::ready);
     if !command.until_idle && replicas.iter().any(Replica::is_pattern) {
         runtime.spawn(discovery::follow(config.clone(), files, relay.reloader(), listening.monitoring()));
     }

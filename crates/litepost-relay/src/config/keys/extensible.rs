@@ -105,3 +105,24 @@ keys! {
         body: crate::config::expressions::Expression,
     }
 }
+
+keys! {
+    /// The keys of `[app.NAME.recurring.R]`.
+    pub #[non_exhaustive] struct RecurringKeys / RecurringOptions {
+        /// When the event occurs: minute, hour, day of the month, month and day of the week. Six fields start with the second.
+        #[default = "none (required)"]
+        cron: crate::recurring::Expression,
+        /// The time zone of `cron`.
+        #[default = "\"UTC\""]
+        time_zone: crate::config::replica::ZoneName,
+        /// The event's topic.
+        #[default = "none (required)"]
+        topic: String,
+        /// The event's type.
+        #[default = "none"]
+        r#type: String,
+        /// The event's payload. A table or a list becomes JSON, and a string is used unchanged.
+        #[default = "{}"]
+        payload: crate::config::recurring::Payload,
+    }
+}

@@ -119,8 +119,16 @@ impl Source {
         }
     }
 
-    /// Waits until the file has work, or cannot be read. `settings` are those that it was last opened with.
-    pub(super) async fn wait_for_demand(&mut self, settings: &FileSettings) -> Call {
+    /// Waits until the file has work or an occurrence, or cannot be read. `settings` are those that it was last opened with.
+    pub(super) async fn wait_while_closed(&mut self, settings: &FileSettings) -> Call {
+        let scheduler = self.scheduler.clone();
+        tokio::select! {
+            call = self.wait_for_demand(settings) => call,
+            () = scheduler.due() => Call::default(),
+        }
+    }
+
+    async fn wait_for_demand(&mut self, settings: &FileSettings) -> Call {
         let closed = clock::mono();
         let idle_ms = self.config.sleep_ms().map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let (unpruned, again_at) = (self.between.unpruned, closed.plus(OBSTRUCTED_MS));

@@ -94,8 +94,8 @@ impl Source {
         let replaced = opened.replaced.clone();
         let watching = watch_identity(store.clone(), (opened.origin.clone(), opened.term), replaced, self.stop.clone());
         let watching = (!self.until_idle).then(|| tokio::spawn(watching));
-        let resting =
-            sleep::stop_when_idle(outbox.clone(), store.clone(), opened.outbox.coverage.clone(), self.stop.clone());
+        let (coverage, scheduler) = (opened.outbox.coverage.clone(), self.scheduler.clone());
+        let resting = sleep::stop_when_idle(outbox.clone(), store.clone(), coverage, scheduler, self.stop.clone());
         let resting = (!self.until_idle).then(|| tokio::spawn(resting));
         merge(reports, self.dispatch(&opened.outbox).await);
         // The lanes of a replaced outbox can end before its watcher does.
@@ -123,9 +123,9 @@ impl Source {
                 Err(error) => return self.failed(&error),
             };
         if self.until_idle {
-            lanes.drain().await;
+            self.scheduler.drain(&open.outbox, &mut lanes).await;
         } else {
-            lanes.run().await;
+            self.scheduler.beside(&open.outbox, lanes.run()).await;
         }
         lanes.finish()
     }

@@ -93,7 +93,7 @@ impl Source {
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
                         self.config.begins_now();
                     } else {
-                        next = self.wait_for_demand(&settings).await;
+                        next = self.wait_while_closed(&settings).await;
                     }
                 }
                 Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,

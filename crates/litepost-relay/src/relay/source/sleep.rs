@@ -1,6 +1,6 @@
 //! Closes an idle outbox in PostgreSQL for the app's `sleep`, so that a serverless database can suspend itself.
 //!
-//! Invariant: the relay sleeps only while no event is pending, and wakes for the next one that is scheduled or retried.
+//! Invariant: the relay sleeps only while no event is pending, and wakes for the next one that is scheduled, retried or recurring.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use litepost_store::failpoint::timer_ms;
 use litepost_store::relays::{Sleep, set_sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::Source;
 use super::monitor::SLEEP_AFTER_MS;
+use super::{Scheduler, Source};
 use crate::clock;
 use crate::stores::PostgresOutbox;
 
@@ -27,6 +27,7 @@ pub(super) async fn stop_when_idle(
     outbox: PostgresOutbox,
     store: PostgresStore,
     coverage: Coverage,
+    scheduler: Scheduler,
     session: CancellationToken,
 ) -> Millis {
     loop {
@@ -36,7 +37,7 @@ pub(super) async fn stop_when_idle(
         let Some(sleep_ms) = outbox.sleep_ms().filter(|_| is_idle) else { continue };
         let (queried, names) = (store.clone(), coverage.names());
         let Ok(Ok(due)) = tokio::task::spawn_blocking(move || queried.next_work(&names)).await else { continue };
-        let now = clock::wall();
+        let (due, now) = (due.into_iter().chain(scheduler.next_attempt()).min(), clock::wall());
         if due.is_none_or(|due| due > now.plus(SOON_MS)) {
             // At multiples of the time, so that all relays and outboxes wake the database together.
             let regular = Millis(now.0 - now.0 % sleep_ms).plus(sleep_ms);
@@ -64,6 +65,7 @@ impl Source {
         outbox.state().is_asleep = true;
         tokio::select! {
             () = self.end.cancelled() => {}
+            () = self.scheduler.due() => {}
             order = self.orders.next() => drop(self.take_while_closed(order)),
             () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
         }

@@ -1,0 +1,169 @@
+//! Recurring events in SQLite. The file `clock` sets the wall clock of each command.
+
+use std::process::Command;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::support::{Answer, Place};
+
+const SINK: &str = "[app.shop.sink.log]\ntype = 'file'\nconnection.path = 'events.jsonl'";
+
+fn configure(place: &Place, app: &str, cron: &str) {
+    let report =
+        "time_zone = 'Europe/Berlin'\ntopic = 'tasks'\ntype = 'Report'\npayload = { args = [7], day = 2038-01-02 }";
+    let recurring = format!("[app.shop.recurring.report]\ncron = '{cron}'\n{report}");
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{SINK}\n{recurring}"));
+}
+
+fn shop(app: &str, cron: &str) -> Place {
+    let place = Place::new();
+    configure(&place, app, cron);
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    place.good(&["migrate"]);
+    place
+}
+
+fn set_clock(place: &Place, time: &str) {
+    let wanted: Timestamp = format!("2038-{time}Z").parse().unwrap();
+    place.write("next", (wanted.as_millisecond() - litepost_store::clock::wall().0).to_string());
+    std::fs::rename(place.path("next"), place.path("clock")).unwrap();
+}
+
+fn command(place: &Place, arguments: &[&str]) -> Command {
+    let mut command = place.command(arguments);
+    command.env("LITEPOST_CLOCK", place.path("clock"));
+    command
+}
+
+fn at(place: &Place, time: &str, arguments: &[&str]) -> Answer {
+    set_clock(place, time);
+    Answer::of(command(place, arguments).output().unwrap())
+}
+
+fn drain(place: &Place, time: &str) -> Answer {
+    at(place, time, &["run", "--until-idle"])
+}
+
+fn events(place: &Place) -> Vec<Value> {
+    let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap_or_default();
+    let events = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    events.filter(|event| event["type"] == "Report").collect()
+}
+
+fn occurrences(place: &Place) -> Vec<String> {
+    events(place).iter().map(|event| event["headers"]["occurrence"].as_str().unwrap()[5..16].to_owned()).collect()
+}
+
+#[test]
+fn each_run_enqueues_the_latest_occurrence_once_and_an_edit_enqueues_none() {
+    let (place, mut expected) = (shop("", "30 2 * * *"), Vec::new());
+    for (cron, time, occurrence) in [
+        ("30 2 * * *", "03-26T12:00", None),
+        ("30 2 * * *", "03-27T01:40", Some("03-27T01:30")),
+        ("30  2 * * *", "03-28T12:00", Some("03-28T01:00")),
+        ("0 9 * * *", "03-27T12:00", None),
+        ("30 2 * * *", "03-27T13:00", None),
+        ("30 2 * * *", "03-28T13:00", None),
+        ("30 2 * * *", "10-31T00:45", Some("10-31T00:30")),
+        ("30 2 * * *", "10-31T01:45", None),
+        ("0 9 * * *", "11-02T12:00", None),
+        ("0 9 * * *", "11-03T08:10", Some("11-03T08:00")),
+    ] {
+        configure(&place, "", cron);
+        assert_eq!(drain(&place, time).code, 0);
+        expected.extend(occurrence);
+        assert_eq!(occurrences(&place), expected, "{cron} at {time}");
+    }
+    let event = &events(&place)[0];
+    assert_eq!(
+        json!([event["topic"], event["key"], event["payload"], event["headers"]]),
+        json!(["tasks", "report", { "args": [7], "day": "2038-01-02" }, { "occurrence": "2038-03-27T01:30:00Z" }])
+    );
+    assert!(at(&place, "11-03T09:00", &["status"]).says("2038-11-04T08:00:00Z\n"));
+    assert!(at(&place, "11-06T09:00", &["status"]).says("2038-11-06T08:00:00Z (due)"));
+    for (time, is_warned) in [("11-02T09:00", false), ("11-02T07:00", true)] {
+        assert_eq!(drain(&place, time).says("a new name starts afresh"), is_warned);
+        assert_eq!(at(&place, time, &["status", "--json"]).says("a new name starts afresh"), is_warned);
+    }
+}
+
+#[test]
+fn a_copy_enqueues_nothing_until_it_is_adopted_and_then_repeats_the_id() {
+    let (place, copy) = (shop("", "0 9 * * *"), Place::new());
+    drain(&place, "01-01T00:00");
+    place.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
+    configure(&copy, "", "0 9 * * *");
+    drain(&place, "01-01T12:00");
+    assert_ne!(drain(&copy, "01-01T12:00").code, 0);
+    assert!(crate::support::column(&copy.path("shop.db"), "SELECT seq FROM litepost_outbox").is_empty());
+    copy.good(&["adopt", "--yes"]);
+    drain(&copy, "01-01T13:00");
+    assert_eq!(events(&copy)[0]["id"], events(&place)[0]["id"]);
+}
+
+#[test]
+fn a_full_outbox_delays_the_occurrence_and_fails_the_run() {
+    let place = shop("max_pending = 1", "0 9 * * *");
+    drain(&place, "01-01T00:00");
+    place.good(&["pause", "shop.log"]);
+    place.good(&["enqueue", "--database", "shop.db", "--topic", "other", "--payload", "{}"]);
+    let answer = drain(&place, "01-01T12:00");
+    assert!(answer.code == 1 && answer.says("the outbox is full"), "{answer:?}");
+    place.good(&["resume", "shop.log"]);
+    assert_eq!((drain(&place, "01-01T13:00").code, occurrences(&place)), (0, vec!["01-01T08:00".to_owned()]));
+}
+
+#[test]
+fn the_drain_of_a_supervisor_enqueues_nothing() {
+    let place = shop("", "0 9 * * *");
+    drain(&place, "01-01T00:00");
+    let answer = at(&place, "01-01T12:00", &["run", "--supervised", "--until-idle", "--timeout", "60s"]);
+    assert_eq!((answer.code, events(&place)), (0, vec![]), "{answer:?}");
+}
+
+#[test]
+fn mistakes_are_refused() {
+    let (place, good) = (Place::new(), "cron = '@daily'\ntopic = 't'");
+    for (outbox, keys, error) in [
+        ("db_dir = 'data'", good, "cannot be used with db_dir"),
+        ("database = '*.db'", good, "cannot be used with a pattern"),
+        ("database = 'a.db'", "topic = 't'", "has no cron"),
+        ("database = 'a.db'", "cron = '@daily'", "has no topic"),
+        ("database = 'a.db'", "cron = '61 * * * *'\ntopic = 't'", "expected a cron expression"),
+        ("database = 'a.db'", "cron = '0 0 0 * * * 2040'\ntopic = 't'", "expected a cron expression"),
+        ("database = 'a.db'", "cron = '0 0 30 2 *'\ntopic = 't'", "no date matches"),
+        ("database = 'a.db'", "cron = '@daily'\ntopic = '$litepost.rows'", "reserved"),
+        ("database = 'a.db'", &format!("{good}\ntime_zone = 'Berlin'"), "is not a time zone"),
+        ("database = 'a.db'", &format!("{good}\npayload = {{ n = nan }}"), "that JSON can hold"),
+    ] {
+        place.write("litepost.toml", format!("[app.shop]\n{outbox}\n{SINK}\n[app.shop.recurring.r]\n{keys}"));
+        let said = place.bad(1, &["check"]);
+        assert!(said.contains(error), "{said}");
+    }
+}
+
+mod system {
+    use litepost_testkit::until;
+
+    use super::*;
+    use crate::daemon::Daemon;
+    use crate::support::column;
+
+    #[test]
+    fn a_reload_adds_a_name_and_its_occurrence_ends_sleep() {
+        let place = shop("sleep = '1h'", "0 9 * * *");
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));
+        set_clock(&place, "01-01T00:00");
+        let _relay = Daemon::spawn(&place, command(&place, &["run", "--admin", "127.0.0.1:0"]), None);
+        let count = |sql| column(&place.path("shop.db"), sql)[0];
+        configure(&place, "sleep = '1h'", "0 9 * * *");
+        assert!(!place.good(&["reload"]).contains("restarted"));
+        until("the name is stored", || {
+            count("SELECT count(*) FROM litepost_meta WHERE name = 'recurring:report'") == 1
+        });
+        until("the relay sleeps", || count("SELECT count(*) FROM litepost_cursor WHERE owner IS NULL") == 1);
+        set_clock(&place, "01-01T08:00");
+        until("the occurrence is delivered", || occurrences(&place) == ["01-01T08:00"]);
+    }
+}

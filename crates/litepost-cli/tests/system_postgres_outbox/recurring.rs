@@ -1,0 +1,47 @@
+//! Recurring events in PostgreSQL.
+
+use litepost_testkit::until;
+
+use crate::support::{FILE, Shop};
+
+fn config(app: &str, cron: &str) -> String {
+    format!("retain = '1d'\n{app}\n{FILE}[app.shop.recurring.tick]\ncron = '{cron}'\ntopic = 'ticks'")
+}
+
+#[test]
+fn three_relays_enqueue_each_occurrence_once_while_one_is_killed() {
+    let shop = Shop::start(&config("", "* * * * * *"));
+    let mut relays = vec![shop.relay("a"), shop.relay("b"), shop.relay("c")];
+    let count = |what: &str| {
+        shop.sql(&format!("SELECT count({what}) FROM litepost_log")).lines().last().unwrap().parse::<u32>().unwrap()
+    };
+    for events in [4, 8, 10] {
+        until("more occurrences are enqueued", || count("*") >= events);
+        relays.pop();
+    }
+    assert_eq!([count("DISTINCT id"), count("DISTINCT headers")], [count("*"); 2]);
+}
+
+#[test]
+fn a_drain_delivers_what_is_due_at_its_start() {
+    let shop = Shop::start(&config("", "0 0 1 1 *"));
+    shop.good(&["run", "--until-idle"]);
+    shop.sql(
+        "UPDATE litepost_meta SET value = jsonb_set(value::jsonb, '{time}', '0')::text WHERE name = 'recurring:tick'",
+    );
+    for _ in 0..2 {
+        shop.good(&["run", "--until-idle"]);
+        assert_eq!(shop.delivered().len(), 1);
+    }
+    assert_eq!(shop.delivered()[0]["payload"], serde_json::json!({}));
+    assert_eq!(shop.json(&["status"])["recurring"][0]["name"], "tick");
+}
+
+#[test]
+fn an_occurrence_ends_sleep() {
+    let shop = Shop::start(&config("sleep = '1d'", "*/30 * * * * *"));
+    let relay = shop.relay("a");
+    until("the relay sleeps", || relay.log().contains("sleeping"));
+    let before = shop.delivered().len();
+    until("the next occurrence is delivered", || shop.delivered().len() > before);
+}

@@ -1,0 +1,119 @@
+//! Reads `[app.NAME.recurring.R]`.
+
+use jiff::tz::TimeZone;
+use serde_json::{Value as Json, json};
+
+use super::keys::RecurringKeys;
+use super::problem::Problem;
+use super::reader::{Entry, Node, Value};
+use super::spec::{AppSpec, table_entries, unknown};
+use super::values::{Kind, expected};
+use crate::recurring::{Expression, Recurring};
+
+pub(super) const FORM: &str = "[app.NAME.recurring.R]";
+
+impl Kind for Expression {
+    fn read(node: &Node) -> Result<Self, String> {
+        let Value::Text(text) = &node.value else { return expected(&Self::describe(), node) };
+        // The parser's message quotes the text.
+        let invalid = |why: String| if node.resolved { expected(&Self::describe(), node) } else { Err(why) };
+        let parsed = Self::parse(text).or_else(|why| invalid(format!("expected {}: {why}", Self::describe())))?;
+        match parsed.next(&TimeZone::UTC, litepost_core::Millis(0)) {
+            Some(_) => Ok(parsed),
+            None => Err("no date matches this expression".into()),
+        }
+    }
+
+    fn describe() -> String {
+        "a cron expression such as \"30 2 * * *\"".into()
+    }
+}
+
+/// The text of a payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Payload(String);
+
+impl Kind for Payload {
+    fn read(node: &Node) -> Result<Self, String> {
+        match &node.value {
+            Value::Text(text) => Ok(Self(text.clone())),
+            Value::Table(_) | Value::Array(_) => to_json(node).map(|json| Self(json.to_string())),
+            _ => expected(&Self::describe(), node),
+        }
+    }
+
+    fn schema() -> Json {
+        json!({ "type": ["object", "array", "string"] })
+    }
+
+    fn describe() -> String {
+        "a table, a list or a string".into()
+    }
+}
+
+fn to_json(node: &Node) -> Result<Json, String> {
+    match &node.value {
+        Value::Text(text) | Value::Datetime(text) => Ok(json!(text)),
+        Value::Integer(number) => Ok(json!(number)),
+        Value::Float(number) if number.is_finite() => Ok(json!(number)),
+        Value::Float(_) => expected("a number that JSON can hold", node),
+        Value::Bool(word) => Ok(json!(word)),
+        Value::Array(items) => items.iter().map(to_json).collect(),
+        Value::Table(entries) => {
+            let readable = entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?)));
+            readable.map(|(key, node)| Ok((key.clone(), to_json(node)?))).collect()
+        }
+    }
+}
+
+/// `None` if a problem was reported.
+pub(super) fn read(name: String, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Recurring> {
+    let (mut keys, found_before) = (RecurringKeys::default(), problems.len());
+    for entry in table_entries(entry, path, FORM, problems) {
+        if !keys.take(entry, path, problems) {
+            unknown(entry, path, &[RecurringKeys::KEYS], &[], problems);
+        }
+    }
+    if problems.len() > found_before {
+        return None;
+    }
+    let RecurringKeys { cron: Some(cron), topic: Some(topic), time_zone, r#type, payload } = keys else {
+        let key = if keys.cron.is_none() { "cron" } else { "topic" };
+        problems.push(
+            Problem::error(path, format!("{path} has no {key}"))
+                .at(entry.key_span.clone())
+                .label(format!("needs {key}")),
+        );
+        return None;
+    };
+    if litepost_core::is_internal_topic(&topic.value) {
+        let prefix = litepost_core::INTERNAL_TOPIC_PREFIX;
+        problems.push(
+            topic.error(format!("{}: topics that start with {prefix} are reserved", topic.key)).label("this topic"),
+        );
+        return None;
+    }
+    Some(Recurring {
+        name,
+        cron: cron.value,
+        // Reading the key has checked the name.
+        zone: time_zone.map_or(Ok(TimeZone::UTC), |given| TimeZone::get(&given.value.0)).ok()?,
+        topic: topic.value,
+        kind: r#type.map(|given| given.value).unwrap_or_default(),
+        payload: payload.map_or_else(|| "{}".into(), |given| given.value.0),
+    })
+}
+
+/// A recurring event needs exactly one outbox.
+pub(super) fn check(spec: &AppSpec, is_pattern: bool, problems: &mut Vec<Problem>) {
+    let Some((key, span)) = &spec.recurring_at else { return };
+    if is_pattern || spec.keys.db_dir.is_some() {
+        let place = if is_pattern { "a pattern in database" } else { "db_dir" };
+        problems.push(
+            Problem::error(key, format!("{key} cannot be used with {place}"))
+                .at(span.clone())
+                .label("needs a single outbox")
+                .hint("move it to an app with one database, and let its handler visit the files"),
+        );
+    }
+}
