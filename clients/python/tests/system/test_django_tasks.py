@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -221,6 +223,16 @@ asyncio.run(main(Event(type=stored.type, payload=stored.payload, attempt=3)))
     assert lines(project, "signals")[-1] == ["hang", "Backend", "FAILED", ["CancelledError"]]
 
 
+def test_a_recurring_event_runs_a_task(project):
+    config = (ROOT / "docs/how-to/recurring.md").read_text().split("```")[1].split("\n", 1)[1]
+    (project.directory / "litepost.toml").write_text(config.replace("shop.tasks.report", "shop.jobs.echo"))
+    drain(project)
+    with closing(sqlite3.connect(project.database)) as outbox, outbox:
+        outbox.execute("UPDATE litepost_meta SET value = json_set(value, '$.time', 0) WHERE name = 'recurring:report'")
+    drain(project)
+    assert lines(project, "calls") == [[[7], {}]]
+
+
 def test_an_event_can_name_only_a_task(project):
     code = """
 import dataclasses
@@ -236,8 +248,9 @@ echo.enqueue()
 good = Event(id=stored.id, type=stored.type, topic=stored.topic, payload=stored.payload)
 for path in ["shop.jobs.plain", "shop.jobs.Order", "shop.jobs.os", "shop.__main__.x", "plain", "", ".jobs.echo"]:
     raises(Permanent, run, dataclasses.replace(good, type=path))
-for payload in ["text", b"bytes", [], {}, {**good.payload, "args": "ab"}, {**good.payload, "kwargs": []}]:
+for payload in ["text", b"bytes", [], {"backend": 1}, {**good.payload, "args": "ab"}, {**good.payload, "kwargs": []}]:
     raises(Permanent, run, dataclasses.replace(good, payload=payload))
+raises(Permanent, run, dataclasses.replace(good, topic="orders", payload={}))
 for path in ["shop.jobs.not_deployed", "shop.not_deployed.echo", "shop.jobs.echo.func"]:
     raises(ImportError, run, dataclasses.replace(good, type=path))
 run(good)

@@ -108,7 +108,7 @@ class _Attempt:
         payload = _checked_payload(event)
         run_after = _local(datetime.fromisoformat(payload["run_after"])) if "run_after" in payload else None
         task = _find_task(event.type).using(
-            backend=payload["backend"],
+            backend=payload.get("backend"),
             queue_name=payload["queue_name"],
             priority=_base.DEFAULT_TASK_PRIORITY,
             run_after=run_after,
@@ -182,9 +182,15 @@ def _new_result(task: Any, id: str, args: Sequence[Any], kwargs: Mapping[str, An
 
 
 def _checked_payload(event: Event) -> dict[str, Any]:
+    """On a topic of tasks, every field is optional, so that a recurring event can name a task."""
     payload: Any = event.payload
-    if isinstance(event.payload, dict) and all(isinstance(payload.get(n), kind) for n, kind in _PAYLOAD_TYPES.items()):
-        return payload
+    if isinstance(event.payload, dict):
+        required = set(_PAYLOAD_TYPES)
+        if event.topic.startswith("tasks."):
+            payload = {"args": [], "kwargs": {}, "queue_name": event.topic.removeprefix("tasks."), **payload}
+            required &= set(payload)
+        if all(isinstance(payload.get(name), _PAYLOAD_TYPES[name]) for name in required):
+            return payload
     raise Permanent('the event is not a Django task; limit the destination with topics = ["tasks.*"]')
 
 
