@@ -77,9 +77,11 @@ const NEEDS: &[Need] = &[
         packages: &["ruby", "ruby-sqlite3", "ruby-activerecord"],
     },
     Need {
-        what: "Rails' commands",
-        present: || read(&mut command("ruby", &["-e", "require %(rails)"])).is_ok(),
-        packages: &["ruby-railties"],
+        what: "Rails' commands, Active Job and the PostgreSQL driver",
+        present: || {
+            read(&mut command("ruby", &["-e", "require %(rails); require %(active_job); require %(pg)"])).is_ok()
+        },
+        packages: &["ruby-railties", "ruby-activejob", "ruby-pg"],
     },
     Need {
         what: "PHP with Laravel's database package",
