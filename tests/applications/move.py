@@ -1,4 +1,4 @@
-"""Moves a real application from SQLite to PostgreSQL by the steps of docs/move-to-postgres.md.
+"""Moves a real application from SQLite to PostgreSQL by the steps of docs/replicate-tables/sqlite-to-postgresql.md.
 
 Usage: move.py LITEPOST APPLICATION PROGRAMS, where PROGRAMS is the directory with the application's programs.
 """

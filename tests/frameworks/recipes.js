@@ -7,14 +7,14 @@ const { insertStatement } = require("litepost");
 const { readEvents, reset } = require("litepost/testing");
 const { DRIVERS, ROOT, project } = require("../../clients/node/test/support.js");
 
-/** The named blocks of a how-to page, in its order. */
+/** The named blocks of a page in write-events, in its order. */
 function blocks(page) {
-  const markdown = fs.readFileSync(path.join(ROOT, `docs/how-to/${page}.md`), "utf8");
+  const markdown = fs.readFileSync(path.join(ROOT, `docs/write-events/${page}.md`), "utf8");
   const matches = [...markdown.matchAll(/^```(\w+) (\S+)\n(.*?)^```$/gms)];
   return matches.map(([, language, name, text]) => ({ language, name, text }));
 }
 
-/** The block of a how-to page whose fence names `name`. */
+/** The block of a page in write-events whose fence names `name`. */
 function block(page, name) {
   const found = blocks(page).find((each) => each.name === name);
   assert.ok(found, `${page}.md has no block named ${name}`);

@@ -1,7 +1,7 @@
 //! `cargo xtask cross`: type-checks the libraries and the CLI for other platforms, with warnings denied.
 //!
 //! Run before a release and after a change to a `platform` module. No C is compiled and nothing is linked or run, so no
-//! SDK is needed. docs/platforms.md states what this does and does not show.
+//! SDK is needed. docs/reference/platforms.md states what this does and does not show.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -2,7 +2,7 @@
 //! time, and runs the tests that must notice (cargo-mutants).
 //!
 //! Called by people. Invariant: a mutant that no test notices is a finding; the harmless kinds are listed in
-//! docs/proof.md. What is mutated is a copy of the tree, never the tree itself.
+//! docs/contribute/fault-testing.md. What is mutated is a copy of the tree, never the tree itself.
 
 use anyhow::Result;
 use clap::ValueEnum;

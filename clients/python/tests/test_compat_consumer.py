@@ -260,7 +260,7 @@ def test_health_reports_every_stall(relay, tmp_path, cause, reason):
 
 
 def test_the_recovery_queries_of_the_manual(relay):
-    page = (ROOT / "docs" / "migrate-from-sqloutbox.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/switch-to-litepost/from-sqloutbox.md").read_text(encoding="utf-8")
     list_pending, find_gaps = re.findall(r"```sql.*?\n(.*?)```", page, re.S)
     outbox = compat.Outbox(relay.file, "t")
     fill(outbox, ["a", None])

@@ -9,7 +9,8 @@ use litepost_relay::config::{database_path, is_pattern};
 use litepost_relay::stores::{Location, PostgresUrl};
 
 /// The hint for something that an outbox in PostgreSQL does not support.
-pub(crate) const SQLITE_ONLY: &str = "see \"SQLite only\" in docs/postgres.md for alternatives";
+pub(crate) const SQLITE_ONLY: &str =
+    "see \"SQLite only\" in docs/write-events/outbox-in-postgresql.md for alternatives";
 
 /// Words that stand for a database in hints. A copied hint must not create a file with such a name.
 const PLACEHOLDERS: [&str; 3] = ["FILE", "URL", "FILE_OR_URL"];

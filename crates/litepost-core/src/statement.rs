@@ -1,7 +1,7 @@
 //! Statement events: a SQL statement and its bind values as a payload, exact for every SQLite type.
 //!
 //! Written by producers in any language, read by the SQL destinations. The form is part of the SQL contract
-//! (docs/contract.md): a JSON object `{"sql": "…", "args": […]}`. Integers are JSON numbers without a fraction
+//! (docs/write-events/sql-contract.md): a JSON object `{"sql": "…", "args": […]}`. Integers are JSON numbers without a fraction
 //! or exponent and always 64-bit exact; other numbers are binary64. What JSON has no word for is an object with
 //! one `$` key.
 

@@ -42,7 +42,7 @@
 //! With a feature for its broker (`nats`, `redis`, `amqp`, `kafka`) the module `consume` has the loop around the
 //! claim: receive, claim, handle, commit, and only then acknowledge.
 //!
-//! What the claim promises on each database, and where they differ, is in `docs/inbox.md`.
+//! What the claim promises on each database, and where they differ, is in `docs/consume-events/inbox.md`.
 
 mod claim;
 mod cleaner;

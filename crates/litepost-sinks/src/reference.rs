@@ -1,7 +1,7 @@
 //! The page of destinations, made from the registry: what "acknowledged" means, where duplicates come from, the keys of
 //! each connection.
 //!
-//! Called by the test that compares `docs/sinks.md` with it, and writes it. Invariant: whatever a sink type says about
+//! Called by the test that compares `docs/reference/destinations.md` with it, and writes it. Invariant: whatever a sink type says about
 //! itself stands there, so nothing on the page can fall behind the code.
 
 use std::fmt::Write as _;
@@ -14,10 +14,10 @@ const HEAD: &str = "\
 <!-- Generated from the registry of destinations: cargo xtask docs -->
 
 A destination is configured in `[app.NAME.sink.S]`, which receives events by topic, or in `[app.NAME.db.D]`, which
-executes statement events or [stores events as rows](how-to/events-table.md).
+executes statement events or [stores events as rows](../deliver-events/events-as-rows.md).
 This page lists each `type` and the keys of its `connection` table. For shared settings such
 as ordering, retries, batches and lanes, see [Configuration](configuration.md). Every `sink` type also accepts the
-connection keys `encryption` and `claim_check`; see [Payloads](payloads.md).
+connection keys `encryption` and `claim_check`; see [Payloads](../deliver-events/payloads.md).
 ";
 
 const MESSAGES: &str = "
@@ -65,13 +65,13 @@ MQTT escape their special characters in values as `%XX`.
 
 By default, events with the same key are delivered in order; standard SQS queues and SNS topics may reorder them. After
 a failure, an event may be sent again. A consumer that discards IDs it has already seen processes each event once. The
-[inbox](inbox.md) does this inside the consumer's own transaction.
+[inbox](../consume-events/inbox.md) does this inside the consumer's own transaction.
 ";
 
 /// Prefix of an alias's summary. The alias's section only links to the type that it names.
 const ALIAS: &str = "alias of ";
 
-/// The text of `docs/sinks.md`.
+/// The text of `docs/reference/destinations.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();

@@ -105,7 +105,7 @@ impl Options {
         if crate::location::is_postgres(path) {
             return Err(StoreError::Refused {
                 message: "this needs a SQLite database, and does not work with an outbox in PostgreSQL".into(),
-                way_out: "see \"SQLite only\" in docs/postgres.md for alternatives",
+                way_out: "see \"SQLite only\" in docs/write-events/outbox-in-postgresql.md for alternatives",
             });
         }
         match std::fs::metadata(path) {

@@ -182,7 +182,7 @@ impl EnqueueError {
             Self::BadTopic | Self::ReservedTopic => "give the event a topic such as \"orders\"",
             Self::BadPayload => "serialise the value before it is enqueued",
             Self::BadHeaders => "pass headers as name and value pairs",
-            Self::Refused { .. } => "see docs/contract.md for what each column accepts",
+            Self::Refused { .. } => "see docs/write-events/sql-contract.md for what each column accepts",
             Self::NoTransaction => "roll back and retry the whole business transaction",
             Self::NotMigrated => "run `litepost migrate`, or litepost::schema::migrate",
             Self::CancelNotMigrated => "upgrade every relay, then run `litepost migrate`",

@@ -37,7 +37,7 @@ use crate::{clock, durable};
 pub(crate) const REFUSED: i32 = ffi::SQLITE_CANTOPEN_DIRTYWAL;
 /// What to do about a conflict, or about a database that is mounted alone.
 pub const HINT: &str = "mount the database's directory in every container, not the file: `--volume /srv/shop:/data` \
-    instead of `--volume /srv/shop/shop.db:/data/shop.db`; see \"In a container\" in docs/how-to/install.md";
+    instead of `--volume /srv/shop/shop.db:/data/shop.db`; see \"In a container\" in docs/start/install.md";
 /// The cause of a conflict.
 pub const CONFLICT: &str = "another process uses it with a different -wal and -shm, so writing would corrupt it; this \
     happens when a container mounts the file without its directory, or a program truncates the file while it is in use";

@@ -9,7 +9,7 @@ use super::rust::File;
 use super::{Problem, Source};
 
 /// The page on which every promise stands with its tests.
-const GUARANTEES: &str = "docs/guarantee-exceptions.md";
+const GUARANTEES: &str = "docs/reference/guarantee-exceptions.md";
 /// The table of contents of the book.
 const SUMMARY: &str = "docs/SUMMARY.md";
 

@@ -20,7 +20,7 @@ def find_program() -> str:
     if program is None:
         sys.exit(
             "error: the litepost executable is not installed; the pure-Python package does not include the relay\n"
-            "  hint: install the platform wheel, or put the litepost binary on PATH (docs/how-to/install.md)"
+            "  hint: install the platform wheel, or put the litepost binary on PATH (docs/start/install.md)"
         )
     return program
 

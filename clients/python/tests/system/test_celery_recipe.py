@@ -1,4 +1,4 @@
-"""The Celery recipe of docs/how-to/django-tasks.md, with a real relay, Redis and worker."""
+"""The Celery recipe of docs/deliver-events/django-tasks.md, with a real relay, Redis and worker."""
 
 from __future__ import annotations
 

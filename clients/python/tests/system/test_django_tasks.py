@@ -80,7 +80,7 @@ renamed = task(plain)
 
 def block(name: str) -> str:
     """The code block of the page that has this file name."""
-    page = (ROOT / "docs/how-to/django-tasks.md").read_text()
+    page = (ROOT / "docs/deliver-events/django-tasks.md").read_text()
     [text] = re.findall(rf"^```\w+ {re.escape(name)}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     return text
 
@@ -224,7 +224,7 @@ asyncio.run(main(Event(type=stored.type, payload=stored.payload, attempt=3)))
 
 
 def test_a_recurring_event_runs_a_task(project):
-    config = (ROOT / "docs/how-to/recurring.md").read_text().split("```")[1].split("\n", 1)[1]
+    config = (ROOT / "docs/write-events/recurring-events.md").read_text().split("```")[1].split("\n", 1)[1]
     (project.directory / "litepost.toml").write_text(config.replace("shop.tasks.report", "shop.jobs.echo"))
     drain(project)
     with closing(sqlite3.connect(project.database)) as outbox, outbox:

@@ -95,7 +95,7 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     if is_handler && command.compose {
         return Err(Failure::user(
             "--compose uses the relay's own image, which has no interpreter for a handler",
-            "start the application in its image with `litepost run -- COMMAND`; see docs/how-to/deploy.md",
+            "start the application in its image with `litepost run -- COMMAND`; see docs/start/deploy.md",
         ));
     }
     std::fs::create_dir_all(&command.folder).map_err(|error| cannot_write(&command.folder, &error))?;
@@ -242,7 +242,7 @@ fn configuration(answers: &Answers) -> String {
     };
     format!(
         "# litepost: outboxes and their destinations. Run `litepost check` to validate this file.\n\
-         # Every key is in docs/configuration.md. ${{NAME}} in a string is replaced by that environment variable.\n\
+         # Every key is in docs/reference/configuration.md. ${{NAME}} in a string is replaced by that environment variable.\n\
          \n\
          # [admin]                        # dashboard, API, /metrics, /live and /ready\n\
          # listen = \"127.0.0.1:8765\"      # another address needs token = \"${{LITEPOST_ADMIN_TOKEN}}\"\n\

@@ -154,7 +154,10 @@ fn what_needs_sqlite_says_so() {
         &["skip", "--namespace", "orders", "--seq", "1"],
     ] {
         let refusal = shop.bad(command);
-        assert!(refusal.contains("\"SQLite only\" in docs/postgres.md"), "{command:?}: {refusal}");
+        assert!(
+            refusal.contains("\"SQLite only\" in docs/write-events/outbox-in-postgresql.md"),
+            "{command:?}: {refusal}"
+        );
     }
 
     shop.configure("[app.shop.db.old]\nwriter_class = 'a:B'\ntables = ['t']\ndedupe = 'outbox_seq'\n");

@@ -1,6 +1,6 @@
 //! Reads a `.env` file that litepost shares with the application.
 //!
-//! The syntax is python-dotenv's, with the differences listed in docs/configuration.md. The Python package has the same
+//! The syntax is python-dotenv's, with the differences listed in docs/reference/configuration.md. The Python package has the same
 //! rules and the same test cases. Invariant: a malformed line affects only its own variable.
 
 use std::collections::BTreeMap;

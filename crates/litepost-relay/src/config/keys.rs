@@ -1,6 +1,6 @@
 //! Every key of the configuration, once: its name, kind, default and meaning.
 //!
-//! From these tables follow the reader, the builders, the JSON Schema and docs/configuration.md. Invariant: a key that
+//! From these tables follow the reader, the builders, the JSON Schema and docs/reference/configuration.md. Invariant: a key that
 //! is not here is refused; a key that is here has an effect or is refused by name.
 
 use litepost_core::Ordering;
@@ -221,7 +221,7 @@ keys! {
     /// The keys of `[app.NAME]` itself.
     pub struct AppKeys / AppOptions {
         /// The application's database, which contains the outbox: a path, a `sqlite:///` or `file:` URL, a pattern such as
-        /// `tenants/*.db`, or a `postgres://` URL (see postgres.md). Relative paths start at the configuration file's directory. Set either `database` or `db_dir`.
+        /// `tenants/*.db`, or a `postgres://` URL ([guide](../write-events/outbox-in-postgresql.md)). Relative paths start at the configuration file's directory. Set either `database` or `db_dir`.
         #[default = "none"]
         database: String,
         /// Directory with one outbox file per table, named `{db_dir}/{table}.db`. Set either `database` or `db_dir`.
@@ -282,7 +282,7 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.db.D]` for storing events.
     pub struct EventsTableKeys / EventsTableOptions {
-        /// [Stores events as rows](how-to/events-table.md) in this table, instead of executing statements. The
+        /// [Stores events as rows](../deliver-events/events-as-rows.md) in this table, instead of executing statements. The
         /// destination then takes `topics` and `headers` like a sink, and no `tables`.
         #[default = "none (statements are executed)"]
         events_table: String,
@@ -298,7 +298,7 @@ keys! {
         /// Tables to leave out, and columns as `table.column`. A column of the primary key cannot be excluded.
         #[default = "none"]
         exclude: Columns,
-        /// Column types in the target that replace those of the [type map](replication.md#types).
+        /// Column types in the target that replace those of the [type map](../replicate-tables/replicate-tables.md#types).
         #[default = "none"]
         types: ColumnTypes,
         /// Allows replacing the rows of target tables that litepost did not create, or that were cut over.
@@ -375,7 +375,7 @@ keys! {
         max_dead: Limit,
         /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
         /// at the first event written at or after a given time. `continue` is `earliest`, except that a sink
-        /// [skips what another one has settled](changing-configuration.md#move-a-topic) of a topic that it takes over.
+        /// [skips what another one has settled](../operate/changing-the-configuration.md#move-a-topic) of a topic that it takes over.
         #[default = "\"earliest\""]
         #[scope = Delivery]
         start: Start,
@@ -435,7 +435,7 @@ keys! {
         cleanup_every: Count<1, 1_000_000_000>,
         /// How a SQL destination avoids applying a statement twice. `ledger`: records progress in the same transaction,
         /// so any SQL is applied exactly once. `outbox_seq`: also stores the event's sequence number in each inserted
-        /// row (see outbox-seq.md). `none`: sends statements unchanged, at least once.
+        /// row ([details](../switch-to-litepost/outbox-seq.md)). `none`: sends statements unchanged, at least once.
         #[default = "\"ledger\""]
         #[scope = Statements]
         dedupe: Dedupe,

@@ -1,4 +1,4 @@
-//! docs/configuration.md, from the same key tables that read the file.
+//! docs/reference/configuration.md, from the same key tables that read the file.
 //!
 //! Called by the test that keeps the page current.
 
@@ -16,9 +16,9 @@ const HEAD: &str = include_str!("reference_head.md");
 /// The keys of a SQL destination that `spec.rs` reads itself, without a key table.
 const STATEMENT_ROWS: &str = "\
 | `tables` | a list of tables such as [\"orders\", { name = \"audit\", batch_size = 10 }] | none (nothing is delivered) | The tables whose \
-[statement events](sql-targets.md) this destination executes. An event's topic is its table; names are exact, not patterns. An \
+[statement events](../deliver-events/sql-databases.md) this destination executes. An event's topic is its table; names are exact, not patterns. An \
 entry can also set the keys for [SQL databases](#sql-databases) and, with `db_dir`, any [key of every level](#keys-of-every-level). |
-| `writer_class` | a string such as \"package.module:Class\" | none (the driver of `type`) | A [Python class](writer-class.md) that \
+| `writer_class` | a string such as \"package.module:Class\" | none (the driver of `type`) | A [Python class](../switch-to-litepost/python-writers.md) that \
 executes the statements. It implies `type = \"python\"`, and `connection` holds the class's arguments. |
 ";
 
@@ -30,7 +30,7 @@ pub fn reference() -> String {
     table(
         &mut page,
         "Change events",
-        "In `[app.NAME]`. See [Change events](change-events.md).",
+        "In `[app.NAME]`. See [Change events](../replicate-tables/change-events.md).",
         &[ChangeKeys::KEYS, ChangeFormatKeys::KEYS].concat(),
     );
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
@@ -48,12 +48,12 @@ pub fn reference() -> String {
     table(
         &mut page,
         "Keys of `[app.NAME.replica.R]`",
-        "A [replica](replication.md) has a `type` (`postgres`, `mysql`, `sqlite`, `libsql` or `turso`) and the `connection` of \
-         that [destination](sinks.md), without `combine_statements`, `create` and `foreign_keys`. Of the keys of every level, only `lease`, \
+        "A [replica](../replicate-tables/replicate-tables.md) has a `type` (`postgres`, `mysql`, `sqlite`, `libsql` or `turso`) and the `connection` of \
+         that [destination](destinations.md), without `combine_statements`, `create` and `foreign_keys`. Of the keys of every level, only `lease`, \
          `timeout` and `freshness` apply.",
         &[ReplicaKeys::KEYS, ConversionKeys::KEYS, super::keys::SourceKeys::KEYS].concat(),
     );
-    let about = "See [Recurring events](how-to/recurring.md).";
+    let about = "See [Recurring events](../write-events/recurring-events.md).";
     table(&mut page, "Keys of `[app.NAME.recurring.R]`", about, super::keys::RecurringKeys::KEYS);
     let groups = [
         (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
@@ -82,18 +82,20 @@ pub fn reference() -> String {
         &mut page,
         "Keys of `retry`",
         "Set `retry` at any level, for example `retry = { first = \"1s\", cap = \"1m\" }`. Each key is inherited \
-         separately. With any of them, a handler's [failure to connect](how-to/handlers.md#outages) counts as an attempt.",
+         separately. With any of them, a handler's [failure to connect](../deliver-events/handlers.md#outages) counts as an attempt.",
         RetryKeys::KEYS,
     );
     heading(
         &mut page,
         "##",
         "Keys of `[admin]`",
-        "These keys configure the [dashboard](dashboard.md), API and health checks of `litepost run`. A reload \
-         changes only the [heartbeat](monitoring.md#heartbeat).",
+        "These keys configure the [dashboard](../operate/dashboard.md), API and health checks of `litepost run`. A reload \
+         changes only the [heartbeat](../operate/monitoring.md#heartbeat).",
     );
     rows(&mut page, AdminKeys::KEYS.iter().chain(AdminLimitKeys::KEYS).chain(HeartbeatKeys::KEYS));
-    page.push_str("\n## Destination types\n\n[Destinations](sinks.md) lists each `type` and its `connection` keys.\n");
+    page.push_str(
+        "\n## Destination types\n\n[Destinations](destinations.md) lists each `type` and its `connection` keys.\n",
+    );
     page
 }
 

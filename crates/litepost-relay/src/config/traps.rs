@@ -93,7 +93,7 @@ fn trusting_deletes(path: &str, connection: &[Entry]) -> Vec<Problem> {
         (!reads_404).then(|| {
             Problem::advice(&key, message)
                 .at(method.span.clone())
-                .hint("set delivered_if.404, as in the REST recipe of docs/how-to/http-apis.md")
+                .hint("set delivered_if.404, as in the REST recipe of docs/deliver-events/http-apis.md")
         })
     };
     requests.into_iter().filter_map(warning).collect()

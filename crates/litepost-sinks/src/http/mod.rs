@@ -70,11 +70,11 @@ struct Connection {
     /// `POST`, `PUT`, `PATCH`, `DELETE` or `GET`, or a table of them by event type, which rejects events of other types.
     #[serde(default)]
     method: MethodSetting,
-    /// Table of SQLite expressions that [judge a response](webhooks.md#judge-the-response), under the key `2xx` or a
+    /// Table of SQLite expressions that [judge a response](../deliver-events/webhooks.md#judge-the-response), under the key `2xx` or a
     /// 4xx status. True means delivered.
     #[serde(default)]
     delivered_if: DeliveredIfSetting,
-    /// List of [requests](webhooks.md#choose-the-request), each with an optional `when`, `method`, `path` and
+    /// List of [requests](../deliver-events/webhooks.md#choose-the-request), each with an optional `when`, `method`, `path` and
     /// `delivered_if`. The first whose `when` is true or absent applies.
     #[serde(default)]
     requests: Option<Vec<RequestSetting>>,

@@ -55,7 +55,7 @@ struct Connection {
     /// Node.js function, as `"./file.js:export"`, relative to `cwd`.
     #[serde(default)]
     node: Option<String>,
-    /// A [program in any language](how-to/handlers.md#other-languages) and its arguments, run without a shell. It takes no
+    /// A [program in any language](../deliver-events/handlers.md#other-languages) and its arguments, run without a shell. It takes no
     /// `interpreter`, `processes` or `batch`.
     #[serde(default)]
     command: Option<Vec<String>>,
@@ -74,7 +74,7 @@ struct Connection {
     /// synchronous Python functions run in threads. If unset, each concurrent call has its own process.
     #[serde(default)]
     processes: Option<usize>,
-    /// Calls the function with a [list](how-to/handlers.md#take-a-batch) of up to `batch_size` events.
+    /// Calls the function with a [list](../deliver-events/handlers.md#take-a-batch) of up to `batch_size` events.
     #[serde(default)]
     batch: bool,
 }

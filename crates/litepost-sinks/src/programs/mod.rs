@@ -1,7 +1,7 @@
 //! `exec` and `python`: a program of the user's is the destination, spoken to over its stdin and stdout.
 //!
 //! `exec` starts any command and hands it events; `python` (`writer.rs`) starts litepost's Python host, which hands
-//! statements to a class of the user's. Both speak the protocol of docs/exec-protocol.md. Invariant: a program that says
+//! statements to a class of the user's. Both speak the protocol of docs/deliver-events/exec-protocol.md. Invariant: a program that says
 //! anything but one outcome per event has delivered nothing as far as the relay is concerned: the destination is
 //! unavailable, the reason is exact, and the program is started anew.
 

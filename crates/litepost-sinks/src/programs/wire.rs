@@ -1,6 +1,6 @@
 //! The lines of the exec protocol: what the relay writes, and what it takes for an answer.
 //!
-//! Used by the sink next door; docs/exec-protocol.md is its contract. Invariant: an answer is either exactly one outcome
+//! Used by the sink next door; docs/deliver-events/exec-protocol.md is its contract. Invariant: an answer is either exactly one outcome
 //! per event of that very batch, or an error that says what was wrong with it.
 
 use std::collections::HashMap;

@@ -18,7 +18,7 @@ fn names(text: &str) -> BTreeSet<String> {
 fn rules_and_dashboard_name_only_what_is_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
-    let documented = names(&read("docs/monitoring.md"));
+    let documented = names(&read("docs/operate/monitoring.md"));
     assert!(documented.len() > 15, "{documented:?}");
     let source = read("crates/litepost-web/src/metrics.rs") + &read("crates/litepost-engine/src/meter.rs");
     let recorded = names(&source);

@@ -24,7 +24,7 @@ fn is_current(name: &str, wanted: &str) {
 
 #[test]
 fn the_reference_is_current() {
-    is_current("docs/configuration.md", &reference());
+    is_current("docs/reference/configuration.md", &reference());
 }
 
 #[test]
@@ -127,12 +127,12 @@ fn the_command_reference_is_current() {
         }
     }
     assert!(sections.contains("\n#### dead replay\n") && sections.contains("--until-idle"), "{sections}");
-    is_current("docs/commands.md", &(index + &sections));
+    is_current("docs/reference/commands.md", &(index + &sections));
 }
 
 #[test]
 fn the_page_of_destinations_is_current() {
-    is_current("docs/sinks.md", &litepost_relay::sinks::reference());
+    is_current("docs/reference/destinations.md", &litepost_relay::sinks::reference());
 }
 
 #[test]

@@ -19,8 +19,8 @@ keys! {
 keys! {
     /// The keys of `[app.NAME]` for an idle outbox.
     pub #[non_exhaustive] struct ServerKeys / ServerOptions {
-        /// Closes an idle outbox. A [SQLite file](operations.md#keep-an-idle-relay-quiet) is opened at its next event, and
-        /// otherwise after this time or an hour, whichever is longer. From [PostgreSQL](postgres.md#idle-outboxes) the relay
+        /// Closes an idle outbox. A [SQLite file](../operate/running-the-relay.md#keep-an-idle-relay-quiet) is opened at its next event, and
+        /// otherwise after this time or an hour, whichever is longer. From [PostgreSQL](../write-events/outbox-in-postgresql.md#idle-outboxes) the relay
         /// disconnects for up to this long, which delays new events by as much. Not for a `db_dir`.
         #[default = "\"never\""]
         sleep: TimeOrNever,
@@ -33,7 +33,7 @@ keys! {
         /// The form of change events. `"debezium"` is what Debezium's readers accept, and starts with a snapshot.
         #[default = "\"sqlite\""]
         changes_format: litepost_replicate::changes::Format,
-        /// Takes a [snapshot](change-events.md#snapshots) of a table whenever a migration has interrupted its change events.
+        /// Takes a [snapshot](../replicate-tables/change-events.md#snapshots) of a table whenever a migration has interrupted its change events.
         #[default = "false"]
         snapshot_after_gap: bool,
     }
@@ -42,11 +42,11 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.replica.R]` for converting values.
     pub #[non_exhaustive] struct ConversionKeys / ConversionOptions {
-        /// Allows [rounding](move-to-postgres.md#values-that-do-not-fit) values as the target would round the
+        /// Allows [rounding](../replicate-tables/sqlite-to-postgresql.md#values-that-do-not-fit) values as the target would round the
         /// application's own writes.
         #[default = "false"]
         round: bool,
-        /// The [time zone](move-to-postgres.md#time-zones) of the source's times that have no offset.
+        /// The [time zone](../replicate-tables/sqlite-to-postgresql.md#time-zones) of the source's times that have no offset.
         #[default = "\"UTC\""]
         time_zone: crate::config::replica::ZoneName,
         /// Time zones of single columns, which replace `time_zone`.
@@ -58,14 +58,14 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.replica.R]` about its sources.
     pub #[non_exhaustive] struct SourceKeys / SourceOptions {
-        /// Lets [many files](how-to/many-sources.md) share the tables of a PostgreSQL target, which get this column for the name
+        /// Lets [many files](../replicate-tables/many-files.md) share the tables of a PostgreSQL target, which get this column for the name
         /// of each row's source. `database` may then be a pattern.
         #[default = "none"]
         source_column: String,
         /// With `source_column`, the name of a `database` that is a single file. The files of a pattern are named by their paths.
         #[default = "none"]
         source: String,
-        /// The most log that a source keeps during an [outage](replication.md#long-outages) of the replica. Beyond it, the log is
+        /// The most log that a source keeps during an [outage](../replicate-tables/replicate-tables.md#long-outages) of the replica. Beyond it, the log is
         /// pruned and the tables are copied again.
         #[default = "three times the size of the tables, and at least 8 MiB"]
         max_backlog: BytesOrNever,
@@ -75,7 +75,7 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.db.D]` for its ledger.
     pub #[non_exhaustive] struct LedgerKeys / LedgerOptions {
-        /// How long the destination keeps the hashes of applied events. An outbox that is [restored](backup.md) from a younger
+        /// How long the destination keeps the hashes of applied events. An outbox that is [restored](../operate/backup-and-restore.md) from a younger
         /// backup leaves no event in doubt. `"0s"` keeps none.
         #[default = "\"2d\""]
         retain_ledger: Time<0>,
@@ -87,7 +87,7 @@ keys! {
     pub #[non_exhaustive] struct CopyKeys / CopyOptions {
         /// What the relay does with an outbox that was moved, restored, copied or failed over. `stop`: waits for `litepost adopt`.
         /// `continue`: adopts it; the original must be gone. `new`: makes a copy independent and skips its pending events, for
-        /// staging. See [Backup and restore](backup.md).
+        /// staging. See [Backup and restore](../operate/backup-and-restore.md).
         #[default = "\"stop\""]
         on_copy: litepost_engine::extra::OnCopy,
     }
@@ -96,11 +96,11 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.sink.S]` that are SQLite expressions.
     pub #[non_exhaustive] struct ExpressionKeys / ExpressionOptions {
-        /// Delivers only the events for which this [expression](expressions.md) is true. An event for which it fails or is NULL
+        /// Delivers only the events for which this [expression](../deliver-events/filter-and-reshape.md) is true. An event for which it fails or is NULL
         /// becomes a dead letter.
         #[default = "none (every event of `topics`)"]
         r#where: crate::config::expressions::Expression,
-        /// Replaces the payload with the result of this [expression](expressions.md).
+        /// Replaces the payload with the result of this [expression](../deliver-events/filter-and-reshape.md).
         #[default = "none (the payload is unchanged)"]
         body: crate::config::expressions::Expression,
     }

@@ -1,4 +1,4 @@
-//! The receivers of docs/webhooks.md, run as they stand there: they take what is signed, once, and nothing else.
+//! The receivers of docs/deliver-events/webhooks.md, run as they stand there: they take what is signed, once, and nothing else.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use litepost_testkit::conformance::Desk;
 use litepost_testkit::proxy::Proxy;
 use rusqlite::Connection;
 
-const PAGE: &str = include_str!("../../../../../docs/webhooks.md");
+const PAGE: &str = include_str!("../../../../../docs/deliver-events/webhooks.md");
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 const EVENTS: usize = 20;
 

@@ -57,7 +57,7 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
         ));
     }
     found.push(Finding {
-        hint: "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/how-to/mqtt.md".into(),
+        hint: "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/deliver-events/mqtt.md".into(),
         ..Finding::found(
             "a broker acknowledges and drops messages when a subscriber's queue is full (Mosquitto: 1,000 by default), and \
              MQTT does not show that limit",

@@ -24,10 +24,10 @@ use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactor
 #[derive(Default, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Keys {
-    /// Encrypts payloads: see [Payloads](payloads.md).
+    /// Encrypts payloads: see [Payloads](../deliver-events/payloads.md).
     #[serde(default)]
     encryption: Option<Encryption>,
-    /// Moves large payloads to a store and sends a reference instead: see [Payloads](payloads.md).
+    /// Moves large payloads to a store and sends a reference instead: see [Payloads](../deliver-events/payloads.md).
     #[serde(default)]
     claim_check: Option<ClaimCheck>,
 }

@@ -165,7 +165,7 @@ async fn table_of(
     } else {
         Finding::broken(
             format!("dedupe = \"outbox_seq\" requires a change to {what}, but auto_schema = false"),
-            "add them (docs/outbox-seq.md has the SQL), or set auto_schema = true",
+            "add them (docs/switch-to-litepost/outbox-seq.md has the SQL), or set auto_schema = true",
         )
     });
     Ok(())

@@ -1,6 +1,6 @@
 """An exec destination with a transport of its own: adds to a Redis stream with redis-py.
 
-Spoken to as docs/exec-protocol.md says. Options: `port`, `password`, `stream`, and `create`, whether a stream that is not
+Spoken to as docs/deliver-events/exec-protocol.md says. Options: `port`, `password`, `stream`, and `create`, whether a stream that is not
 there is made.
 """
 
