@@ -48,6 +48,31 @@ pub fn check(page: &Source, sources: &[Source], problems: &mut Vec<Problem>) {
     }
 }
 
+/// The pages that a source file names, in hints and comments, exist. So does the heading in `"HEADING" in PAGE`.
+pub fn check_hints(source: &Source, sources: &[Source], problems: &mut Vec<Problem>) {
+    for (at, line) in source.text.lines().enumerate() {
+        for (start, _) in line.match_indices("docs/") {
+            let (before, rest) = line.split_at(start);
+            let name = rest.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c)).next().unwrap_or_default();
+            let name = name.trim_end_matches('.');
+            if Path::new(name).extension().is_none_or(|extension| extension != "md") {
+                continue;
+            }
+            let heading =
+                before.strip_suffix("\\\" in ").and_then(|text| text.rsplit_once("\\\"")).map(|(_, title)| title);
+            let has_heading = |page: &Source, title| {
+                page.text.lines().any(|line| line.split_once("# ").is_some_and(|(_, own)| own == title))
+            };
+            let message = match (sources.iter().find(|page| page.name == name), heading) {
+                (None, _) => format!("{name} does not exist"),
+                (Some(page), Some(title)) if !has_heading(page, title) => format!("{name} has no heading {title:?}"),
+                _ => continue,
+            };
+            problems.push(Problem::new(&source.name, at + 1, message));
+        }
+    }
+}
+
 /// Every promise, a `###` heading of the guarantees page, names at least one test before the next heading.
 pub fn check_guarantees(sources: &[Source], problems: &mut Vec<Problem>) {
     let Some(page) = sources.iter().find(|source| source.name == GUARANTEES) else {
@@ -178,7 +203,7 @@ mod tests {
                 "crates/x/tests/it/a.rs",
                 "//! Tests.\n#[test]\nfn kept() {}\nproptest! { #[test] fn inside(x in 0..1) {} }\n",
             ),
-            source("docs/words.md", "# W\n## A: `b_c` of d-e\n"),
+            source("docs/reference/words.md", "# W\n## A: `b_c` of d-e\n"),
             source(SUMMARY, "[g](guarantee-exceptions.md)\n- [w](words.md)\n"),
         ];
         let mut problems = Vec::new();
@@ -194,12 +219,22 @@ mod tests {
         assert!(problems(&format!("### P\n`crates/x/tests/it/a.rs::kept`\n{fine}")).is_empty());
         assert_eq!(
             problems("### P\n`crates/x/tests/it/a.rs::gone`")[0],
-            "docs/guarantee-exceptions.md:2: crates/x/tests/it/a.rs has no test named gone"
+            "docs/reference/guarantee-exceptions.md:2: crates/x/tests/it/a.rs has no test named gone"
         );
         assert!(problems("### P\n`crates/y/a.rs::x`")[0].contains("crates/y/a.rs does not exist"));
         assert!(problems("### P\n`crates/x/tests/it/a.rs::kept` [w](word.md)")[0].contains("leads nowhere"));
         assert!(problems("### P\n`crates/x/tests/it/a.rs::kept` [w](words.md#b)")[0].contains("leads to no heading"));
         assert!(problems("### P\n`crates/x/tests/it/a.rs::kept` [w](#q)")[0].contains("leads to no heading"));
+    }
+
+    #[test]
+    fn a_hint_names_a_page_and_a_heading_that_exist() {
+        let hints = r#"see docs/a.md. "see \"Locks\" in docs/a.md" docs/images/
+            (docs/b.md) "see \"Keys\" in docs/a.md""#;
+        let mut problems = Vec::new();
+        check_hints(&source("x.rs", hints), &[source("docs/a.md", "## Locks\n")], &mut problems);
+        let said: Vec<String> = problems.iter().map(ToString::to_string).collect();
+        assert_eq!(said, ["x.rs:2: docs/b.md does not exist", "x.rs:2: docs/a.md has no heading \"Keys\""]);
     }
 
     #[test]

@@ -55,6 +55,10 @@ pub fn run() -> Result<()> {
     let mut statements = sql::Statements::default();
     for source in &sources {
         words::check(source, &mut problems);
+        // The tests of these rules name pages that do not exist.
+        if !source.is("md") && !source.name.starts_with("xtask/") {
+            markdown::check_hints(source, &sources, &mut problems);
+        }
         if source.is("rs") {
             match rust::File::parse(source) {
                 Ok(file) => {
