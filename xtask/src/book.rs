@@ -4,6 +4,7 @@
 //! has given the headings. Links to elsewhere are not asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -19,11 +20,15 @@ const NOT_READ: [&str; 3] = ["404.html", "print.html", "toc.html"];
 /// Makes the book in `target/book` and checks it.
 pub fn book() -> Result<()> {
     let program = setup::program("mdbook@0.5.2")?;
-    let book = target().join("book");
-    if book.exists() {
-        std::fs::remove_dir_all(&book)?;
+    let (book, pages) = (target().join("book"), target().join("book-pages"));
+    for old in [&book, &pages].into_iter().filter(|folder| folder.exists()) {
+        std::fs::remove_dir_all(old)?;
     }
-    run(command(program, &["build", "docs", "--dest-dir"]).arg(&book))?;
+    run(command("cp", &["-r", "docs"]).arg(&pages))?;
+    let (litepost, commands) = (crate::runners::litepost()?, pages.join("reference/commands.md"));
+    let help = |words: &[&str]| crate::shell::read(command(&litepost, words).arg("--help").env("COLUMNS", "120"));
+    std::fs::write(&commands, with_help(&std::fs::read_to_string(&commands)?, &help)?)?;
+    run(command(program, &["build"]).arg(&pages).arg("--dest-dir").arg(&book))?;
     let (checked, broken) = follow(&book)?;
     println!("{checked} links, {} lead nowhere", broken.len());
     for line in &broken {
@@ -34,6 +39,34 @@ pub fn book() -> Result<()> {
     } else {
         Err(Finding("a link of the book leads nowhere".into()).into())
     }
+}
+
+/// Returns the help of a command.
+type Help<'a> = &'a dyn Fn(&[&str]) -> Result<String>;
+
+/// The page of commands, with a section for each one in its table.
+fn with_help(page: &str, help: Help<'_>) -> Result<String> {
+    let (mut linked, mut sections) = (String::new(), "\n## All commands\n".to_owned());
+    for line in page.lines() {
+        let Some((name, rest)) = line.strip_prefix("| `").and_then(|row| row.split_once('`')) else {
+            writeln!(linked, "{line}")?;
+            continue;
+        };
+        writeln!(linked, "| [`{name}`](#{name}){rest}")?;
+        describe(&[name], help, &mut sections)?;
+    }
+    Ok(linked + &sections)
+}
+
+/// Appends the help of a command, and of its subcommands.
+fn describe(words: &[&str], help: Help<'_>, page: &mut String) -> Result<()> {
+    let text = help(words)?;
+    writeln!(page, "\n##{} {}\n\n```text\n{}\n```", "#".repeat(words.len()), words.join(" "), text.trim_end())?;
+    let rows = text.split("\n\n").filter_map(|paragraph| paragraph.strip_prefix("Commands:\n")).flat_map(str::lines);
+    let names = rows.filter_map(|row| row.strip_prefix("  ")?.split(' ').next());
+    names
+        .filter(|name| !["", "help"].contains(name))
+        .try_for_each(|name| describe(&[words, &[name]].concat(), help, page))
 }
 
 /// Follows every link of the pages in `book`: how many there are, and those that lead nowhere.
@@ -102,6 +135,15 @@ fn resolved(page: &Path, link: &str) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_command_and_subcommand_gets_a_section() {
+        let group = "Dead\n\nCommands:\n  list  List\n        them\n  help  Help\n\nOptions:\n  -h  Help";
+        let help = |words: &[&str]| Ok(if words == ["dead"] { group.to_owned() } else { words.join("+") });
+        let page = with_help("| `dead` | Dead letters |\n", &help).unwrap();
+        assert!(page.starts_with("| [`dead`](#dead) | Dead letters |\n\n## All commands\n\n### dead\n"), "{page}");
+        assert!(page.ends_with("-h  Help\n```\n\n#### dead list\n\n```text\ndead+list\n```\n"), "{page}");
+    }
 
     #[test]
     fn a_link_to_no_page_and_one_to_no_heading_are_found() {

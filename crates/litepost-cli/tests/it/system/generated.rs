@@ -41,7 +41,7 @@ const COMMANDS_HEAD: &str = "\
 
 <!-- Generated from `litepost COMMAND --help`. Regenerate with `cargo xtask docs`. -->
 
-This page has the `--help` of every command. `litepost man COMMAND` prints the same as a manual page. Durations, sizes and times are
+`litepost COMMAND --help` describes a command, and `litepost man COMMAND` prints the same as a manual page. Durations, sizes and times are
 written [as in the configuration](configuration.md#durations-and-sizes).
 ";
 
@@ -81,53 +81,20 @@ fn shared_options(place: &Place) -> Vec<String> {
     options
 }
 
-/// Replaces the options that are worded as in `shared` with a list of their names, in the place of `--help`.
-fn abridge(text: &str, shared: &[String]) -> String {
-    let mut kept: Vec<String> = Vec::new();
-    let mut names: Vec<&str> = Vec::new();
-    for entry in entries(text) {
-        let same = shared.iter().find(|option| option.split_whitespace().eq(entry.split_whitespace()));
-        match same.and_then(|option| flag(option)) {
-            Some("--help") if !names.is_empty() => {
-                kept.push(format!("  Shared: {}", names.join(", ")));
-                names.clear();
-            }
-            Some("--help") | None => kept.push(entry),
-            Some(name) => names.push(name),
-        }
-    }
-    // The long form of help words `--help` differently, and stays whole.
-    if names.is_empty() { kept.join("\n") } else { text.to_owned() }
-}
-
-/// Appends the help of a command, and of its subcommands.
-fn describe(place: &Place, words: &[&str], shared: &[String], page: &mut String) {
-    let text = abridge(&help(place, words), shared);
-    writeln!(page, "\n##{} {}\n\n```text\n{text}\n```", "#".repeat(words.len()), words.join(" ")).unwrap();
-    for (name, _) in text.split("\n\n").filter(|paragraph| paragraph.starts_with("Commands:")).flat_map(listed) {
-        describe(place, &[words, &[name][..]].concat(), shared, page);
-    }
-}
-
 #[test]
 fn the_command_reference_is_current() {
     let place = Place::new();
     let overview = help(&place, &[]);
     let (groups, options) = overview.split_once("\n\nOptions:").unwrap();
-    let mut index = format!("{COMMANDS_HEAD}\n| Command | Purpose |\n|---|---|\n");
-    let mut sections = format!("\n## Options and exit codes\n\n```text\nOptions:{options}\n```\n");
-    let shared = shared_options(&place);
-    sections.push_str("\n## Shared options\n\nEach command names those that it takes after `Shared:`.\n");
-    writeln!(sections, "\n```text\n{}\n```", shared.join("\n")).unwrap();
-    for group in groups.split("\n\n").filter(|paragraph| listed(paragraph).next().is_some()) {
-        writeln!(sections, "\n## {}", group.split_once(':').unwrap().0).unwrap();
-        for (name, summary) in listed(group) {
-            writeln!(index, "| [`{name}`](#{name}) | {summary} |").unwrap();
-            describe(&place, &[name], &shared, &mut sections);
-        }
+    let mut page = format!("{COMMANDS_HEAD}\n| Command | Purpose |\n|---|---|\n");
+    for (name, summary) in groups.split("\n\n").flat_map(listed) {
+        writeln!(page, "| `{name}` | {summary} |").unwrap();
     }
-    assert!(sections.contains("\n#### dead replay\n") && sections.contains("--until-idle"), "{sections}");
-    is_current("docs/reference/commands.md", &(index + &sections));
+    writeln!(page, "\n## Options and exit codes\n\n```text\nOptions:{options}\n```").unwrap();
+    let shared = shared_options(&place).join("\n");
+    writeln!(page, "\n## Shared options\n\nMany commands take some of these.\n\n```text\n{shared}\n```").unwrap();
+    assert!(page.contains("\n| `dead` | ") && page.contains("--dry-run"), "{page}");
+    is_current("docs/reference/commands.md", &page);
 }
 
 #[test]
