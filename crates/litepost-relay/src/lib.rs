@@ -9,9 +9,9 @@ pub mod relay;
 pub mod remote;
 pub mod rename;
 pub mod replica;
+mod sql_checks;
 #[doc(hidden)]
 pub mod stores;
-mod supervised;
 mod wiring;
 
 use litepost_engine::clock;

@@ -18,7 +18,7 @@ use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
 use crate::relay::{self, DestinationConfig, OutboxSettings, RelayConfig, SourceConfig, Stored};
 use crate::rename::Detector;
 use crate::sink::SinkFactory;
-use crate::supervised::Supervised;
+use crate::sql_checks::Checked;
 
 impl Config {
     /// What a relay needs to know to deliver everything this configuration names.
@@ -217,7 +217,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     let rank = destination.tables.iter().position(|table| file.table.as_ref() == Some(&table.name));
     // A writer's host keeps the order of the tables itself.
     let earlier = &destination.tables[..rank.filter(|_| !inner.orders_lanes()).unwrap_or(0)];
-    Arc::new(Supervised {
+    Arc::new(Checked {
         inner,
         outbox: file.location(),
         renames: Detector::new(config, file, destination),

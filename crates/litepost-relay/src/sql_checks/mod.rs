@@ -29,7 +29,7 @@ use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 use crate::stores::Location;
 
 /// A SQL destination's factory, for one outbox file.
-pub(crate) struct Supervised {
+pub(crate) struct Checked {
     pub(crate) inner: Arc<dyn SinkFactory>,
     pub(crate) outbox: Location,
     pub(crate) renames: Detector,
@@ -41,7 +41,7 @@ pub(crate) struct Supervised {
     pub(crate) drops_bad_rows: bool,
 }
 
-impl SinkFactory for Supervised {
+impl SinkFactory for Checked {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(Arc::clone(&self.inner))
     }
@@ -58,7 +58,7 @@ impl SinkFactory for Supervised {
             let inner = self.inner.connect(context).await?;
             let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());
             let uncertain = UncertainEvents::new(self.outbox.clone(), context.clone());
-            Ok(Box::new(SupervisedSink {
+            Ok(Box::new(CheckedSink {
                 inner,
                 moved,
                 uncertain,
@@ -77,7 +77,7 @@ impl SinkFactory for Supervised {
     }
 }
 
-struct SupervisedSink {
+struct CheckedSink {
     inner: Box<dyn Sink>,
     moved: Moved,
     uncertain: UncertainEvents,
@@ -87,7 +87,7 @@ struct SupervisedSink {
     context: SinkContext,
 }
 
-impl SupervisedSink {
+impl CheckedSink {
     /// Delivers the events before the first one that an operator must decide about, or rejects that one.
     async fn deliver_certain(&mut self, batch: &Batch) -> Result<Vec<Outcome>, Unavailable> {
         let mut refused = self.uncertain.first(batch).await?;
@@ -142,7 +142,7 @@ impl SupervisedSink {
     }
 }
 
-impl Sink for SupervisedSink {
+impl Sink for CheckedSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let mut outcomes = match self.deliver_certain(batch).await {
