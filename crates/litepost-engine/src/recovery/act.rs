@@ -22,70 +22,70 @@ use crate::{loss, out_of_order};
 
 /// Records a conflict, and returns the error to stop with.
 #[must_use]
-pub fn refuse(who: &SinkContext, conflict: &Conflict) -> Unavailable {
+pub fn refuse(context: &SinkContext, conflict: &Conflict) -> Unavailable {
     if conflict.is_loss() {
-        loss::report(who, LossReport::Stopped);
+        loss::report(context, LossReport::Stopped);
     }
-    if let Some(epoch) = conflict.disputed_epoch(who.epoch) {
-        who.log.record_dispute(epoch);
+    if let Some(epoch) = conflict.disputed_epoch(context.epoch) {
+        context.log.record_dispute(epoch);
     }
-    conflict.error(who)
+    conflict.error(context)
 }
 
 /// For a destination without a [`Ledger`]: records that the next adoption must pass `epoch`, and returns how a stop names it.
 #[must_use]
-pub fn dispute(who: &SinkContext, epoch: i64) -> String {
-    who.log.record_dispute(epoch);
-    identity(who, epoch)
+pub fn dispute(context: &SinkContext, epoch: i64) -> String {
+    context.log.record_dispute(epoch);
+    identity(context, epoch)
 }
 
 /// Stops a lane whose ledger contradicts the outbox, as far as that shows without the log. Must precede any write to the ledger,
 /// because a new row would hide a loss, and the lane's row may be that of a copy.
-pub fn require_no_conflict(who: &SinkContext, ledger: &Ledger) -> Result<(), Unavailable> {
-    decide(&Outbox::of_lane(who), ledger, None)
+pub fn require_no_conflict(context: &SinkContext, ledger: &Ledger) -> Result<(), Unavailable> {
+    decide(&Outbox::of_lane(context), ledger, None)
         .conflicts()
         .first()
-        .map_or(Ok(()), |conflict| Err(refuse(who, conflict)))
+        .map_or(Ok(()), |conflict| Err(refuse(context, conflict)))
 }
 
 /// Compares the ledger of a claimed lane with everything that the outbox knows. Returns what the lane has applied, and what it may
 /// delete if it keeps records for `period_ms`.
 pub async fn admit(
-    who: &SinkContext,
+    context: &SinkContext,
     ledger: &Ledger,
     period_ms: i64,
 ) -> Result<(Progress, Option<Cleanup>), Unavailable> {
-    let mut outbox = Outbox::of_lane(who);
-    if !who.log.is_available() {
-        return Ok((carry_out(who, decide(&outbox, ledger, None)).await?, None));
+    let mut outbox = Outbox::of_lane(context);
+    if !context.log.is_available() {
+        return Ok((carry_out(context, decide(&outbox, ledger, None)).await?, None));
     }
-    let record = out_of_order::read(who).await?;
-    (outbox.out_of_order, outbox.horizon) = (Some(&record), read_horizon(who).await?);
-    let log = peek_log(who, &outbox, ledger).await?;
-    let mut progress = carry_out(who, decide(&outbox, ledger, Some(&log))).await?;
+    let record = out_of_order::read(context).await?;
+    (outbox.out_of_order, outbox.horizon) = (Some(&record), read_horizon(context).await?);
+    let log = peek_log(context, &outbox, ledger).await?;
+    let mut progress = carry_out(context, decide(&outbox, ledger, Some(&log))).await?;
     let inherited = &progress.inherited;
-    who.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn Uncertain>));
-    let of_recovery = out_of_order::catch_up(who, &record, std::mem::take(&mut progress.transactions)).await?;
+    context.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn Uncertain>));
+    let of_recovery = out_of_order::catch_up(context, &record, std::mem::take(&mut progress.transactions)).await?;
     let of_ledger = progress.is_unrecorded.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
     progress.due_stamp = of_ledger.or(of_recovery);
     let cleanup = Cleanup::plan(&outbox, ledger, clock::wall().0, period_ms);
-    let is_stored = outbox.horizon == Some(cleanup.horizon) || save_horizon(who, cleanup.horizon).await;
+    let is_stored = outbox.horizon == Some(cleanup.horizon) || save_horizon(context, cleanup.horizon).await;
     Ok((progress, is_stored.then_some(cleanup)))
 }
 
 /// False if the outbox cannot be written. The lane then delivers without deleting anything.
-async fn save_horizon(who: &SinkContext, horizon: Horizon) -> bool {
-    let Some(writer) = &who.log.writer else { return false };
-    let (destination, lane) = (Arc::clone(&who.destination), who.lane.index);
+async fn save_horizon(context: &SinkContext, horizon: Horizon) -> bool {
+    let Some(writer) = &context.log.writer else { return false };
+    let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
     writer.call(move |store| store.save_horizon(&destination, lane, &horizon)).await.is_ok()
 }
 
-async fn carry_out(who: &SinkContext, verdict: Verdict) -> Result<Progress, Unavailable> {
+async fn carry_out(context: &SinkContext, verdict: Verdict) -> Result<Progress, Unavailable> {
     match verdict {
-        Verdict::Stop(conflict, _) => Err(refuse(who, &conflict)),
+        Verdict::Stop(conflict, _) => Err(refuse(context, &conflict)),
         Verdict::Continue { losses, progress } => {
             for report in losses {
-                loss::write(who, report).await?;
+                loss::write(context, report).await?;
             }
             Ok(*progress)
         }
@@ -95,16 +95,16 @@ async fn carry_out(who: &SinkContext, verdict: Verdict) -> Result<Progress, Unav
 /// The checks that a destination does not make when it connects: those across a rename or a new epoch. A ledger that was restored to
 /// before a rename is renamed again.
 pub(crate) async fn before_connecting(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
-    let (lineage, who) = (context.lineage(), context.ledger_of());
+    let (lineage, owner) = (context.lineage(), context.ledger_of());
     let carried_over = lineage.carried_over.as_ref().filter(|_| context.confirmed == 0);
     if carried_over.is_none() && lineage.takeover.is_none() && lineage.former_names.is_empty() {
         return Ok(());
     }
     let outbox = Outbox { carried_over, ..Outbox::of_lane(context) };
-    let ledger = read_ledger(factory, &who, &outbox, false).await?;
+    let ledger = read_ledger(factory, &owner, &outbox, false).await?;
     let Some(ledger) = ledger.filter(|ledger| !ledger.is_partial || carried_over.is_some()) else { return Ok(()) };
     if let Some(FormerName { name, is_reused: false }) = &ledger.former_name {
-        factory.rename_ledger(&LedgerOf { destination: name.clone(), ..who }, &context.destination).await?;
+        factory.rename_ledger(&LedgerOf { destination: name.clone(), ..owner }, &context.destination).await?;
     }
     carry_out(context, decide(&outbox, &ledger, None)).await.map(drop)
 }

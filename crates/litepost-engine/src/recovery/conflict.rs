@@ -66,14 +66,14 @@ impl Conflict {
 
     /// The lane and the finding for `verify --remote`; `None` if only a relay can meet the conflict.
     #[must_use]
-    pub fn problem(&self, who: &LedgerOf) -> Option<(u32, LedgerProblem)> {
+    pub fn problem(&self, owner: &LedgerOf) -> Option<(u32, LedgerProblem)> {
         let lost = |cause: &str, remedy| LedgerProblem::DataLost { cause: cause.to_owned(), remedy };
         Some(match *self {
-            Self::ForeignRows => (0, lost(FOREIGN_ROWS, after_foreign_rows(&who.destination))),
+            Self::ForeignRows => (0, lost(FOREIGN_ROWS, after_foreign_rows(&owner.destination))),
             Self::LostWatermark { lane, confirmed } => {
                 (lane.lane, LedgerProblem::TargetBehind { confirmed, remembered: lane.remembered.unwrap_or_default() })
             }
-            Self::LostRetries { lane } => (lane, lost(LOST_RETRIES, after_loss(&who.destination))),
+            Self::LostRetries { lane } => (lane, lost(LOST_RETRIES, after_loss(&owner.destination))),
             // The relay passes such an epoch by itself.
             Self::UnknownAdoption { reason: StopReason::EpochInUse, .. } => return None,
             Self::UnknownAdoption { lane, epoch, .. } => (lane, LedgerProblem::UnknownEpoch { epoch }),
@@ -94,34 +94,34 @@ impl Conflict {
 
     /// The error of a lane that meets the conflict. [`super::refuse`] also records it.
     #[must_use]
-    pub fn error(&self, who: &SinkContext) -> Unavailable {
+    pub fn error(&self, context: &SinkContext) -> Unavailable {
         match *self {
             Self::ForeignRows => {
-                Unavailable::stopped(StopReason::ForeignLedger, FOREIGN_ROWS, &after_foreign_rows(&who.destination))
+                Unavailable::stopped(StopReason::ForeignLedger, FOREIGN_ROWS, &after_foreign_rows(&context.destination))
             }
             Self::LostWatermark { lane, confirmed } => {
                 let remembers = lane.remembered.map_or("no position".into(), |seq| format!("position {seq}"));
                 let loss =
                     format!("it acknowledged events up to position {confirmed}, but its ledger records {remembers}");
-                destination_behind(who, &format!("the destination has lost data: {loss}"))
+                destination_behind(context, &format!("the destination has lost data: {loss}"))
             }
-            Self::LostRetries { .. } => destination_behind(who, LOST_RETRIES),
-            Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption(who, epoch, reason),
-            Self::OtherLanes { lanes } => other_lanes(who, lanes),
-            Self::NewerLanes { generation } => newer_lanes(who, generation),
+            Self::LostRetries { .. } => destination_behind(context, LOST_RETRIES),
+            Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption(context, epoch, reason),
+            Self::OtherLanes { lanes } => other_lanes(context, lanes),
+            Self::NewerLanes { generation } => newer_lanes(context, generation),
             Self::NewerToken { lane, remote, here } => Unavailable::new(
                 UnavailableKind::Fenced,
                 format!(
                     "another relay has taken over lane {lane} (its fencing token is {remote}, this relay's is {here})"
                 ),
             ),
-            Self::LogBehind { applied, .. } => other_log(who, applied, "the log ends before that position"),
-            Self::AnotherEvent { seq, .. } => other_log(who, seq, "the log has a different event at that position"),
+            Self::LogBehind { applied, .. } => other_log(context, applied, "the log ends before that position"),
+            Self::AnotherEvent { seq, .. } => other_log(context, seq, "the log has a different event at that position"),
             Self::UnknownProgress { watermark } => {
                 let cause = format!(
                     "the destination's ledger {} has reached position {watermark} without a record of which events it \
                      applied, and that progress is missing from the outbox, which was failed over or restored",
-                    identity(who, who.epoch)
+                    identity(context, context.epoch)
                 );
                 outbox_behind(
                     &cause,
@@ -132,7 +132,7 @@ impl Conflict {
                 let cause = format!(
                     "the destination's ledger {} shows that events up to {seq} were settled long ago, but some are pending in the \
                      outbox, which was failed over or restored",
-                    identity(who, who.epoch)
+                    identity(context, context.epoch)
                 );
                 outbox_behind(
                     &cause,
@@ -150,17 +150,17 @@ impl Conflict {
     }
 }
 
-pub(super) fn identity(who: &SinkContext, epoch: i64) -> String {
-    format!("(origin {}, epoch {epoch})", who.origin)
+pub(super) fn identity(context: &SinkContext, epoch: i64) -> String {
+    format!("(origin {}, epoch {epoch})", context.origin)
 }
 
 fn outbox_behind(cause: &str, remedy: &str) -> Unavailable {
     Unavailable::stopped(StopReason::OutboxBehind, cause, remedy)
 }
 
-fn destination_behind(who: &SinkContext, loss: &str) -> Unavailable {
+fn destination_behind(context: &SinkContext, loss: &str) -> Unavailable {
     let cause = format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica");
-    Unavailable::stopped(StopReason::DestinationBehind, &cause, &after_loss(&who.destination))
+    Unavailable::stopped(StopReason::DestinationBehind, &cause, &after_loss(&context.destination))
 }
 
 fn after_loss(destination: &str) -> String {
@@ -177,29 +177,29 @@ fn after_foreign_rows(destination: &str) -> String {
     )
 }
 
-fn unknown_adoption(who: &SinkContext, epoch: i64, reason: StopReason) -> Unavailable {
+fn unknown_adoption(context: &SinkContext, epoch: i64, reason: StopReason) -> Unavailable {
     let cause = format!(
         "the destination's ledger records an adoption {} that is missing from the outbox, which was failed over, restored or \
          copied",
-        identity(who, epoch)
+        identity(context, epoch)
     );
     let remedy = "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
         have been applied then become dead letters";
     Unavailable::stopped(reason, &cause, remedy)
 }
 
-fn other_lanes(who: &SinkContext, lanes: u32) -> Unavailable {
+fn other_lanes(context: &SinkContext, lanes: u32) -> Unavailable {
     let cause = format!(
         "the destination's ledger was written with lanes = {lanes}, but the relay has lanes = {} and the outbox records no such \
          change; its cursors may have been recreated",
-        who.lane.count
+        context.lane.count
     );
     let remedy = format!("Set lanes = {lanes} and start the relay before changing it again");
     Unavailable::stopped(StopReason::OtherLanes, &cause, &remedy)
 }
 
-fn newer_lanes(who: &SinkContext, generation: i64) -> Unavailable {
-    let (destination, own) = (&who.destination, who.generation);
+fn newer_lanes(context: &SinkContext, generation: i64) -> Unavailable {
+    let (destination, own) = (&context.destination, context.generation);
     let cause =
         format!("the ledger of {destination} has a newer lane assignment ({generation}) than this relay ({own})");
     let remedy = "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from a \
@@ -208,12 +208,12 @@ fn newer_lanes(who: &SinkContext, generation: i64) -> Unavailable {
 }
 
 /// The position `seq` held another event when it was applied.
-fn other_log(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
-    lost_in_failover(who, seq).unwrap_or_else(|| {
+fn other_log(context: &SinkContext, seq: i64, found: &str) -> Unavailable {
+    lost_in_failover(context, seq).unwrap_or_else(|| {
         let cause = format!(
             "the destination's ledger records position {seq} of this outbox {} as applied, but {found}: the outbox was \
              restored from a backup or copied",
-            identity(who, who.epoch)
+            identity(context, context.epoch)
         );
         let remedy = "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are \
             possible), or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the \
@@ -223,8 +223,8 @@ fn other_log(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
 }
 
 /// The error for a destination that has an event at `seq` which the log lacks, if a failover explains that.
-pub fn lost_in_failover(who: &SinkContext, seq: i64) -> Option<Unavailable> {
-    let mut forks = who.lineage().forks.iter().filter(|fork| fork.epoch == who.epoch);
+pub fn lost_in_failover(context: &SinkContext, seq: i64) -> Option<Unavailable> {
+    let mut forks = context.lineage().forks.iter().filter(|fork| fork.epoch == context.epoch);
     let head = forks.rfind(|fork| fork.head < seq)?.head;
     let cause = format!(
         "the destination has applied events up to position {seq}, but the log ends at {head} on the server that took over: \

@@ -17,13 +17,13 @@ use crate::sink::{LedgerOf, SinkContext, SinkFactory};
 /// `with_events`.
 pub async fn read_ledger(
     factory: &dyn SinkFactory,
-    who: &LedgerOf,
+    owner: &LedgerOf,
     outbox: &Outbox<'_>,
     with_events: bool,
 ) -> Result<Option<Ledger>, Unavailable> {
     let earlier = outbox.carried_over.map(|earlier| earlier.epoch);
-    let Some(mut ledger) = factory.whole_ledger(who, with_events).await? else {
-        return read_custom(factory, who, earlier).await;
+    let Some(mut ledger) = factory.whole_ledger(owner, with_events).await? else {
+        return read_custom(factory, owner, earlier).await;
     };
     let has_earlier = |ledger: &Ledger| ledger.rows.iter().any(|row| Some(row.epoch) <= earlier);
     let mut may_be_restored = ledger.rows.is_empty();
@@ -31,7 +31,7 @@ pub async fn read_ledger(
         if !may_be_restored && (earlier.is_none() || ledger.is_known || has_earlier(&ledger)) {
             break;
         }
-        let old = LedgerOf { destination: former.name.clone(), ..who.clone() };
+        let old = LedgerOf { destination: former.name.clone(), ..owner.clone() };
         let old = factory.whole_ledger(&old, with_events).await?.unwrap_or_default();
         ledger.is_known |= has_earlier(&old);
         if may_be_restored && !old.rows.is_empty() {
@@ -48,12 +48,12 @@ pub async fn read_ledger(
 /// A destination that only answers [`SinkFactory::ledger`].
 async fn read_custom(
     factory: &dyn SinkFactory,
-    who: &LedgerOf,
+    owner: &LedgerOf,
     earlier: Option<i64>,
 ) -> Result<Option<Ledger>, Unavailable> {
     let mut rows = Vec::new();
-    for epoch in earlier.into_iter().chain([who.epoch]) {
-        let Some(found) = factory.ledger(&LedgerOf { epoch, ..who.clone() }).await? else { return Ok(None) };
+    for epoch in earlier.into_iter().chain([owner.epoch]) {
+        let Some(found) = factory.ledger(&LedgerOf { epoch, ..owner.clone() }).await? else { return Ok(None) };
         rows.extend(found.into_iter().map(|row| Row::of_custom(epoch, row)));
     }
     Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
@@ -72,12 +72,12 @@ pub fn read_log(snapshot: &dyn Snapshot, outbox: &Outbox<'_>, ledger: &Ledger) -
 }
 
 /// For a lane that connects.
-pub(super) async fn peek_log(who: &SinkContext, outbox: &Outbox<'_>, ledger: &Ledger) -> Result<Log, Unavailable> {
+pub(super) async fn peek_log(context: &SinkContext, outbox: &Outbox<'_>, ledger: &Ledger) -> Result<Log, Unavailable> {
     let unreadable = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
-    let mut log = Log::new(who.log.head().await.transpose().map_err(unreadable)?, clock::wall());
+    let mut log = Log::new(context.log.head().await.transpose().map_err(unreadable)?, clock::wall());
     for candidates in comparisons(outbox, ledger) {
         for (seq, hash) in candidates {
-            log.insert(seq, who.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
+            log.insert(seq, context.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
             if log.agrees(seq, hash) == Some(true) {
                 break;
             }
@@ -86,17 +86,17 @@ pub(super) async fn peek_log(who: &SinkContext, outbox: &Outbox<'_>, ledger: &Le
     if let Scope::Lane(lane) = &outbox.scope
         && !rows_with_unknown_progress(outbox, lane, ledger).is_empty()
     {
-        log.cursor = Some(who.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor()));
+        log.cursor = Some(context.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor()));
     }
     Ok(log)
 }
 
 /// The horizon of the lane's present row.
-pub(super) async fn read_horizon(who: &SinkContext) -> Result<Option<Horizon>, Unavailable> {
-    let Some(writer) = &who.log.writer else { return Ok(None) };
-    let (destination, lane) = (Arc::clone(&who.destination), who.lane.index);
+pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<Horizon>, Unavailable> {
+    let Some(writer) = &context.log.writer else { return Ok(None) };
+    let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
     let stored = writer.call(move |store| store.horizon(&destination, lane)).await;
     let stored = stored
         .map_err(|error| Unavailable::new(UnavailableKind::Busy, format!("the outbox cannot be read: {error}")))?;
-    Ok(stored.filter(|horizon| horizon.row == (who.epoch, who.generation)))
+    Ok(stored.filter(|horizon| horizon.row == (context.epoch, context.generation)))
 }

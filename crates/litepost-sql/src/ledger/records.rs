@@ -63,13 +63,13 @@ pub struct Kept {
 
 impl Kept {
     /// Selects what [`Kept::read`] needs.
-    pub fn query(who: &SinkContext, dialect: Dialect) -> Result<Guard, Unavailable> {
+    pub fn query(context: &SinkContext, dialect: Dialect) -> Result<Guard, Unavailable> {
         let end = |order| {
             format!(
                 "SELECT * FROM (SELECT seq, total_bytes, applied_at FROM {TABLE} WHERE {WHO} ORDER BY seq {order} LIMIT 1) AS one"
             )
         };
-        once(&format!("{} UNION ALL {}", end("ASC"), end("DESC")), &key(who), dialect)
+        once(&format!("{} UNION ALL {}", end("ASC"), end("DESC")), &key(context), dialect)
     }
 
     /// Reads the answer to [`Kept::query`].
@@ -87,30 +87,30 @@ impl Kept {
     /// Deletes the records beyond the lane's `watermark`, which are not its own. It must succeed before the lane writes one.
     pub fn delete_foreign(
         self,
-        who: &SinkContext,
+        context: &SinkContext,
         watermark: i64,
         dialect: Dialect,
     ) -> Result<Option<Guard>, Unavailable> {
         let has_foreign = self.ends.is_some_and(|[_, [seq, ..]]| seq > watermark);
         has_foreign
-            .then(|| once(&format!("DELETE FROM {TABLE} WHERE {WHO} AND seq > {watermark}"), &key(who), dialect))
+            .then(|| once(&format!("DELETE FROM {TABLE} WHERE {WHO} AND seq > {watermark}"), &key(context), dialect))
             .transpose()
     }
 
     /// Deletes old records, and those that exceed the lane's share of the bytes.
     pub(super) fn delete_old(
         self,
-        who: &SinkContext,
+        context: &SinkContext,
         cleanup: &Cleanup,
         dialect: Dialect,
     ) -> Result<Vec<Guard>, Unavailable> {
-        let (before, excess) = (cleanup.records_before, self.total_bytes() - share(who));
+        let (before, excess) = (cleanup.records_before, self.total_bytes() - share(context));
         // Each deletion reads all of the lane's records, so it waits until it is worth that.
         let slack = (clock::wall().0 - before) / 32;
         let is_due =
-            self.ends.is_some_and(|[[_, total, at], _]| total < excess - share(who) / 32 || at < before - slack);
+            self.ends.is_some_and(|[[_, total, at], _]| total < excess - share(context) / 32 || at < before - slack);
         let own = is_due.then(|| (format!("{WHO} AND (applied_at < {before} OR total_bytes < {excess})"), 5));
-        let former = (!who.former.is_empty()).then(|| {
+        let former = (!context.former.is_empty()).then(|| {
             (
                 format!(
                     "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation < ?4 AND applied_at < {before}"
@@ -131,14 +131,14 @@ impl Kept {
             let oldest = format!("SELECT {place} FROM {TABLE} WHERE {filter} ORDER BY {place} LIMIT {DELETED_MAX}");
             let sql =
                 format!("DELETE FROM {TABLE} WHERE {filter} AND ({place}) IN (SELECT * FROM ({oldest}) AS oldest)");
-            once(&sql, &key(who)[..columns], dialect)
+            once(&sql, &key(context)[..columns], dialect)
         };
         [own, former, ended].into_iter().flatten().map(delete).collect()
     }
 }
 
-fn share(who: &SinkContext) -> i64 {
-    BYTES_MAX / i64::from(who.lane.count.max(1))
+fn share(context: &SinkContext) -> i64 {
+    BYTES_MAX / i64::from(context.lane.count.max(1))
 }
 
 /// The queries for the records of another epoch's `row`.
@@ -151,10 +151,10 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// For the records that `who`'s lane wants.
+    /// For the records that the lane of `context` wants.
     #[must_use]
-    pub fn new(who: &SinkContext, row: &Row, wanted: Wanted, dialect: Dialect) -> Self {
-        let mut key = key(who);
+    pub fn new(context: &SinkContext, row: &Row, wanted: Wanted, dialect: Dialect) -> Self {
+        let mut key = key(context);
         [key[1], key[3], key[4]] = [row.epoch, row.generation, row.lane.into()].map(Value::Integer);
         let filter = format!("FROM {TABLE} WHERE {WHO} AND seq > {}", wanted.after);
         let needed = format!("(previous_seq < {} OR replays > 0 OR seq = {})", wanted.before, row.mark.seq);
@@ -188,8 +188,8 @@ pub struct Gauge {
 }
 
 impl Gauge {
-    pub(super) fn new(who: &SinkContext, reached: i64, total_bytes: i64) -> Self {
-        let renew_at_bytes = total_bytes + share(who) / RENEW_AFTER.1;
+    pub(super) fn new(context: &SinkContext, reached: i64, total_bytes: i64) -> Self {
+        let renew_at_bytes = total_bytes + share(context) / RENEW_AFTER.1;
         Self { reached: reached.into(), total_bytes: total_bytes.into(), renew_at_bytes, connected_at: clock::wall().0 }
     }
 

@@ -33,7 +33,7 @@ pub struct Claim {
 /// The ledger of a connected lane.
 #[derive(Clone, Debug)]
 pub struct State {
-    who: SinkContext,
+    context: SinkContext,
     key: Vec<Value>,
     progress: Progress,
     gauge: Arc<Gauge>,
@@ -50,21 +50,21 @@ pub struct State {
 
 impl State {
     /// Compares the ledger of a claimed lane with the outbox, and fails if the lane must stop.
-    pub async fn admit(who: &SinkContext, claim: &Claim, dialect: Dialect) -> Result<Self, Unavailable> {
-        let (mut progress, plan) = recovery::admit(who, &claim.ledger, claim.period_ms).await?;
+    pub async fn admit(context: &SinkContext, claim: &Claim, dialect: Dialect) -> Result<Self, Unavailable> {
+        let (mut progress, plan) = recovery::admit(context, &claim.ledger, claim.period_ms).await?;
         progress.keep_records(claim.records.is_some());
         let mut cleanup = Vec::new();
         if let Some(plan) = &plan {
-            cleanup = Statements::new(who, dialect).forget(plan, progress.mark().watermark())?;
+            cleanup = Statements::new(context, dialect).forget(plan, progress.mark().watermark())?;
             cleanup.extend(
-                claim.records.map(|kept| kept.delete_old(who, plan, dialect)).transpose()?.into_iter().flatten(),
+                claim.records.map(|kept| kept.delete_old(context, plan, dialect)).transpose()?.into_iter().flatten(),
             );
         }
         let text = |sql: &str, values: usize| Text::new(sql, values, dialect);
         Ok(Self {
-            who: who.clone(),
-            key: key(who),
-            gauge: Arc::new(Gauge::new(who, progress.mark().seq, claim.records.map_or(0, Kept::total_bytes))),
+            context: context.clone(),
+            key: key(context),
+            gauge: Arc::new(Gauge::new(context, progress.mark().seq, claim.records.map_or(0, Kept::total_bytes))),
             cleanup,
             progress,
             read: text(&format!("SELECT seq, last_hash, updated_at, token FROM litepost_ledger WHERE {WHO}"), 5)?,
@@ -121,7 +121,7 @@ impl State {
 
     /// Whether the target has applied this event already; an error if the lane must stop.
     pub fn applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, Unavailable> {
-        self.progress.has_applied(event, order).map_err(|conflict| recovery::refuse(&self.who, &conflict))
+        self.progress.has_applied(event, order).map_err(|conflict| recovery::refuse(&self.context, &conflict))
     }
 
     /// Selects the lane's row, for [`Mark::read`].
@@ -133,9 +133,9 @@ impl State {
     /// The error for a row that is no longer as it was left.
     #[must_use]
     pub fn explain(&self, found: &Mark) -> Unavailable {
-        let (lane, remote, here) = (self.who.lane.index, found.token, self.who.token);
+        let (lane, remote, here) = (self.context.lane.index, found.token, self.context.token);
         // Otherwise an abandoned transaction has committed, or a copy of the outbox is at work. The next connection tells which.
-        if remote > here { Conflict::NewerToken { lane, remote, here }.error(&self.who) } else { super::changed() }
+        if remote > here { Conflict::NewerToken { lane, remote, here }.error(&self.context) } else { super::changed() }
     }
 
     /// Fails the transaction unless the row is as it was left, for targets that do not count rows.
@@ -148,7 +148,7 @@ impl State {
     #[must_use]
     pub fn after(&self, events: &[&EventRef], order: DeliveryOrder) -> (Vec<Guard>, Change) {
         let now = clock::wall().0;
-        let change = self.progress.change(events, order, &self.who.passed(), now);
+        let change = self.progress.change(events, order, &self.context.passed(), now);
         (self.writes(self.mark(), &change, now, &mut self.total_bytes()), change)
     }
 
@@ -156,7 +156,7 @@ impl State {
     #[must_use]
     pub fn after_each(&self, events: &[&EventRef], size: usize) -> Option<Vec<(Vec<Guard>, Change)>> {
         let (now, mut from, mut total_bytes) = (clock::wall().0, self.mark().clone(), self.total_bytes());
-        let changes = self.progress.changes(events, size, &self.who.passed(), now)?;
+        let changes = self.progress.changes(events, size, &self.context.passed(), now)?;
         let with_writes = |change: Change| {
             let writes = self.writes(&from, &change, now, &mut total_bytes);
             if let Change::Advance { mark, .. } = &change {
@@ -177,7 +177,7 @@ impl State {
     pub fn committed(&mut self, change: Change) {
         let bytes = record_of(&change).map_or(0, bytes_of);
         if let Some(transaction) = self.progress.committed(change) {
-            Unrecorded::of(&self.who).push(transaction);
+            Unrecorded::of(&self.context).push(transaction);
         }
         self.gauge.advance(self.mark().seq, bytes);
     }
@@ -210,7 +210,7 @@ impl State {
     }
 
     fn as_left(&self, mark: &Mark) -> Vec<Value> {
-        self.with([self.who.token, mark.seq, mark.updated_at].map(Value::Integer))
+        self.with([self.context.token, mark.seq, mark.updated_at].map(Value::Integer))
     }
 
     fn with<const N: usize>(&self, more: [Value; N]) -> Vec<Value> {

@@ -22,80 +22,80 @@ pub(super) const INSERT_ENTRY: &str =
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
 
 /// Selects a destination's rows of all epochs. See [`litepost_engine::sink::SinkFactory::whole_ledger`].
-pub fn whole(who: &LedgerOf, with_events: bool, dialect: Dialect) -> Result<Guard, Unavailable> {
-    select(who, &if with_events { format!(" OR epoch = {}", who.epoch) } else { String::new() }, dialect)
+pub fn whole(owner: &LedgerOf, with_events: bool, dialect: Dialect) -> Result<Guard, Unavailable> {
+    select(owner, &if with_events { format!(" OR epoch = {}", owner.epoch) } else { String::new() }, dialect)
 }
 
 /// The rows, with their signatures, stamps and recoveries, the events of later epochs, and the entries that `more` adds.
-fn select(who: &LedgerOf, more: &str, dialect: Dialect) -> Result<Guard, Unavailable> {
+fn select(owner: &LedgerOf, more: &str, dialect: Dialect) -> Result<Guard, Unavailable> {
     let sql = format!(
         "SELECT epoch, generation, lane, lanes, seq, last_hash, updated_at, token FROM litepost_ledger \
          WHERE origin = ?1 AND destination = ?2 \
          UNION ALL SELECT epoch, generation, lane, -1, seq, hash, applied_at, 0 FROM litepost_ledger_event \
          WHERE origin = ?1 AND destination = ?2 AND (seq = 0 OR seq <= {STAMP_SEQ} OR (epoch > {} AND seq > 0){more})",
-        who.epoch
+        owner.epoch
     );
-    once(&sql, &[Value::Text(who.origin.clone()), Value::Text(who.destination.clone())], dialect)
+    once(&sql, &[Value::Text(owner.origin.clone()), Value::Text(owner.destination.clone())], dialect)
 }
 
 /// The values of [`WHO`].
-pub(super) fn key(who: &SinkContext) -> Vec<Value> {
+pub(super) fn key(context: &SinkContext) -> Vec<Value> {
     vec![
-        Value::Text(who.origin.to_string()),
-        Value::Integer(who.epoch),
-        Value::Text(who.destination.to_string()),
-        Value::Integer(who.generation),
-        Value::Integer(i64::from(who.lane.index)),
+        Value::Text(context.origin.to_string()),
+        Value::Integer(context.epoch),
+        Value::Text(context.destination.to_string()),
+        Value::Integer(context.generation),
+        Value::Integer(i64::from(context.lane.index)),
     ]
 }
 
 /// The statements of one lane. An error would be a mistake in this file.
 #[derive(Clone, Copy, Debug)]
 pub struct Statements<'a> {
-    who: &'a SinkContext,
+    context: &'a SinkContext,
     dialect: Dialect,
 }
 
 impl<'a> Statements<'a> {
-    /// For `who`'s lane.
+    /// For the lane of `context`.
     #[must_use]
-    pub fn new(who: &'a SinkContext, dialect: Dialect) -> Self {
-        Self { who, dialect }
+    pub fn new(context: &'a SinkContext, dialect: Dialect) -> Self {
+        Self { context, dialect }
     }
 
     /// `sql` takes the first `columns` of the lane's key, and then `more`.
     fn with<const N: usize>(&self, sql: &str, columns: usize, more: [i64; N]) -> Result<Guard, Unavailable> {
-        let values: Vec<Value> = key(self.who).into_iter().take(columns).chain(more.map(Value::Integer)).collect();
+        let values: Vec<Value> = key(self.context).into_iter().take(columns).chain(more.map(Value::Integer)).collect();
         once(sql, &values, self.dialect)
     }
 
     /// Selects the ledger with the entries of this lane and of earlier lane assignments. With `inherits_after`, it adds the gaps of other
     /// epochs, and their events after that position.
     pub fn read(&self, inherits_after: Option<i64>) -> Result<Guard, Unavailable> {
-        let (epoch, generation, lane) = (self.who.epoch, self.who.generation, self.who.lane.index);
+        let (epoch, generation, lane) = (self.context.epoch, self.context.generation, self.context.lane.index);
         let earlier = inherits_after.map(|after| format!(" OR (epoch <> {epoch} AND (seq < 0 OR seq > {after}))"));
         let more = format!(
             " OR (epoch = {epoch} AND (generation < {generation} OR (generation = {generation} AND lane = {lane}))){}",
             earlier.unwrap_or_default()
         );
-        select(&self.who.ledger_of(), &more, self.dialect)
+        select(&self.context.ledger_of(), &more, self.dialect)
     }
 
     /// Selects the ledger under the outbox's first origin, while events from that time are pending.
     pub fn read_first_origin(&self) -> Result<Option<Guard>, Unavailable> {
-        let first = self.who.lineage().first_origin.as_ref().filter(|(_, end)| end.head > self.who.acked);
-        let who = first.map(|(origin, _)| LedgerOf { origin: origin.clone(), epoch: 0, ..self.who.ledger_of() });
-        who.map(|who| select(&who, " OR seq < 0", self.dialect)).transpose()
+        let first = self.context.lineage().first_origin.as_ref().filter(|(_, end)| end.head > self.context.acked);
+        let owner = first.map(|(origin, _)| LedgerOf { origin: origin.clone(), epoch: 0, ..self.context.ledger_of() });
+        owner.map(|owner| select(&owner, " OR seq < 0", self.dialect)).transpose()
     }
 
     /// Creates the lane's row.
     pub fn insert(&self, now: i64) -> Result<Guard, Unavailable> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-        let mark = Mark::new(self.who.acked, self.who.token, now);
-        let numbers = [self.who.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(Value::Integer);
+        let mark = Mark::new(self.context.acked, self.context.token, now);
+        let numbers = [self.context.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(Value::Integer);
         let values: Vec<Value> =
-            key(self.who).into_iter().chain(numbers).chain([Value::Text(mark.last_hash)]).collect();
+            key(self.context).into_iter().chain(numbers).chain([Value::Text(mark.last_hash)]).collect();
         once(sql, &values, self.dialect)
     }
 
@@ -103,17 +103,17 @@ impl<'a> Statements<'a> {
     pub fn claim(&self) -> Result<[Guard; 2], Unavailable> {
         let own = format!("UPDATE litepost_ledger SET token = ?6, {TOUCH} WHERE {WHO} AND token <= ?6");
         let former = format!("UPDATE litepost_ledger SET token = ?5 WHERE {WHOSE} AND generation < ?4 AND token < ?5");
-        Ok([self.with(&own, 5, [self.who.token])?, self.with(&former, 4, [self.who.token])?])
+        Ok([self.with(&own, 5, [self.context.token])?, self.with(&former, 4, [self.context.token])?])
     }
 
     /// Makes the relays that still deliver in an earlier epoch connect again. After a failover, it stops them.
     pub fn fence_earlier_epochs(&self) -> Result<Guard, Unavailable> {
         let earlier = "origin = ?1 AND epoch < ?2 AND destination = ?3";
-        if self.who.lineage().failed_over_in(self.who.epoch - 1) {
+        if self.context.lineage().failed_over_in(self.context.epoch - 1) {
             return self.with(
                 &format!("UPDATE litepost_ledger SET token = ?4 WHERE {earlier} AND token < ?4"),
                 3,
-                [self.who.token],
+                [self.context.token],
             );
         }
         self.with(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {earlier}"), 3, [])
@@ -121,7 +121,7 @@ impl<'a> Statements<'a> {
 
     /// Adds an entry to the lane's row.
     pub fn add(&self, entry: &Entry, now: i64) -> Result<Guard, Unavailable> {
-        once(INSERT_ENTRY, &[key(self.who), entry_values(entry, now).into()].concat(), self.dialect)
+        once(INSERT_ENTRY, &[key(self.context), entry_values(entry, now).into()].concat(), self.dialect)
     }
 
     /// Deletes old entries. Of each row's events, the last one stays as a marker, so that a restored outbox can tell how much is
@@ -156,8 +156,8 @@ impl<'a> Statements<'a> {
 
     /// Selects what the rows that a repair has lost track of have applied at the lane's pending positions.
     pub fn strays(&self) -> Result<Option<Guard>, Unavailable> {
-        let who = self.who;
-        let Some(repair) = Outbox::of_lane(who).unfinished_repair() else { return Ok(None) };
+        let context = self.context;
+        let Some(repair) = Outbox::of_lane(context).unfinished_repair() else { return Ok(None) };
         let unknown = "(l.origin <> ?1 OR l.generation < ?5) AND l.destination = ?2";
         let sql = format!(
             "SELECT seq, last_hash, lane, lanes, generation FROM litepost_ledger l WHERE {unknown} AND seq > ?3 AND seq <= ?4 \
@@ -165,10 +165,10 @@ impl<'a> Statements<'a> {
              ON e.origin = l.origin AND e.epoch = l.epoch AND e.destination = l.destination AND e.generation = l.generation \
              AND e.lane = l.lane WHERE {unknown} AND e.seq > ?3 AND e.seq <= ?4 ORDER BY 1 DESC"
         );
-        let first_known = who.former.iter().map(|former| former.generation).fold(who.generation, i64::min);
-        let names = [&who.origin, &who.destination].map(|name| Value::Text(name.to_string()));
+        let first_known = context.former.iter().map(|former| former.generation).fold(context.generation, i64::min);
+        let names = [&context.origin, &context.destination].map(|name| Value::Text(name.to_string()));
         let values: Vec<Value> =
-            names.into_iter().chain([who.acked, repair.head, first_known].map(Value::Integer)).collect();
+            names.into_iter().chain([context.acked, repair.head, first_known].map(Value::Integer)).collect();
         once(&sql, &values, self.dialect).map(Some)
     }
 

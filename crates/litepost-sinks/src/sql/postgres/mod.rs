@@ -77,8 +77,9 @@ impl Server for Database {
         start(self, connected, read_only, None).await
     }
 
-    async fn lane_session(&self, who: &SinkContext, options: &Options) -> Result<PostgresSession, Unavailable> {
-        let terminate = || vanished::terminate(&who.origin, &who.destination, who.lane.index, who.token);
+    async fn lane_session(&self, context: &SinkContext, options: &Options) -> Result<PostgresSession, Unavailable> {
+        let terminate =
+            || vanished::terminate(&context.origin, &context.destination, context.lane.index, context.token);
         start(self, self.connect().await?, false, options.keeps_ledger().then(terminate)).await
     }
 

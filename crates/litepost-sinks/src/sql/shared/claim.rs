@@ -14,27 +14,32 @@ use crate::clock;
 use crate::sink::{LedgerOf, SinkContext};
 
 /// Afterwards no older lease can commit.
-pub(crate) async fn claim(target: &mut impl Speak, who: &SinkContext, options: &Options) -> Result<Claim, Unavailable> {
-    let (statements, outbox, now) = (Statements::new(who, target.dialect()), Outbox::of_lane(who), clock::wall().0);
-    let with_records = read_with_records(target, who, options).await?;
+pub(crate) async fn claim(
+    target: &mut impl Speak,
+    context: &SinkContext,
+    options: &Options,
+) -> Result<Claim, Unavailable> {
+    let (statements, outbox, now) =
+        (Statements::new(context, target.dialect()), Outbox::of_lane(context), clock::wall().0);
+    let with_records = read_with_records(target, context, options).await?;
     let has_records = with_records.is_some();
     let before = match with_records {
         Some(ledger) => ledger,
-        None => find_or_create(target, who, options).await?,
+        None => find_or_create(target, context, options).await?,
     };
-    recovery::require_no_conflict(who, &before)?;
+    recovery::require_no_conflict(context, &before)?;
     let keeps_records = has_records || records::prepare(target, options).await?;
-    if before.row(who.epoch, who.generation, who.lane.index).is_none() {
+    if before.row(context.epoch, context.generation, context.lane.index).is_none() {
         run(target, &[statements.insert(now)?], &[]).await.map_err(unavailable)?;
     }
     // The claim also syncs a transaction of ours that did not wait for the disk.
-    let ends = keeps_records.then(|| Kept::query(who, target.dialect()));
+    let ends = keeps_records.then(|| Kept::query(context, target.dialect()));
     let queries = ends.into_iter().chain([statements.read(None)]).collect::<Result<Vec<_>, _>>()?;
     let mut answers = run_all(target, &statements.claim()?, &queries).await.map_err(unavailable)?;
     let mut ledger = Ledger::read(&answers.pop().unwrap_or_default());
-    recovery::require_no_conflict(who, &ledger)?;
+    recovery::require_no_conflict(context, &ledger)?;
 
-    let own = ledger.row(who.epoch, who.generation, who.lane.index).ok_or_else(ledger::changed)?;
+    let own = ledger.row(context.epoch, context.generation, context.lane.index).ok_or_else(ledger::changed)?;
     let watermark = own.mark.watermark();
     let writes = outbox.missing_entries(own).into_iter().map(|entry| statements.add(&entry, now));
     let writes = writes.chain(outbox.inherits_after().map(|_| statements.fence_earlier_epochs()));
@@ -48,22 +53,26 @@ pub(crate) async fn claim(target: &mut impl Speak, who: &SinkContext, options: &
     if let Some(query) = statements.read_first_origin()? {
         ledger.of_first_origin = write_and_read(target, &[], query).await?.rows;
     }
-    records::read(target, who, &mut ledger).await?;
+    records::read(target, context, &mut ledger).await?;
     let records = match answers.pop().filter(|_| keeps_records) {
-        Some(ends) => records::continue_from(target, who, Kept::read(&ends), watermark).await?,
+        Some(ends) => records::continue_from(target, context, Kept::read(&ends), watermark).await?,
         None => None,
     };
     Ok(Claim { ledger, records, period_ms: options.retain_ledger_ms })
 }
 
 /// Runs the result of [`ledger::State::take_cleanup`].
-pub(crate) async fn clean_up(target: &mut impl Speak, who: &SinkContext, writes: &[Guard]) -> Result<(), Unavailable> {
+pub(crate) async fn clean_up(
+    target: &mut impl Speak,
+    context: &SinkContext,
+    writes: &[Guard],
+) -> Result<(), Unavailable> {
     if writes.is_empty() {
         return Ok(());
     }
     match run(target, writes, &[]).await.map_err(unavailable) {
         Err(why) if why.kind == UnavailableKind::Denied => {
-            tracing::warn!(destination = %who.destination, "cannot delete old rows of the ledger; check the relay's privileges on its tables");
+            tracing::warn!(destination = %context.destination, "cannot delete old rows of the ledger; check the relay's privileges on its tables");
             Ok(())
         }
         done => done.map(drop),
@@ -73,10 +82,10 @@ pub(crate) async fn clean_up(target: &mut impl Speak, who: &SinkContext, writes:
 /// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
 pub(crate) async fn read_ledger(
     target: &mut impl Speak,
-    who: &LedgerOf,
+    owner: &LedgerOf,
     with_events: bool,
 ) -> Result<Ledger, Unavailable> {
-    let query = ledger::whole(who, with_events, target.dialect())?;
+    let query = ledger::whole(owner, with_events, target.dialect())?;
     match target.ask(&query.sql, &query.values).await {
         Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Ledger::default()),
         rows => Ok(Ledger::read(&rows.map_err(unavailable)?)),
@@ -86,19 +95,23 @@ pub(crate) async fn read_ledger(
 /// Reads the ledger in one round trip, if all three tables are usable.
 async fn read_with_records(
     target: &mut impl Speak,
-    who: &SinkContext,
+    context: &SinkContext,
     options: &Options,
 ) -> Result<Option<Ledger>, Unavailable> {
     if options.retain_ledger_ms == 0 {
         return Ok(None);
     }
-    let (probes, query) = (probes(target.dialect())?, ledger::whole(&who.ledger_of(), false, target.dialect())?);
+    let (probes, query) = (probes(target.dialect())?, ledger::whole(&context.ledger_of(), false, target.dialect())?);
     Ok(records::unless_refused(run(target, &probes, &[query]).await)?.map(|rows| Ledger::read(&rows)))
 }
 
 /// Reads the ledger, and creates it if a table is missing.
-async fn find_or_create(target: &mut impl Speak, who: &SinkContext, options: &Options) -> Result<Ledger, Unavailable> {
-    let query = ledger::whole(&who.ledger_of(), false, target.dialect())?;
+async fn find_or_create(
+    target: &mut impl Speak,
+    context: &SinkContext,
+    options: &Options,
+) -> Result<Ledger, Unavailable> {
+    let query = ledger::whole(&context.ledger_of(), false, target.dialect())?;
     let rows = match target.ask(&query.sql, &query.values).await {
         Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold && options.may_create_ledger() => {
             target.define(ledger::schema(target.dialect())).await.map_err(unavailable)?;
@@ -107,7 +120,7 @@ async fn find_or_create(target: &mut impl Speak, who: &SinkContext, options: &Op
         Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => {
             let message = format!(
                 "the destination has no ledger ({}); set auto_schema = true, or run the SQL from `litepost schema --target {}`",
-                r.message, who.destination
+                r.message, context.destination
             );
             return Err(Unavailable::new(UnavailableKind::Denied, message));
         }

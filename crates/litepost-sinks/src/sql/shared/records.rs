@@ -43,21 +43,25 @@ pub(super) async fn prepare(target: &mut impl Speak, options: &Options) -> Resul
 /// Deletes the records beyond `watermark`. `None` if that is refused, and the lane must keep none.
 pub(super) async fn continue_from(
     target: &mut impl Speak,
-    who: &SinkContext,
+    context: &SinkContext,
     kept: Kept,
     watermark: i64,
 ) -> Result<Option<Kept>, Unavailable> {
-    match kept.delete_foreign(who, watermark, target.dialect())? {
+    match kept.delete_foreign(context, watermark, target.dialect())? {
         Some(delete) => Ok(unless_refused(run(target, &[delete], &[]).await)?.map(|_| kept)),
         None => Ok(Some(kept)),
     }
 }
 
 /// Adds the records that the lane needs to `ledger`.
-pub(super) async fn read(target: &mut impl Speak, who: &SinkContext, ledger: &mut Ledger) -> Result<(), Unavailable> {
-    for wanted in Outbox::of_lane(who).wanted_records(ledger) {
+pub(super) async fn read(
+    target: &mut impl Speak,
+    context: &SinkContext,
+    ledger: &mut Ledger,
+) -> Result<(), Unavailable> {
+    for wanted in Outbox::of_lane(context).wanted_records(ledger) {
         let row = &mut ledger.rows[wanted.row];
-        let reading = Reading::new(who, row, wanted, target.dialect());
+        let reading = Reading::new(context, row, wanted, target.dialect());
         match read_row(target, &reading).await? {
             Some(records) => row.records = records,
             None => break,

@@ -35,7 +35,7 @@ pub(super) struct Target {
     db: Connection,
     files: OpenedFiles,
     guard: Guard,
-    who: SinkContext,
+    context: SinkContext,
     options: Options,
     planner: Planner,
     numbers: Numbers,
@@ -63,10 +63,10 @@ enum Run {
 }
 
 /// See [`crate::sink::SinkFactory::whole_ledger`].
-pub(super) fn read_ledger(path: &Path, who: &LedgerOf, with_events: bool) -> Result<Ledger, Unavailable> {
+pub(super) fn read_ledger(path: &Path, owner: &LedgerOf, with_events: bool) -> Result<Ledger, Unavailable> {
     let read = || {
         let db = open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?;
-        finish(shared::read_ledger(&mut Direct(&db), who, with_events))?
+        finish(shared::read_ledger(&mut Direct(&db), owner, with_events))?
     };
     read().map_err(|why| Unavailable { message: format!("{}: {}", path.display(), why.message), ..why })
 }
@@ -80,15 +80,15 @@ impl Drop for Target {
 
 impl Target {
     /// Opens the file, prepares the ledger, claims it with our token.
-    pub(super) fn open(settings: &TargetSettings, who: SinkContext) -> Result<Self, Unavailable> {
-        let opened = Self::connect(settings, who);
+    pub(super) fn open(settings: &TargetSettings, context: SinkContext) -> Result<Self, Unavailable> {
+        let opened = Self::connect(settings, context);
         opened.map_err(|unavailable| Unavailable {
             message: format!("{}: {}", settings.database.path.display(), unavailable.message),
             ..unavailable
         })
     }
 
-    fn connect(settings: &TargetSettings, who: SinkContext) -> Result<Self, Unavailable> {
+    fn connect(settings: &TargetSettings, context: SinkContext) -> Result<Self, Unavailable> {
         let fail = |e: rusqlite::Error| errors::unavailable(&e);
         let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         if settings.database.create {
@@ -112,9 +112,9 @@ impl Target {
             db,
             files,
             guard,
-            numbers: Numbers::new(&who),
-            rows: settings.options.rows(Dialect::Sqlite, &who)?,
-            who,
+            numbers: Numbers::new(&context),
+            rows: settings.options.rows(Dialect::Sqlite, &context)?,
+            context,
             options: settings.options.clone(),
             planner: Planner::new(Dialect::Sqlite),
             claimed: None,
@@ -141,7 +141,7 @@ impl Target {
         }
         self.begin().map_err(fail)?;
         let claimed =
-            finish(shared::claim(&mut Direct(&self.db), &self.who, &self.options)).and_then(|claimed| claimed);
+            finish(shared::claim(&mut Direct(&self.db), &self.context, &self.options)).and_then(|claimed| claimed);
         let prepared = claimed.and_then(|claim| match self.commit() {
             Ok(()) => Ok(claim),
             Err(Fault::Unavailable(unavailable)) => Err(unavailable),
@@ -156,7 +156,7 @@ impl Target {
     /// for applied and vanish. (`&mut`, since a connection is shared with no other thread.)
     pub(super) async fn check_against_log(&mut self) -> Result<(), Unavailable> {
         if let Some(claim) = self.claimed.take() {
-            self.ledger = Some(State::admit(&self.who, &claim, Dialect::Sqlite).await?);
+            self.ledger = Some(State::admit(&self.context, &claim, Dialect::Sqlite).await?);
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Target {
     pub(super) fn begin_delivery(&mut self) -> Result<bool, Unavailable> {
         let Some(state) = &mut self.ledger else { return Ok(false) };
         let (cleanup, needs_stamp) = (state.take_cleanup(), state.needs_stamp());
-        finish(shared::clean_up(&mut Direct(&self.db), &self.who, &cleanup))??;
+        finish(shared::clean_up(&mut Direct(&self.db), &self.context, &cleanup))??;
         if needs_stamp {
             self.apply(DeliveryOrder::OutOfOrder, &[])?;
         }
@@ -225,7 +225,7 @@ impl Target {
         let mut stopped: HashSet<Line> = HashSet::new();
         let mut outcomes = Vec::with_capacity(events.len());
         for event in events {
-            let line = Line::of(event, self.who.ordering);
+            let line = Line::of(event, self.context.ordering);
             if stopped.contains(&line) {
                 outcomes.push(Outcome::Deferred);
                 continue;
@@ -263,7 +263,7 @@ impl Target {
         };
         self.undo();
         // What was added to a table is undone with the transaction.
-        self.numbers = Numbers::new(&self.who);
+        self.numbers = Numbers::new(&self.context);
         ended
     }
 
@@ -293,11 +293,11 @@ impl Target {
     ) -> Result<Run, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
         let mut stopped: HashSet<Line> = HashSet::new();
-        let Self { db, guard, planner, numbers, rows, ledger, who, options, careful, limit, .. } = self;
+        let Self { db, guard, planner, numbers, rows, ledger, context, options, careful, limit, .. } = self;
         let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
         for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
-            if !stopped.is_empty() && (in_order || stopped.contains(&Line::of(event, who.ordering))) {
+            if !stopped.is_empty() && (in_order || stopped.contains(&Line::of(event, context.ordering))) {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
@@ -334,7 +334,7 @@ impl Target {
                     // What is missing may be the column or the index: the next attempt looks again.
                     speaker.forget_numbers(&event.topic);
                     outcomes.push(Outcome::Rejected(rejection));
-                    stopped.insert(Line::of(event, who.ordering));
+                    stopped.insert(Line::of(event, context.ordering));
                 }
                 Err(Fault::Unavailable(unavailable)) => return Err(unavailable),
             }
