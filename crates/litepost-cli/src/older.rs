@@ -28,7 +28,7 @@ pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
     let is_readable = |file: &OutboxFile| file.location().file().map_or(connects, Path::exists);
     for source in config.relay_for(&is_readable).sources {
         let (outbox, filters) = (source.location().store(), source.filters());
-        let Ok(state) = outbox.route_state() else { continue };
+        let Ok(state) = outbox.stored_state() else { continue };
         for one in older_events(&*state, &filters, &|_| true).unwrap_or_default() {
             let older = all.entry(one.destination).or_insert_with_key(|name| Older::none(name));
             older.events += one.events;

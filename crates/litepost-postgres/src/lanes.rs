@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use litepost_core::pipeline::Settlement;
 use litepost_core::{Applied, Millis, Seq, Split};
+use litepost_store::StoredState as _;
 use litepost_store::horizon::Horizon;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::{Holding, Shown};
@@ -28,7 +29,7 @@ use litepost_store::left_out::{self, Verdict};
 use litepost_store::lineage::Lineage;
 use litepost_store::loss::{self, LossReport};
 use litepost_store::out_of_order;
-use litepost_store::routing::{self, Configured, RouteState as _, Routed};
+use litepost_store::routing::{self, Configured, Routed};
 use litepost_store::{LaneWrite, Loaded, Store as _, StoreError};
 use tokio_postgres::Row;
 

@@ -8,7 +8,7 @@ mod events;
 mod inspect;
 mod state;
 
-use litepost_store::routing::RouteState as _;
+use litepost_store::StoredState as _;
 use litepost_store::snapshot::{Direction, Identity, Inspect};
 use litepost_store::status::Growth;
 use litepost_store::{Reader, Snapshot, StoreError, Value};

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use litepost_store::StoredState;
 use litepost_store::admin::Admin;
-use litepost_store::routing::RouteState;
 use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
 
 use crate::db::{Access, Connect, Db, Purpose};
@@ -70,7 +70,7 @@ impl Store for PostgresStore {
         crate::lanes::open(self)
     }
 
-    fn route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
+    fn stored_state(&self) -> Result<Box<dyn StoredState>, StoreError> {
         let db = self.db()?;
         crate::visibility::require_all_rows(&db)?;
         Ok(Box::new(db))

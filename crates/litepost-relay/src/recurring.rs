@@ -87,8 +87,8 @@ impl Recurring {
             row.time = occurrence.0;
         }
         let json = serde_json::json!(row).to_string();
-        if tx.routes().setting(&self.setting())?.as_ref() != Some(&json) {
-            tx.routes().save_setting(&self.setting(), &json)?;
+        if tx.stored().setting(&self.setting())?.as_ref() != Some(&json) {
+            tx.stored().save_setting(&self.setting(), &json)?;
             tx.commit()?;
         }
         Ok(Millis(row.time))
@@ -99,7 +99,7 @@ impl Recurring {
     }
 
     fn read(&self, snapshot: &dyn Snapshot) -> Result<Option<Row>, StoreError> {
-        let row = snapshot.routes().setting(&self.setting())?.map(|json| serde_json::from_str(&json)).transpose();
+        let row = snapshot.stored().setting(&self.setting())?.map(|json| serde_json::from_str(&json)).transpose();
         row.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 

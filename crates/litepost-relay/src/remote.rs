@@ -103,9 +103,9 @@ impl Known {
         let settled = lanes.map(|lane| Ok((lineage::settled(snapshot, &lane)?, lane.lane)));
         Ok(Self {
             who: LedgerOf { origin, epoch, destination: name.to_owned() },
-            lineage: Lineage::read(snapshot.routes(), name)?,
+            lineage: Lineage::read(snapshot.stored(), name)?,
             history: LaneHistory::read(snapshot, name)?,
-            record: Record::read(snapshot.routes(), name)?,
+            record: Record::read(snapshot.stored(), name)?,
             slowest: settled.collect::<Result<Vec<_>, StoreError>>()?.into_iter().min().unwrap_or_default(),
         })
     }

@@ -141,22 +141,22 @@ pub trait CursorAdmin: StateRead {
         why: Undelivered,
         events: RangeInclusive<Seq>,
     ) -> Result<(), StoreError> {
-        undelivered::record(self.routes(), &self.state_name(destination)?, why, events)
+        undelivered::record(self.stored(), &self.state_name(destination)?, why, events)
     }
 
     /// See [`CarriedOver::save`].
     fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError> {
-        CarriedOver::save(self.routes(), &self.state_name(destination)?, record)
+        CarriedOver::save(self.stored(), &self.state_name(destination)?, record)
     }
 
     /// See [`crate::loss::clear`].
     fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
-        crate::loss::clear(self.routes(), &self.state_name(destination)?)
+        crate::loss::clear(self.stored(), &self.state_name(destination)?)
     }
 
     /// See [`crate::routing::undelivered::clear`].
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
-        undelivered::clear(self.routes(), &self.state_name(destination)?, first)
+        undelivered::clear(self.stored(), &self.state_name(destination)?, first)
     }
 }
 

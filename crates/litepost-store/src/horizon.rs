@@ -6,8 +6,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::StoreError;
+use crate::StoredState;
 use crate::lineage::{read, save, state_name};
-use crate::routing::RouteState;
 
 /// The positions up to which every event is settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,19 +45,19 @@ impl Horizon {
     }
 
     /// Reads that of a lane.
-    pub fn read(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Option<Self>, StoreError> {
+    pub fn read(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Self>, StoreError> {
         read(store, &setting(store, destination, lane)?)
     }
 
     /// Replaces that of a lane.
-    pub fn save(&self, store: &dyn RouteState, destination: &str, lane: u32) -> Result<(), StoreError> {
+    pub fn save(&self, store: &dyn StoredState, destination: &str, lane: u32) -> Result<(), StoreError> {
         let tx = store.begin_write("recording what a ledger may forget")?;
         save(store, &setting(store, destination, lane)?, self)?;
         tx.commit()
     }
 }
 
-fn setting(store: &dyn RouteState, destination: &str, lane: u32) -> Result<String, StoreError> {
+fn setting(store: &dyn StoredState, destination: &str, lane: u32) -> Result<String, StoreError> {
     Ok(format!("ledger_horizon:{}:{lane}", state_name(store, destination)?))
 }
 

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use litepost_core::Seq;
 
 use crate::StoreError;
+use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
-use crate::routing::RouteState;
 
 /// The positions in one page. Each hexadecimal digit has four, the lowest in its lowest bit.
 const PAGE_POSITIONS: i64 = 2_048;
@@ -27,7 +27,7 @@ pub struct Verdict {
 }
 
 struct Bitmap<'a> {
-    store: &'a dyn RouteState,
+    store: &'a dyn StoredState,
     state_name: &'a str,
 }
 
@@ -101,7 +101,7 @@ fn is_set(digits: &[u32], seq: Seq) -> bool {
 }
 
 /// Stores each event's last verdict, unless the lease is lost.
-pub fn record(store: &dyn RouteState, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
+pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
     let bitmap = Bitmap { store, state_name: &state_name(store, &lease.destination)? };
     if bitmap.changes(verdicts)?.0.is_empty() {
         return Ok(());
@@ -130,16 +130,16 @@ fn total_setting(state_name: &str) -> String {
 }
 
 /// How many events the destination has left out. Like those that it has delivered, they count again after a rewind.
-pub(crate) fn total(store: &dyn RouteState, state_name: &str) -> Result<i64, StoreError> {
+pub(crate) fn total(store: &dyn StoredState, state_name: &str) -> Result<i64, StoreError> {
     Ok(store.setting(&total_setting(state_name))?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
-pub(crate) fn forget_total(store: &dyn RouteState, state_name: &str) -> Result<(), StoreError> {
+pub(crate) fn forget_total(store: &dyn StoredState, state_name: &str) -> Result<(), StoreError> {
     store.delete_setting(&total_setting(state_name))
 }
 
 /// Those of `events` that are recorded; `None` if the destination has never left one out.
-pub fn among(store: &dyn RouteState, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+pub fn among(store: &dyn StoredState, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
     let bitmap = Bitmap { store, state_name };
     let pages = bitmap.pages(events.iter().copied())?;
     let recorded = events.iter().copied().filter(|seq| is_set(&pages[&page_of(*seq)], *seq));
@@ -147,7 +147,7 @@ pub fn among(store: &dyn RouteState, state_name: &str, events: &[Seq]) -> Result
 }
 
 /// Whether the settled event at `seq` was left out; `None` if that is no longer known.
-pub(crate) fn contains(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option<bool>, StoreError> {
+pub(crate) fn contains(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Option<bool>, StoreError> {
     let bitmap = Bitmap { store, state_name };
     let Some(first_page) = bitmap.first_page()? else { return Ok(Some(false)) };
     let is_set = is_set(&bitmap.read(page_of(seq))?, seq);
@@ -155,7 +155,7 @@ pub(crate) fn contains(store: &dyn RouteState, state_name: &str, seq: Seq) -> Re
 }
 
 /// Deletes the record from `first` on, because those events will be read again.
-pub(crate) fn clear(store: &dyn RouteState, state_name: &str, first: Seq) -> Result<(), StoreError> {
+pub(crate) fn clear(store: &dyn StoredState, state_name: &str, first: Seq) -> Result<(), StoreError> {
     let (bitmap, page, (digit, bit)) = (Bitmap { store, state_name }, page_of(first), place_of(first));
     let mut digits = bitmap.read(page)?;
     bitmap.delete(page..page_of(Seq(i64::MAX)))?;

@@ -43,6 +43,7 @@ pub mod retention;
 pub mod routing;
 pub mod search;
 pub mod snapshot;
+mod state;
 pub mod status;
 mod store;
 #[doc(hidden)]
@@ -55,5 +56,6 @@ pub use cancellation::Cancellation;
 pub use delivery::{LaneWrite, Loaded, LogRead};
 pub use error::StoreError;
 pub use snapshot::{Reader, Snapshot};
+pub use state::StoredState;
 pub use store::Store;
 pub use value::Value;

@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 pub use self::names::{FormerName, Takeover, Watermark};
 pub(crate) use self::names::{forget_names, record_rename, was_name_of_other};
 pub use self::signature::{Signature, UnknownEpochs};
+use crate::StoredState;
 use crate::admin::KeyFilter;
 use crate::ledger::CarriedOver;
-use crate::routing::{self, RouteState};
+use crate::routing;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
@@ -155,7 +156,7 @@ pub struct Lineage {
 
 impl Lineage {
     /// Reads it for `destination`.
-    pub fn read(store: &dyn RouteState, destination: &str) -> Result<Self, StoreError> {
+    pub fn read(store: &dyn StoredState, destination: &str) -> Result<Self, StoreError> {
         let name = state_name(store, destination)?;
         let end = |Adoption { epoch, head, at, branch, mut destinations }| {
             let (generation, lanes) = destinations.remove(&name).unzip();
@@ -213,17 +214,17 @@ impl Lineage {
 }
 
 /// Whether the server was restarted or replaced since the epoch began.
-pub fn has_failed_over(store: &dyn RouteState) -> Result<bool, StoreError> {
+pub fn has_failed_over(store: &dyn StoredState) -> Result<bool, StoreError> {
     Ok(Lineage { forks: read(store, FORKS)?, ..Lineage::default() }.failed_over_in(read(store, "epoch")?))
 }
 
 /// The present term.
-pub fn term(store: &dyn RouteState) -> Result<i64, StoreError> {
+pub fn term(store: &dyn StoredState) -> Result<i64, StoreError> {
     read(store, "first_token").map(term_of)
 }
 
 /// The latest epoch in which a destination's records have contradicted the outbox, or 0. The next adoption must pass it.
-pub fn disputed_epoch(store: &dyn RouteState) -> Result<i64, StoreError> {
+pub fn disputed_epoch(store: &dyn StoredState) -> Result<i64, StoreError> {
     read(store, DISPUTED_EPOCH)
 }
 
@@ -234,7 +235,7 @@ pub fn dispute_of(lane: &Cursor) -> Option<Stop<'_>> {
 }
 
 /// Raises [`disputed_epoch`] to `epoch`.
-pub fn record_dispute(store: &dyn RouteState, epoch: i64) -> Result<(), StoreError> {
+pub fn record_dispute(store: &dyn StoredState, epoch: i64) -> Result<(), StoreError> {
     if disputed_epoch(store)? >= epoch {
         return Ok(());
     }
@@ -244,7 +245,7 @@ pub fn record_dispute(store: &dyn RouteState, epoch: i64) -> Result<(), StoreErr
 }
 
 /// Records what the outbox knew at the end of the previous epoch. Called when the next one has begun.
-pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot, was_copy: bool) -> Result<(), StoreError> {
+pub fn record_adoption(store: &dyn StoredState, state: &dyn Snapshot, was_copy: bool) -> Result<(), StoreError> {
     let (mut lanes, mut destinations) = (state.cursors()?, BTreeMap::new());
     lanes.sort_by_key(|lane| lane.lane);
     for lane in lanes {
@@ -277,7 +278,7 @@ pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
 /// intake must have been sequenced since.
 ///
 /// The outbox may have lost the tokens that were issued last, or whole terms, so the next term is numbered by the clock.
-pub fn end_term(store: &dyn RouteState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
+pub fn end_term(store: &dyn StoredState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
     let lanes = store.lane_positions()?;
     let term = lanes.iter().map(|at| term_of(at.token)).fold(term(store)?, i64::max);
     let mut forks: Vec<Fork> = read(store, FORKS)?;
@@ -288,7 +289,7 @@ pub fn end_term(store: &dyn RouteState, head: Seq, is_failover: bool) -> Result<
     save(store, "first_token", &first_token).map(|()| first_token)
 }
 
-pub(crate) fn state_name(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
+pub(crate) fn state_name(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
     Ok(store.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
 }
 
@@ -297,7 +298,7 @@ fn recoveries(state_name: &str) -> String {
 }
 
 /// Adds the present time to [`Lineage::recoveries`].
-pub(crate) fn record_recovery(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+pub(crate) fn record_recovery(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let setting = recoveries(&state_name(store, destination)?);
     let mut times: Vec<i64> = read(store, &setting)?;
     times.push(clock::wall().0);
@@ -305,7 +306,7 @@ pub(crate) fn record_recovery(store: &dyn RouteState, destination: &str) -> Resu
 }
 
 /// Records when a destination's first cursor in this outbox was made.
-pub fn record_registration(store: &dyn RouteState, destination: &str, now: Millis) -> Result<(), StoreError> {
+pub fn record_registration(store: &dyn StoredState, destination: &str, now: Millis) -> Result<(), StoreError> {
     save(store, &format!("registered_at:{}", state_name(store, destination)?), &now.0)
 }
 
@@ -313,15 +314,15 @@ pub fn record_registration(store: &dyn RouteState, destination: &str, now: Milli
 pub fn registered_at(store: &dyn crate::Store, destination: &str) -> Result<Option<Millis>, StoreError> {
     let lanes = store.read(|state| state.cursors())?.into_iter().filter(|lane| lane.destination == destination);
     let Some(saved_at) = lanes.map(|lane| lane.updated_at).min() else { return Ok(None) };
-    let routes = store.route_state()?;
+    let routes = store.stored_state()?;
     let recorded: Option<i64> = read(&*routes, &format!("registered_at:{}", state_name(&*routes, destination)?))?;
     Ok(Some(recorded.map_or(saved_at, Millis)))
 }
 
-pub(crate) fn read<T: DeserializeOwned + Default>(store: &dyn RouteState, name: &str) -> Result<T, StoreError> {
+pub(crate) fn read<T: DeserializeOwned + Default>(store: &dyn StoredState, name: &str) -> Result<T, StoreError> {
     store.setting(name)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| UNREADABLE))
 }
 
-pub(crate) fn save(store: &dyn RouteState, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), StoreError> {
+pub(crate) fn save(store: &dyn StoredState, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), StoreError> {
     store.save_setting(name, &serde_json::to_string(value).map_err(|_| UNREADABLE)?)
 }

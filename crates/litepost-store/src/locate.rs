@@ -338,17 +338,17 @@ pub(crate) fn passed_state(
     rules: Option<&Routing>,
 ) -> Result<State, StoreError> {
     let has_lost = snapshot.has_lost_data(destination)?.then_some(Undelivered::PossiblyLost);
-    let undelivered = undelivered::find(snapshot.routes(), &snapshot.state_name(destination)?, seq)?.or(has_lost);
+    let undelivered = undelivered::find(snapshot.stored(), &snapshot.state_name(destination)?, seq)?.or(has_lost);
     if undelivered == Some(Undelivered::Purged) {
         return Ok(State::Purged);
     }
-    let is_left_out = crate::left_out::contains(snapshot.routes(), &snapshot.state_name(destination)?, seq)?;
+    let is_left_out = crate::left_out::contains(snapshot.stored(), &snapshot.state_name(destination)?, seq)?;
     if is_left_out == Some(true) {
         return Ok(State::LeftOut);
     }
     // The configuration decides about a pending event, and the filter of that time about a settled one.
     let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
-    let is_taken = event.map_or(Ok(None), |event| has_taken(snapshot.routes(), destination, event))?;
+    let is_taken = event.map_or(Ok(None), |event| has_taken(snapshot.stored(), destination, event))?;
     let (split, mut receipt, mut before_start) = (snapshot.split(destination)?, None, false);
     for lane in snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination) {
         if event.is_none_or(|event| split.lane_of(event) == lane.lane) {

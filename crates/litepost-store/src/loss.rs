@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use litepost_core::Seq;
 
 use crate::StoreError;
+use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
-use crate::routing::RouteState;
 use crate::routing::undelivered::{self, Undelivered};
 
 /// What a lane has found at its destination.
@@ -35,17 +35,17 @@ fn setting(state_name: &str) -> String {
 }
 
 /// Whether a lane of the destination with this state name is stopped for lost data.
-pub fn is_stopped(store: &dyn RouteState, state_name: &str) -> Result<bool, StoreError> {
+pub fn is_stopped(store: &dyn StoredState, state_name: &str) -> Result<bool, StoreError> {
     Ok(store.setting(&setting(state_name))?.is_some())
 }
 
 /// Ends the stop, after an operator's decision.
-pub fn clear(store: &dyn RouteState, state_name: &str) -> Result<(), StoreError> {
+pub fn clear(store: &dyn StoredState, state_name: &str) -> Result<(), StoreError> {
     store.delete_setting(&setting(state_name))
 }
 
 /// See [`crate::LaneWrite::report_loss`].
-pub fn report(store: &dyn RouteState, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
+pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
     let (name, own) = (state_name(store, &lease.destination)?, (generation, lease.lane));
     let changed = || {
         let stored = store.setting(&setting(&name))?.map(|json| serde_json::from_str::<Stops>(&json));

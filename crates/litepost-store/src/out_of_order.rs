@@ -12,9 +12,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::StoreError;
+use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
-use crate::routing::RouteState;
 
 /// The newest transactions move to a setting of their own when they take about this many bytes.
 const PAGE_BYTES: usize = 4_096;
@@ -135,17 +135,17 @@ pub struct Record {
     newest: Vec<Entry>,
 }
 
-fn load<T: DeserializeOwned + Default>(store: &dyn RouteState, setting: &str) -> Result<T, StoreError> {
+fn load<T: DeserializeOwned + Default>(store: &dyn StoredState, setting: &str) -> Result<T, StoreError> {
     store.setting(setting)?.map_or_else(|| Ok(T::default()), |json| serde_json::from_str(&json).map_err(|_| BAD_RECORD))
 }
 
-fn save(store: &dyn RouteState, setting: &str, value: &impl Serialize) -> Result<(), StoreError> {
+fn save(store: &dyn StoredState, setting: &str, value: &impl Serialize) -> Result<(), StoreError> {
     store.save_setting(setting, &serde_json::json!(value).to_string())
 }
 
 impl Record {
     /// Reads the record, without its older transactions.
-    pub fn read(store: &dyn RouteState, destination: &str) -> Result<Self, StoreError> {
+    pub fn read(store: &dyn StoredState, destination: &str) -> Result<Self, StoreError> {
         let empty = Self { state_name: state_name(store, destination)?, ..Self::default() };
         let stored = load(store, &empty.setting())?;
         Ok(Self { state_name: empty.state_name, ..stored })
@@ -219,7 +219,7 @@ impl Record {
     /// Divides the recorded events by a ledger's watermarks and the result of [`Record::compare`].
     pub(crate) fn divide(
         &self,
-        store: &dyn RouteState,
+        store: &dyn StoredState,
         marks: &[Watermark],
         kept: &[Stamp],
     ) -> Result<Comparison, StoreError> {
@@ -253,7 +253,7 @@ impl Record {
     /// `unblocks` keys, it is a [`Fork`].
     pub(crate) fn truncate(
         mut self,
-        store: &dyn RouteState,
+        store: &dyn StoredState,
         (marks, kept): (&[Watermark], &[Stamp]),
         unblocks: bool,
     ) -> Result<(), StoreError> {
@@ -282,18 +282,18 @@ impl Record {
     }
 
     /// Notes that `epoch` ends while the destination is stopped for lost data, so that an empty ledger is no new database.
-    pub(crate) fn keep_stop(mut self, store: &dyn RouteState, epoch: i64) -> Result<(), StoreError> {
+    pub(crate) fn keep_stop(mut self, store: &dyn StoredState, epoch: i64) -> Result<(), StoreError> {
         self.lanes.iter_mut().for_each(|lane| lane.was_stopped |= lane.stamp.epoch == epoch);
         if self.is_empty() { Ok(()) } else { save(store, &self.setting(), &self) }
     }
 
     /// Deletes the record.
-    pub(crate) fn delete(self, store: &dyn RouteState) -> Result<(), StoreError> {
+    pub(crate) fn delete(self, store: &dyn StoredState) -> Result<(), StoreError> {
         self.pages.clone().try_for_each(|number| store.delete_setting(&self.page(number)))?;
         store.delete_setting(&self.setting())
     }
 
-    fn push(&mut self, store: &dyn RouteState, (stamp, events): &Applied) -> Result<(), StoreError> {
+    fn push(&mut self, store: &dyn StoredState, (stamp, events): &Applied) -> Result<(), StoreError> {
         let index = self.lanes.iter().position(|lane| lane.stamp.is_of_lane(stamp)).unwrap_or(self.lanes.len());
         if index == self.lanes.len() {
             self.lanes.push(Lane { stamp: *stamp, pruned_at: 0, unknown_at: 0, was_stopped: false });
@@ -313,7 +313,7 @@ impl Record {
     }
 
     /// Drops transactions whose events all precede the log.
-    fn prune(&mut self, store: &dyn RouteState) -> Result<(), StoreError> {
+    fn prune(&mut self, store: &dyn StoredState) -> Result<(), StoreError> {
         let oldest = store.oldest_position()?.unwrap_or_default();
         let mut pruned: Vec<Entry> = self.newest.extract_if(.., |entry| entry.is_pruned(oldest)).collect();
         for number in self.pages.clone().take(PAGES_PER_WRITE) {
@@ -334,7 +334,7 @@ impl Record {
 }
 
 /// See [`crate::LaneWrite::record_out_of_order`].
-pub fn record(store: &dyn RouteState, lease: &Lease, applied: &[Applied]) -> Result<(), StoreError> {
+pub fn record(store: &dyn StoredState, lease: &Lease, applied: &[Applied]) -> Result<(), StoreError> {
     let tx = store.begin_write("recording events that were applied out of order")?;
     let held = (&*lease.destination, lease.lane, lease.token);
     if !store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {

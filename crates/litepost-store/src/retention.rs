@@ -10,7 +10,7 @@
 use litepost_core::{Millis, Seq};
 
 use crate::StoreError;
-use crate::routing::RouteState;
+use crate::StoredState;
 
 const DOING: &str = "recording when events were settled";
 
@@ -33,7 +33,7 @@ type Marks = Vec<(i64, i64)>;
 
 /// Brings the records up to date, and returns the last position that `retain_ms` lets pruning reach. `None` ignores retention
 /// for one run, and leaves recording on for the relay.
-pub fn track(store: &dyn RouteState, retain_ms: Option<i64>, now: Millis) -> Result<Seq, StoreError> {
+pub fn track(store: &dyn StoredState, retain_ms: Option<i64>, now: Millis) -> Result<Seq, StoreError> {
     match retain_ms {
         None => delete_range(store, LINES, &after(LINES), u32::MAX)?,
         Some(..=0) => delete_range(store, EVERYTHING, &after(EVERYTHING), DELETE_STEPS)?,
@@ -48,7 +48,7 @@ pub fn track(store: &dyn RouteState, retain_ms: Option<i64>, now: Millis) -> Res
 }
 
 /// Restarts the retention of events that are pending again, after a rewind or for a new destination.
-pub(crate) fn reopen(store: &dyn RouteState) -> Result<(), StoreError> {
+pub(crate) fn reopen(store: &dyn StoredState) -> Result<(), StoreError> {
     if store.setting(MARKS)?.is_some() {
         update_marks(store, lower)?;
     }
@@ -56,7 +56,7 @@ pub(crate) fn reopen(store: &dyn RouteState) -> Result<(), StoreError> {
 }
 
 /// The prefixes of the generations that keep events.
-pub fn generations(store: &dyn RouteState) -> Result<Vec<String>, StoreError> {
+pub fn generations(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
     let mut prefixes = Vec::new();
     for name in [FORMER_GENERATION, CURRENT_GENERATION] {
         if let Some(prefix) = store.setting(name)?
@@ -70,7 +70,7 @@ pub fn generations(store: &dyn RouteState) -> Result<Vec<String>, StoreError> {
 }
 
 /// Takes the write lock only if `change` changes something.
-fn update_marks(store: &dyn RouteState, change: impl Fn(&mut Marks, i64)) -> Result<Marks, StoreError> {
+fn update_marks(store: &dyn StoredState, change: impl Fn(&mut Marks, i64)) -> Result<Marks, StoreError> {
     let changed = || -> Result<(Marks, bool), StoreError> {
         // Unreadable marks are replaced, which keeps events longer.
         let stored: Marks = store.setting(MARKS)?.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
@@ -118,7 +118,7 @@ fn is_from_wrong_clock(at: i64, retain_ms: i64, now: i64) -> bool {
 }
 
 /// Closes the current generation once the former one is empty or has ended, and deletes the ended ones.
-fn rotate(store: &dyn RouteState, retain_ms: i64, now: i64) -> Result<(), StoreError> {
+fn rotate(store: &dyn StoredState, retain_ms: i64, now: i64) -> Result<(), StoreError> {
     if !store.can_set_aside()? {
         return Ok(());
     }
@@ -148,7 +148,7 @@ fn rotate(store: &dyn RouteState, retain_ms: i64, now: i64) -> Result<(), StoreE
     oldest.map_or(Ok(()), |oldest| delete_range(store, LINES, &oldest, DELETE_STEPS))
 }
 
-fn delete_range(store: &dyn RouteState, from: &str, to: &str, steps: u32) -> Result<(), StoreError> {
+fn delete_range(store: &dyn StoredState, from: &str, to: &str, steps: u32) -> Result<(), StoreError> {
     for _ in 0..steps {
         if !store.has_settings(from, to)? {
             break;

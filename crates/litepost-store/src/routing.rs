@@ -1,4 +1,4 @@
-//! The rules of routing, for every store. A store supplies the reads and writes of [`RouteState`].
+//! The rules of routing, for every store. A store supplies the reads and writes of [`StoredState`].
 //!
 //! Invariants:
 //!
@@ -24,7 +24,6 @@ mod receivers;
 mod removed;
 mod replicas;
 mod routes;
-mod state;
 mod topics;
 pub mod undelivered;
 mod unrouted;
@@ -54,12 +53,13 @@ pub use self::removed::{Removed, pass_removed};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, last_change};
-pub use self::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
 pub use self::unsettled::Unsettled;
 pub use self::writers::check_ledger_change;
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
+use crate::state::StoredState;
+pub use crate::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, Transaction};
 
 /// How long unrouted events are kept unless configured otherwise, in milliseconds.
 pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
@@ -112,23 +112,23 @@ impl Configured {
 }
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
-pub fn aside_upto(store: &dyn RouteState) -> Result<Seq, StoreError> {
+pub fn aside_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
     number(store, ASIDE_UPTO).map(Seq)
 }
 
 /// The events up to here belong to the original of a detached copy, so `routing` gains none of them. A replica needs no event.
-fn detached_at(store: &dyn RouteState, routing: &Routing) -> Result<Seq, StoreError> {
+fn detached_at(store: &dyn StoredState, routing: &Routing) -> Result<Seq, StoreError> {
     if routing.topics.is_internal() { Ok(Seq::ZERO) } else { number(store, DETACHED_AT).map(Seq) }
 }
 
 /// Declares everything before the oldest event of the log pruned, so that a blocked line may start there.
-pub fn cover_pruned(store: &dyn RouteState) -> Result<(), StoreError> {
+pub fn cover_pruned(store: &dyn StoredState) -> Result<(), StoreError> {
     let oldest = store.oldest_position()?.unwrap_or(Seq(1));
     set(store, ASIDE_UPTO, &aside_upto(store)?.0.max(oldest.0 - 1))
 }
 
 /// The stored event at `seq`, without its id and payload.
-pub fn envelope(store: &dyn RouteState, seq: Seq) -> Result<Option<Event>, StoreError> {
+pub fn envelope(store: &dyn StoredState, seq: Seq) -> Result<Option<Event>, StoreError> {
     let mut found = None;
     each_envelope(store, Seq(seq.0.saturating_sub(1)), seq, &mut |event| found = Some(event))?;
     Ok(found)
@@ -136,7 +136,7 @@ pub fn envelope(store: &dyn RouteState, seq: Seq) -> Result<Option<Event>, Store
 
 /// Visits a range of stored events in order, without their ids and payloads.
 pub fn each_envelope(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     after: Seq,
     last: Seq,
     visit: &mut dyn FnMut(Event),
@@ -148,7 +148,7 @@ pub fn each_envelope(
 }
 
 fn each_event(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     after: Seq,
     last: Seq,
     mut visit: impl FnMut(&dyn Envelope) -> Result<ControlFlow<()>, StoreError>,
@@ -157,7 +157,7 @@ fn each_event(
 }
 
 /// The first stored event, in the log or set aside.
-fn oldest_stored(store: &dyn RouteState) -> Result<Option<Seq>, StoreError> {
+fn oldest_stored(store: &dyn StoredState) -> Result<Option<Seq>, StoreError> {
     let mut oldest = None;
     each_event(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
         oldest = Some(envelope.seq());
@@ -167,10 +167,10 @@ fn oldest_stored(store: &dyn RouteState) -> Result<Option<Seq>, StoreError> {
 }
 
 /// A numeric setting; 0 if it is not set.
-fn number(store: &dyn RouteState, name: &str) -> Result<i64, StoreError> {
+fn number(store: &dyn StoredState, name: &str) -> Result<i64, StoreError> {
     store.setting(name)?.map_or(Ok(0), |text| text.parse().map_err(|_| BAD_SETTING))
 }
 
-fn set(store: &dyn RouteState, name: &str, value: &dyn Display) -> Result<(), StoreError> {
+fn set(store: &dyn StoredState, name: &str, value: &dyn Display) -> Result<(), StoreError> {
     store.save_setting(name, &value.to_string())
 }

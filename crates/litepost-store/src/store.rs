@@ -23,11 +23,11 @@ pub trait Store: Debug + Send + Sync {
     fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError>;
 
     /// Connects for the checks in [`crate::routing`] that write nothing.
-    fn route_state(&self) -> Result<Box<dyn crate::routing::RouteState>, StoreError>;
+    fn stored_state(&self) -> Result<Box<dyn crate::StoredState>, StoreError>;
 
     /// As [`Store::route_state`], for writing too.
-    fn writable_route_state(&self) -> Result<Box<dyn crate::routing::RouteState>, StoreError> {
-        self.route_state()
+    fn writable_stored_state(&self) -> Result<Box<dyn crate::StoredState>, StoreError> {
+        self.stored_state()
     }
 }
 

@@ -18,7 +18,7 @@ use litepost_store::operations::Who;
 use rusqlite::{Connection, Params, Transaction, TransactionBehavior, params};
 use serde_json::Value as Json;
 
-use crate::aside::Routes;
+use crate::aside::SqliteState;
 use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
@@ -51,7 +51,7 @@ impl Admin for SqliteAdmin {
         self.0.pragma_update(None, "synchronous", if sync_after { "NORMAL" } else { "FULL" }).doing(doing)?;
         let transaction = Transaction::new_unchecked(&self.0, TransactionBehavior::Immediate).doing(doing)?;
         let transaction = Write { transaction, doing, sync_after };
-        Ok(Box::new(SqliteTx { connection: &self.0, routes: Routes(&self.0), transaction }))
+        Ok(Box::new(SqliteTx { connection: &self.0, stored: SqliteState(&self.0), transaction }))
     }
 
     fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError> {
@@ -59,7 +59,7 @@ impl Admin for SqliteAdmin {
     }
 
     fn disputed_epoch(&self) -> Result<i64, StoreError> {
-        litepost_store::lineage::disputed_epoch(&Routes(&self.0))
+        litepost_store::lineage::disputed_epoch(&SqliteState(&self.0))
     }
 
     fn random_id(&self) -> String {

@@ -14,7 +14,7 @@ use litepost_store::routing;
 pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, Predecessor};
 use rusqlite::Connection;
 
-pub(crate) use self::state::Routes;
+pub(crate) use self::state::SqliteState;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
@@ -48,12 +48,12 @@ pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> 
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
 pub(crate) fn upto(connection: &Connection) -> Result<Seq, StoreError> {
-    routing::aside_upto(&Routes(connection))
+    routing::aside_upto(&SqliteState(connection))
 }
 
 /// Declares everything before the oldest event of the log pruned, so that a blocked line may start there.
 pub(crate) fn cover_pruned(tx: &Connection) -> Result<(), StoreError> {
-    routing::cover_pruned(&Routes(tx))
+    routing::cover_pruned(&SqliteState(tx))
 }
 
 /// Stores the event of a dead letter again if it was pruned. Does nothing on a format 1 file.
@@ -73,7 +73,7 @@ pub(crate) fn restore(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
 
 /// See [`routing::is_taking_over`].
 pub fn is_taking_over(connection: &Connection, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
-    routing::is_taking_over(&Routes(connection), old, successor, last)
+    routing::is_taking_over(&SqliteState(connection), old, successor, last)
 }
 
 /// See [`routing::predecessors`].
@@ -82,13 +82,13 @@ pub fn predecessors(
     successor: &str,
     others: &[Routing],
 ) -> Result<Vec<Predecessor>, StoreError> {
-    routing::predecessors(&Routes(connection), successor, others)
+    routing::predecessors(&SqliteState(connection), successor, others)
 }
 
 /// See [`routing::check_routing`].
 pub fn check_routing(connection: &Connection, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
     let wanted = routing::Configured::list(routing, crate::lanes::Start::Earliest, configured);
-    routing::check_routing(&Routes(connection), &routing.destination, &wanted)
+    routing::check_routing(&SqliteState(connection), &routing.destination, &wanted)
 }
 
 /// Decodes invalid UTF-8 the way the log reader does, so that line names match.

@@ -19,7 +19,7 @@ use litepost_store::{Reader, Snapshot};
 use rusqlite::{Connection, DropBehavior, Row, Transaction};
 
 pub(crate) use self::state::key_conditions;
-use crate::aside::Routes;
+use crate::aside::SqliteState;
 use crate::cached::Cached as _;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
@@ -52,7 +52,7 @@ impl Reader for SqliteReader {
 /// Reads within one transaction. By default that is a read transaction, or `None` if it is the caller's.
 pub(crate) struct SqliteSnapshot<'a, Tx = Option<Transaction<'a>>> {
     pub(crate) connection: &'a Connection,
-    pub(crate) routes: Routes<&'a Connection>,
+    pub(crate) stored: SqliteState<&'a Connection>,
     pub(crate) transaction: Tx,
 }
 
@@ -65,7 +65,7 @@ impl<'a> SqliteSnapshot<'a> {
             // A rollback would call the application's rollback hook.
             transaction.insert(begun).set_drop_behavior(DropBehavior::Commit);
         }
-        Ok(Self { connection, routes: Routes(connection), transaction })
+        Ok(Self { connection, stored: SqliteState(connection), transaction })
     }
 
     /// As [`Self::begin`], and fails unless the schema is complete and supported.

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use litepost_store::StoredState;
 use litepost_store::admin::Admin;
-use litepost_store::routing::RouteState;
 use litepost_store::{LaneWrite, LogRead, Reader, Snapshot, Store, StoreError};
 
 use crate::admin::SqliteAdmin;
-use crate::aside::Routes;
+use crate::aside::SqliteState;
 use crate::connection::{self, Access};
 use crate::lanes::LaneStore;
 use crate::log::LogReader;
@@ -62,11 +62,11 @@ impl Store for SqliteStore {
         Ok(Box::new(LaneStore::open(&self.path)?))
     }
 
-    fn route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
-        Ok(Box::new(Routes(connection::open(&self.path, Access::ReadOnly)?)))
+    fn stored_state(&self) -> Result<Box<dyn StoredState>, StoreError> {
+        Ok(Box::new(SqliteState(connection::open(&self.path, Access::ReadOnly)?)))
     }
 
-    fn writable_route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
-        Ok(Box::new(Routes(connection::open(&self.path, Access::ReadWrite)?)))
+    fn writable_stored_state(&self) -> Result<Box<dyn StoredState>, StoreError> {
+        Ok(Box::new(SqliteState(connection::open(&self.path, Access::ReadWrite)?)))
     }
 }

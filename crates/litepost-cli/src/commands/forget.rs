@@ -123,7 +123,7 @@ fn check_moved_table(old: &str, place: &Place, outbox: &OutboxFile) -> Result<()
 
 /// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
 fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure> {
-    let (old, state) = (&command.destination, outbox.location().store().route_state()?);
+    let (old, state) = (&command.destination, outbox.location().store().stored_state()?);
     for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
         if !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
             continue;

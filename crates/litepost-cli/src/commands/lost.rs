@@ -66,7 +66,7 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
 
 /// Warns if the outbox records that `destination` has continued without some events.
 pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Result<(), Failure> {
-    let last = location.store().route_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
+    let last = location.store().stored_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
     if let Some(last) = last.map_err(|error| Failure::from(error).about(location))? {
         let name = harmless(destination);
         report::say(&format!(
@@ -126,7 +126,7 @@ pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Rechec
         lanes.push((0, context.generation, Seq::ZERO));
     }
     let location = outbox.location();
-    let lineage = location.store().route_state().and_then(|state| Lineage::read(&*state, &route.name));
+    let lineage = location.store().stored_state().and_then(|state| Lineage::read(&*state, &route.name));
     context.set_lineage(lineage.map_err(|error| Failure::from(error).about(&location))?);
     hands::asking(async {
         for (lane, generation, confirmed) in lanes {

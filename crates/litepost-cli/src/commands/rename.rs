@@ -104,7 +104,7 @@ fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) ->
     }
     // Without a ledger under the new name, the old one is not moved, so it must not be needed any more.
     if !to.factory.remembers() {
-        litepost_store::routing::check_ledger_change(&*file.location().store().route_state()?, from, false)?;
+        litepost_store::routing::check_ledger_change(&*file.location().store().stored_state()?, from, false)?;
     }
     // A relay that was killed holds its lanes until its lease has run out.
     operator = operator.outlast_leases(from)?;

@@ -113,7 +113,8 @@ impl Renames {
 /// Logs how many older events each of the sinks `names` will receive. It may read the whole log, so it has its own connection.
 pub(super) async fn log_older_events(open: &OpenOutbox, wanted: Arc<[Configured]>, names: Vec<String>) {
     let outbox = Arc::clone(&open.outbox);
-    let count = move || older_events(&*outbox.store().route_state()?, &wanted, &|name| names.iter().any(|n| n == name));
+    let count =
+        move || older_events(&*outbox.store().stored_state()?, &wanted, &|name| names.iter().any(|n| n == name));
     let database = open.outbox.store().id();
     match tokio::task::spawn_blocking(count).await {
         Ok(Ok(found)) => {

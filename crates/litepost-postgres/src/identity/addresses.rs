@@ -3,8 +3,8 @@
 //! Invariant: an address is added only while the outbox is known to be the original.
 
 use litepost_store::StoreError;
+use litepost_store::StoredState as _;
 use litepost_store::lanes::HolderInfo;
-use litepost_store::routing::RouteState as _;
 
 use crate::db::Db;
 

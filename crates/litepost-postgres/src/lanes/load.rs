@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState, ScheduledRows};
 use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
+use litepost_store::StoredState as _;
 use litepost_store::lanes::{Beat, CursorRow, FormerSplit};
-use litepost_store::routing::RouteState as _;
 use litepost_store::{Loaded, StoreError};
 use tokio_postgres::Row;
 

@@ -1,10 +1,11 @@
 //! Registers destinations.
 
 use litepost_core::{Millis, Split};
+use litepost_store::StoredState as _;
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::Start;
 use litepost_store::lease::must_be;
-use litepost_store::routing::{RouteState as _, check_ledger_change};
+use litepost_store::routing::check_ledger_change;
 use litepost_store::{StoreError, clock};
 
 use super::load::split_of;

@@ -2,9 +2,10 @@
 
 use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Line, Millis, Seq, SeqRanges};
+use litepost_store::StoredState;
 use litepost_store::lanes::CursorRow;
 use litepost_store::operations::Who;
-use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
+use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, Transaction};
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
 use tokio_postgres::Row;
@@ -42,7 +43,7 @@ impl Transaction for Tx<'_> {
     }
 }
 
-impl RouteState for Db {
+impl StoredState for Db {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
         let snapshot = self.read(doing)?;
         // A dropped partition would vanish even from an earlier snapshot.

@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use litepost_core::pipeline::Decisions;
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::StoreError;
+use litepost_store::StoredState;
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::Wish;
 use litepost_store::operations::{AuditEntry, Scope};
-use litepost_store::routing::RouteState;
 use serde_json::Value as Json;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
@@ -31,7 +31,7 @@ fn addressed() -> String {
 }
 
 impl StateRead for PostgresSnapshot<'_> {
-    fn routes(&self) -> &dyn RouteState {
+    fn stored(&self) -> &dyn StoredState {
         &*self.tx
     }
 

@@ -43,7 +43,7 @@ pub(super) fn open(
     let (name, lanes) = (config.path.clone(), store.lanes()?);
     // A restored or promoted database may reuse positions that were delivered.
     config.claim(|| store.claim())?;
-    let term = litepost_store::lineage::term(&*store.route_state()?)?;
+    let term = litepost_store::lineage::term(&*store.stored_state()?)?;
     if config.max_pending.is_some() || config.unlimited {
         store.set_limit(Limit::Pending, config.max_pending)?;
     }

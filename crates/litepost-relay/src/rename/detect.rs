@@ -180,7 +180,7 @@ impl Detector {
     /// Whether `old` has a ledger in this target, and has applied events that this destination takes.
     async fn would_repeat(&self, known: &Known, old: &Delivered) -> Result<bool, Unavailable> {
         let name = old.destination.clone();
-        let first = self.in_file(move |this, _| first_era(&*this.outbox.store().route_state()?, &name)).await?;
+        let first = self.in_file(move |this, _| first_era(&*this.outbox.store().stored_state()?, &name)).await?;
         // After `litepost adopt` its rows are those of an earlier epoch.
         for epoch in (1..=known.epoch).rev() {
             let mut rows = self.rows(known, &old.destination, epoch).await?;

@@ -166,7 +166,7 @@ impl Moved {
             (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
         in_outbox(move || {
             let store = outbox.store();
-            let found = predecessors(&*store.route_state()?, &name, &others)?;
+            let found = predecessors(&*store.stored_state()?, &name, &others)?;
             let other = |predecessor: Predecessor| {
                 let confirmed =
                     store.read(|snapshot| LaneHistory::read(snapshot, predecessor.destination()))?.confirmed();

@@ -236,7 +236,7 @@ fn give_new_name(world: &mut World<'_>, slot: usize) {
 pub(crate) fn forget(world: &mut World<'_>, slot: usize) -> bool {
     let name = world.layout.name(slot);
     let is_heir = |routing: &&Routing| twin(slot).is_some_and(|twin| routing.destination == world.layout.name(twin));
-    let state = world.store.route_state().unwrap();
+    let state = world.store.stored_state().unwrap();
     if observe::routing(world)
         .iter()
         .filter(is_heir)

@@ -6,17 +6,18 @@ use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
 use litepost_core::{Event, Line, LineKind, Millis, Seq};
 
 use crate::StoreError;
+use crate::StoredState;
 use crate::dead::DeadSummary;
 use crate::lanes::{Routing, Wish};
 use crate::ledger::CarriedOver;
 use crate::operations::{AuditEntry, Scope};
-use crate::routing::{self, FilterChange, RouteState};
+use crate::routing::{self, FilterChange};
 use crate::snapshot::BlockedKey;
 
 /// Part of every [`crate::snapshot::Snapshot`]. Ranges exclude `after` and include `last`.
 pub trait StateRead {
-    /// The same transaction as the rules of [`crate::routing`] use it. Only an [`super::AdminTx`] may write through it.
-    fn routes(&self) -> &dyn RouteState;
+    /// The same transaction as the shared rules use it. Only an [`super::AdminTx`] may write through it.
+    fn stored(&self) -> &dyn StoredState;
 
     /// Visits the stored events of a range in order, without their ids and payloads.
     fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError>;
@@ -45,12 +46,12 @@ pub trait StateRead {
 
     /// Up to this position, every event that is still needed is set aside.
     fn aside_upto(&self) -> Result<Seq, StoreError> {
-        routing::aside_upto(self.routes())
+        routing::aside_upto(self.stored())
     }
 
     /// Whether the outbox's format can set events aside.
     fn can_set_aside(&self) -> Result<bool, StoreError> {
-        self.routes().can_set_aside()
+        self.stored().can_set_aside()
     }
 
     /// `max_pending_bytes` minus the pending bytes, if that limit is set. Events are refused unless this is positive.
@@ -64,7 +65,7 @@ pub trait StateRead {
 
     /// The filter that a lane applies, if it has recorded one.
     fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
-        routing::filter(self.routes(), destination, lane)
+        routing::filter(self.stored(), destination, lane)
     }
 
     /// See [`crate::routing::filter_change`].
@@ -73,17 +74,17 @@ pub trait StateRead {
         destination: &str,
         configured: Option<&Routing>,
     ) -> Result<Option<FilterChange>, StoreError> {
-        routing::filter_change(self.routes(), destination, configured)
+        routing::filter_change(self.stored(), destination, configured)
     }
 
     /// See [`crate::loss::is_stopped`].
     fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
-        crate::loss::is_stopped(self.routes(), &self.state_name(destination)?)
+        crate::loss::is_stopped(self.stored(), &self.state_name(destination)?)
     }
 
     /// See [`CarriedOver::read`].
     fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
-        CarriedOver::read(self.routes(), &self.state_name(destination)?)
+        CarriedOver::read(self.stored(), &self.state_name(destination)?)
     }
 
     /// What operators have decided for a destination.
@@ -108,7 +109,7 @@ pub trait StateRead {
 
     /// The topics of which the destination has delivered events.
     fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
-        self.routes().delivered_topics(destination)
+        self.stored().delivered_topics(destination)
     }
 
     /// The newest `limit` entries, oldest first. `None` selects every destination or action.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{read, save, state_name};
 use crate::StoreError;
-use crate::routing::RouteState;
+use crate::StoredState;
 
 /// An earlier name.
 #[derive(Clone, Debug)]
@@ -30,19 +30,19 @@ pub struct Takeover {
 }
 
 impl Takeover {
-    fn setting(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
+    fn setting(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
         Ok(format!("name_takeover:{}", state_name(store, destination)?))
     }
 
-    pub(crate) fn read(store: &dyn RouteState, destination: &str) -> Result<Option<Self>, StoreError> {
+    pub(crate) fn read(store: &dyn StoredState, destination: &str) -> Result<Option<Self>, StoreError> {
         read(store, &Self::setting(store, destination)?)
     }
 
-    pub(crate) fn save(&self, store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    pub(crate) fn save(&self, store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
         save(store, &Self::setting(store, destination)?, self)
     }
 
-    pub(crate) fn delete(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    pub(crate) fn delete(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
         store.delete_setting(&Self::setting(store, destination)?)
     }
 }
@@ -52,7 +52,7 @@ fn setting(state_name: &str) -> String {
 }
 
 /// Oldest first. Version 0.1.1 kept only the first name.
-fn recorded(store: &dyn RouteState, destination: &str) -> Result<Vec<String>, StoreError> {
+fn recorded(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, StoreError> {
     let state_name = state_name(store, destination)?;
     let names: Option<Vec<String>> = read(store, &setting(&state_name))?;
     let mut names = names.unwrap_or_else(|| state_name.split('~').take(1).map(str::to_owned).collect());
@@ -61,7 +61,7 @@ fn recorded(store: &dyn RouteState, destination: &str) -> Result<Vec<String>, St
 }
 
 /// The present and earlier names of the other destinations.
-fn names_of_others(store: &dyn RouteState, destination: &str) -> Result<BTreeSet<String>, StoreError> {
+fn names_of_others(store: &dyn StoredState, destination: &str) -> Result<BTreeSet<String>, StoreError> {
     let mut names = BTreeSet::new();
     for other in store.lane_positions()?.into_iter().filter(|at| at.lane == 0 && at.destination != destination) {
         names.extend(recorded(store, &other.destination)?);
@@ -71,13 +71,13 @@ fn names_of_others(store: &dyn RouteState, destination: &str) -> Result<BTreeSet
 }
 
 /// Whether a destination other than `except` was renamed from `name`.
-pub(crate) fn was_name_of_other(store: &dyn RouteState, name: &str, except: &str) -> Result<bool, StoreError> {
+pub(crate) fn was_name_of_other(store: &dyn StoredState, name: &str, except: &str) -> Result<bool, StoreError> {
     let mut others = store.lane_positions()?.into_iter().filter(|at| at.lane == 0 && at.destination != except);
     others.try_fold(false, |found, at| Ok(found || recorded(store, &at.destination)?.iter().any(|old| old == name)))
 }
 
 /// Newest first.
-pub(super) fn former(store: &dyn RouteState, destination: &str) -> Result<Vec<FormerName>, StoreError> {
+pub(super) fn former(store: &dyn StoredState, destination: &str) -> Result<Vec<FormerName>, StoreError> {
     let names = recorded(store, destination)?;
     let others = if names.is_empty() { BTreeSet::new() } else { names_of_others(store, destination)? };
     let former = |name: String| FormerName { is_reused: others.contains(&name), name };
@@ -85,14 +85,14 @@ pub(super) fn former(store: &dyn RouteState, destination: &str) -> Result<Vec<Fo
 }
 
 /// Runs before `from` is renamed. Its name matters only if its ledger `has_rows`.
-pub(crate) fn record_rename(store: &dyn RouteState, from: &str, has_rows: bool) -> Result<(), StoreError> {
+pub(crate) fn record_rename(store: &dyn StoredState, from: &str, has_rows: bool) -> Result<(), StoreError> {
     let mut names = recorded(store, from)?;
     names.extend(has_rows.then(|| from.to_owned()));
     save(store, &setting(&state_name(store, from)?), &names)
 }
 
 /// Runs when a destination is forgotten, so that a later one of its name does not inherit them.
-pub(crate) fn forget_names(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+pub(crate) fn forget_names(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     if recorded(store, destination)?.is_empty() {
         return Ok(());
     }

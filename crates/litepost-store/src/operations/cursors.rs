@@ -125,7 +125,7 @@ impl<'a> Pending<'a> {
             destination,
             lanes: readable(state, Some(destination))?,
             split: state.split(destination)?,
-            settled_in_keys: state.routes().settled_in_lines(destination)?,
+            settled_in_keys: state.stored().settled_in_lines(destination)?,
         })
     }
 

@@ -29,7 +29,7 @@ fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<Doubt>, StoreErr
     let mut doubts = Vec::new();
     for destination in cursors::destinations(state)?.into_iter().filter(|name| only.is_none_or(|only| only == name)) {
         let keys = state.keys(&held_keys(&destination), u32::MAX)?;
-        if keys.is_empty() || routing::holds_keys(state.routes(), &destination)? {
+        if keys.is_empty() || routing::holds_keys(state.stored(), &destination)? {
             continue;
         }
         let is_by_key = state.split(&destination)?.ordering == litepost_core::Ordering::Key;

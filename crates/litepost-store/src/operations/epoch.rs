@@ -135,7 +135,7 @@ fn carry_over(tx: &dyn AdminTx) -> Result<(), StoreError> {
     destinations.iter().try_for_each(|destination| {
         let is_stopped = tx.has_lost_data(destination)?;
         if is_stopped {
-            crate::out_of_order::Record::read(tx.routes(), destination)?.keep_stop(tx.routes(), epoch)?;
+            crate::out_of_order::Record::read(tx.stored(), destination)?.keep_stop(tx.stored(), epoch)?;
         }
         let record = LaneHistory::read(tx, destination)?.carry_over(epoch, is_stopped);
         tx.save_carried_over(destination, record.as_ref())

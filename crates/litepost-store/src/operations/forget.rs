@@ -53,7 +53,7 @@ impl Operator {
                         answer.events -= tx.count_events(destination, answer.acked, acked)?;
                         answer.acked = acked;
                     }
-                    routing::close(tx.routes(), destination, &lanes.states)?;
+                    routing::close(tx.stored(), destination, &lanes.states)?;
                     deletions = lanes.deletions;
                 }
                 if !delete_letters(tx, destination, &mut chunk, &mut done)?
@@ -66,8 +66,8 @@ impl Operator {
                 // The ledger must not claim a later destination's events as applied.
                 forget_applied(tx, destination)?;
                 tx.disown(destination)?;
-                crate::left_out::forget_total(tx.routes(), &tx.state_name(destination)?)?;
-                crate::lineage::forget_names(tx.routes(), destination)?;
+                crate::left_out::forget_total(tx.stored(), &tx.state_name(destination)?)?;
+                crate::lineage::forget_names(tx.stored(), destination)?;
                 tx.clear_undelivered(destination, Seq(1))?;
                 tx.delete_destination(destination)?;
                 Ok((None, json!(answer)))
@@ -92,7 +92,7 @@ impl Lanes {
         let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
         let (split, former) = (state.split(destination)?, state.former_splits(destination)?);
         let lanes = cursors::of(state, Some(destination))?;
-        let blocked = lanes.iter().map(|lane| blocked_events(state.routes(), destination, lane.lane));
+        let blocked = lanes.iter().map(|lane| blocked_events(state.stored(), destination, lane.lane));
         let blocked = blocked.collect::<Result<Vec<_>, _>>()?;
         let mut all = blocked.concat();
         all.sort_unstable();

@@ -192,9 +192,9 @@ pub(super) fn ended_split(state: &dyn Snapshot, destination: &str) -> Result<For
 /// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
 pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost(tx, destination)?;
-    crate::lineage::Takeover::delete(tx.routes(), destination)?;
+    crate::lineage::Takeover::delete(tx.stored(), destination)?;
     tx.save_carried_over(destination, None)?;
-    crate::out_of_order::Record::read(tx.routes(), destination)?.delete(tx.routes())?;
+    crate::out_of_order::Record::read(tx.stored(), destination)?.delete(tx.stored())?;
     let old = OldLanes::read(tx, destination)?;
     if !old.has_ledger() {
         return Ok(());

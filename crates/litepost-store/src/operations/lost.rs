@@ -119,7 +119,7 @@ impl Operator {
             let mut reached =
                 former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
             let is_foreign = lanes.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::ForeignLedger);
-            if is_foreign || !Record::read(tx.routes(), destination)?.is_empty() {
+            if is_foreign || !Record::read(tx.stored(), destination)?.is_empty() {
                 reached = lanes.iter().map(Cursor::furthest).fold(reached, Seq::max);
             }
             if reached == Seq::ZERO && !is_foreign {
@@ -128,7 +128,7 @@ impl Operator {
                     "run `litepost status` to see why the destination is stalled",
                 ));
             }
-            tx.write(|tx| clear_confirmed(tx, destination).and_then(|()| record_recovery(tx.routes(), destination)))?;
+            tx.write(|tx| clear_confirmed(tx, destination).and_then(|()| record_recovery(tx.stored(), destination)))?;
             if is_foreign {
                 tx.write(|tx| forget_applied(tx, destination))?;
             }
@@ -177,9 +177,9 @@ impl Operator {
             }
             tx.write(|tx| queue_out_of_order(tx, destination, &out_of_order, least))?;
             tx.write(|tx| {
-                record_recovery(tx.routes(), destination)?;
-                let record = Record::read(tx.routes(), destination)?;
-                record.truncate(tx.routes(), (&lost.watermarks(), &lost.stamps()), unblocks)?;
+                record_recovery(tx.stored(), destination)?;
+                let record = Record::read(tx.stored(), destination)?;
+                record.truncate(tx.stored(), (&lost.watermarks(), &lost.stamps()), unblocks)?;
                 lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))
             })?;
             if from.is_some() && moves_back {
@@ -222,7 +222,7 @@ pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(),
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
     tx.save_carried_over(destination, None)?;
-    Record::read(tx.routes(), destination)?.delete(tx.routes())?;
+    Record::read(tx.stored(), destination)?.delete(tx.stored())?;
     let mut splits = tx.former_splits(destination)?.into_iter();
     splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { reached: Vec::new(), ..former }))
 }
@@ -238,8 +238,8 @@ fn plan(
     let least = start(state, from, search_from)?.prev();
     let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
     let (earlier, oldest) = (carried_over(state, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
-    let record = Record::read(state.routes(), destination)?;
-    let mut out_of_order = record.divide(state.routes(), &lost.watermarks(), &lost.stamps())?;
+    let record = Record::read(state.stored(), destination)?;
+    let mut out_of_order = record.divide(state.stored(), &lost.watermarks(), &lost.stamps())?;
     let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
     // An empty ledger gets every event again, so it does not matter which ones it had.
     let reads_all = highest_mark.is_none() && std::mem::take(&mut out_of_order.has_unknown_loss);
@@ -278,7 +278,7 @@ fn plan(
     let owed = common(&out_of_order.lost, &span(least, Seq(i64::MAX)));
     let is_read_again =
         lanes.len() == split.lanes as usize && !owed.overlaps(Seq::ZERO, highest_mark.unwrap_or_default());
-    if !owed.is_empty() && !is_read_again && !state.routes().can_set_aside()? {
+    if !owed.is_empty() && !is_read_again && !state.stored().can_set_aside()? {
         return Err(refused(
             format!("{destination} is missing retried events, and a format 1 file cannot deliver them in order"),
             "run `litepost migrate` first",
@@ -364,7 +364,7 @@ fn passed_over(
     if letters.is_empty() && blocked.is_empty() && (former.is_empty() || out_of_order.lost.is_empty()) {
         return Ok(passed);
     }
-    let settled = state.routes().settled_in_lines(destination)?;
+    let settled = state.stored().settled_in_lines(destination)?;
     cursors::each_logged(state, loss.kept, loss.furthest, &mut |event| {
         if loss.split.lane_of(&event) != loss.lane {
             return;
@@ -414,7 +414,7 @@ fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: Passe
         tx.delete_keys(&KeyFilter::of(destination).in_lane(loss.lane).in_line(line))?;
     }
     move_back(tx, cursors::lane(tx, destination, loss.lane)?, loss.kept, passed.events, unblocked)?;
-    lost_after(tx.routes(), destination, (&loss.split, loss.lane), loss.kept)
+    lost_after(tx.stored(), destination, (&loss.split, loss.lane), loss.kept)
 }
 
 /// Queues the lost events after `least` that the lanes do not read again, and records the others as possibly lost.
@@ -428,7 +428,7 @@ fn queue_out_of_order(tx: &dyn AdminTx, destination: &str, found: &Comparison, l
         if found.has_unknown_loss && before.furthest() > Seq::ZERO {
             left_out.insert_range(Seq(1), before.furthest());
         }
-        for seq in queue_lost(tx.routes(), (destination, before.lane), &owed, crate::clock::wall())? {
+        for seq in queue_lost(tx.stored(), (destination, before.lane), &owed, crate::clock::wall())? {
             left_out.insert(seq);
         }
         // Queueing takes the events off the count of those for others, but these were counted as delivered.

@@ -30,7 +30,7 @@ impl Recopy {
 
     /// The record of a lane that has not caught up since.
     pub(crate) fn pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
-        let stored = snapshot.routes().setting(&Self::setting(&lane.destination))?;
+        let stored = snapshot.stored().setting(&Self::setting(&lane.destination))?;
         Ok(stored.and_then(|text| serde_json::from_str::<Self>(&text).ok()).filter(|found| lane.acked < found.marker))
     }
 }
@@ -46,7 +46,7 @@ impl Operator {
                 lane.counters.unrouted += to.0 - lane.furthest().0;
                 move_to(tx, lane, to)?;
                 tx.write(|tx| {
-                    tx.routes().save_setting(&Recopy::setting(destination), &record.to_string())?;
+                    tx.stored().save_setting(&Recopy::setting(destination), &record.to_string())?;
                     tx.rebase_tallies(destination)
                 })?;
             }

@@ -55,7 +55,7 @@ impl Operator {
             require_free(&*tx, from, to)?;
             let Some(tx) = tx.writer() else { return Ok((tx.count_state(from)?, json!({}))) };
             let rows = self.move_state(tx, from, to)?;
-            routing::note_rename(tx.routes(), from, to, false)?;
+            routing::note_rename(tx.stored(), from, to, false)?;
             tx.set_renaming(from, Some(to))?;
             Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
         })
@@ -76,11 +76,11 @@ impl Operator {
         }
         self.with_lanes_of("rename", Some(from), |tx| {
             let is_implied =
-                routing::renames(tx.routes(), wanted)?.iter().any(|now| (&now.from, &now.to) == (from, to));
+                routing::renames(tx.stored(), wanted)?.iter().any(|now| (&now.from, &now.to) == (from, to));
             let Some(tx) = tx.writer().filter(|_| is_implied) else { return Ok((false, serde_json::Value::Null)) };
             require_free(tx, from, to)?;
             let rows = self.move_state(tx, from, to)?;
-            routing::note_rename(tx.routes(), from, to, true)?;
+            routing::note_rename(tx.stored(), from, to, true)?;
             tx.audit(&self.who, FINISH, Some(to), &json!({ "from": from, "to": to, "state_kept": true }))?;
             Ok((true, json!({ "from": from, "to": to, "rows": rows })))
         })
@@ -90,8 +90,8 @@ impl Operator {
     fn move_state(&self, tx: &dyn AdminTx, from: &str, to: &str) -> Result<usize, StoreError> {
         let history = LaneHistory::read(tx, from)?;
         let has_confirmed = !history.confirmed().is_empty() || history.carried_over().is_some();
-        let has_rows = has_confirmed || !Record::read(tx.routes(), from)?.is_empty();
-        record_rename(tx.routes(), from, has_rows)?;
+        let has_rows = has_confirmed || !Record::read(tx.stored(), from)?.is_empty();
+        record_rename(tx.stored(), from, has_rows)?;
         let last = ended_split(tx, from)?;
         let first_unused = first_unused_generation(tx, from, to)?;
         let rows = tx.move_destination(from, to)?;
@@ -102,10 +102,10 @@ impl Operator {
         tx.set_state_name(to, &tx.state_name(from)?)?;
         // A later destination with the old name must not share the state.
         tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
-        Takeover::delete(tx.routes(), to)?;
+        Takeover::delete(tx.stored(), to)?;
         if let Some(generation) = first_unused {
             renumber(tx, to, generation)?;
-            Takeover { generation, rows: Vec::new() }.save(tx.routes(), to)?;
+            Takeover { generation, rows: Vec::new() }.save(tx.stored(), to)?;
         }
         Ok(rows)
     }
@@ -114,8 +114,8 @@ impl Operator {
     #[doc(hidden)]
     pub fn record_moved_rows(&mut self, to: &str, rows: &[Watermark]) -> Result<(), StoreError> {
         self.with_lanes("rename", to, |tx| {
-            if let Some(takeover) = Takeover::read(tx.routes(), to)? {
-                tx.write(|tx| Takeover { rows: rows.to_vec(), ..takeover }.save(tx.routes(), to))?;
+            if let Some(takeover) = Takeover::read(tx.stored(), to)? {
+                tx.write(|tx| Takeover { rows: rows.to_vec(), ..takeover }.save(tx.stored(), to))?;
             }
             Ok(((), serde_json::Value::Null))
         })
@@ -144,7 +144,7 @@ impl Operator {
 fn first_unused_generation(state: &dyn Snapshot, from: &str, to: &str) -> Result<Option<i64>, StoreError> {
     let (ended, lanes) = (state.former_splits(to)?, state.cursors()?);
     // A rename by version 0.1.1 left no lane assignment under the old name.
-    let was_used = !ended.is_empty() || was_name_of_other(state.routes(), to, from)?;
+    let was_used = !ended.is_empty() || was_name_of_other(state.stored(), to, from)?;
     let has_ledger = lanes.iter().any(|lane| lane.destination == from && lane.ledger);
     let used = ended.iter().map(|split| split.generation).chain(lanes.iter().map(|lane| lane.generation));
     Ok(used.max().filter(|_| was_used && has_ledger).map(|last| last + 1))

@@ -161,7 +161,7 @@ pub(super) fn move_back(
     lane.acked_above = Some(above);
     lane.adjusted += passed - cursors::passed(&lane) - unblocked;
     tx.save_cursor(&lane)?;
-    routing::after_rewind(tx.routes(), &lane.destination, lane.lane, clock::wall())
+    routing::after_rewind(tx.stored(), &lane.destination, lane.lane, clock::wall())
 }
 
 /// Resolves the dead letters from `first` on, because their events are delivered again. Returns where the next chunk continues.

@@ -153,7 +153,7 @@ impl Operator {
             return Ok(None);
         }
         for lane in lanes.iter().filter(|lane| lane.owner.is_some()) {
-            routing::note_interrupted(tx.routes(), &lane.destination, lane.lane)?;
+            routing::note_interrupted(tx.stored(), &lane.destination, lane.lane)?;
         }
         tx.fence(destination)?;
         let (answer, mut detail) = operation(Tx::Write(&*tx))?;

@@ -16,7 +16,7 @@ use super::lane::LaneView;
 use super::queue::{self, Changed, Plan, Step};
 use super::ranges::without;
 use super::routes::{self, History, Route};
-use super::{Configured, LanePosition, RouteState, ending, first, gains, topics, unrouted, writers};
+use super::{Configured, LanePosition, StoredState, ending, first, gains, topics, unrouted, writers};
 use crate::lanes::{Lease, Routing};
 use crate::{StoreError, clock};
 
@@ -44,14 +44,14 @@ pub enum Routed {
 
 /// Writes what was planned in one snapshot.
 struct Writer<'a> {
-    store: &'a dyn RouteState,
+    store: &'a dyn StoredState,
     version: i64,
     lanes: Vec<&'a LanePosition>,
 }
 
 impl Writer<'_> {
     /// Runs `step` in a transaction, unless the plan is stale.
-    fn write(&mut self, step: &dyn Fn(&dyn RouteState) -> Result<(), StoreError>) -> Result<bool, StoreError> {
+    fn write(&mut self, step: &dyn Fn(&dyn StoredState) -> Result<(), StoreError>) -> Result<bool, StoreError> {
         let tx = self.store.begin_write(DOING)?;
         let current = self.store.lane_positions()?;
         let is_same = |old: &&LanePosition| {
@@ -83,7 +83,7 @@ impl Writer<'_> {
 
 /// See [`crate::LaneWrite::set_routing`].
 pub fn set_routing(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     lease: &Lease,
     wanted: &[Configured],
     ledger_is_read: bool,
@@ -115,7 +115,7 @@ pub fn set_routing(
 }
 
 /// The lanes that must change before they have this filter and split. Only reads.
-pub fn lanes_to_change(store: &dyn RouteState, wanted: &[(Routing, Split)]) -> Result<Vec<LanePosition>, StoreError> {
+pub fn lanes_to_change(store: &dyn StoredState, wanted: &[(Routing, Split)]) -> Result<Vec<LanePosition>, StoreError> {
     let mut lanes = Vec::new();
     for at in store.lane_positions()? {
         let Some((routing, split)) = wanted.iter().find(|(routing, _)| routing.destination == at.destination) else {
@@ -132,7 +132,7 @@ pub fn lanes_to_change(store: &dyn RouteState, wanted: &[(Routing, Split)]) -> R
 
 /// Takes the next step. `None` if another one must follow.
 fn advance(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     lease: &Lease,
     wanted: &[Configured],
     ledger_is_read: bool,
@@ -211,7 +211,7 @@ struct Planned<'a> {
 
 impl Planned<'_> {
     /// Marks the lane as stopped, or as free to deliver.
-    fn mark(&self, store: &dyn RouteState, is_stopped: bool) -> Result<(), StoreError> {
+    fn mark(&self, store: &dyn StoredState, is_stopped: bool) -> Result<(), StoreError> {
         let at = self.member.at;
         routes::update(store, (&at.destination, at.lane), |routes| {
             if let Some(open) = routes.last_mut() {
@@ -221,7 +221,7 @@ impl Planned<'_> {
     }
 
     /// Puts the configured filter into effect. The lane stays stopped while it has keys to delete.
-    fn switch(&self, store: &dyn RouteState) -> Result<(), StoreError> {
+    fn switch(&self, store: &dyn StoredState) -> Result<(), StoreError> {
         let Member { at, route, next, .. } = self.member;
         let mut before = route.before.clone();
         if self.member.changes_filter() {
@@ -256,7 +256,7 @@ fn steps<'a>(planned: &'a [Planned<'_>]) -> impl Iterator<Item = Step<'a>> {
 }
 
 /// Fails if a relay would refuse to give the destination its filter in `wanted`. Nothing is written.
-pub fn check_routing(store: &dyn RouteState, destination: &str, wanted: &[Configured]) -> Result<(), StoreError> {
+pub fn check_routing(store: &dyn StoredState, destination: &str, wanted: &[Configured]) -> Result<(), StoreError> {
     if store.can_set_aside()? {
         return Ok(());
     }
@@ -271,7 +271,7 @@ pub fn check_routing(store: &dyn RouteState, destination: &str, wanted: &[Config
 }
 
 /// Whether [`set_routing`] would answer [`Routed::NeedsLedger`]. Stores the first filter of the lanes that have none.
-pub fn needs_ledger(store: &dyn RouteState, lease: &Lease, wanted: &[Configured]) -> Result<bool, StoreError> {
+pub fn needs_ledger(store: &dyn StoredState, lease: &Lease, wanted: &[Configured]) -> Result<bool, StoreError> {
     let tx = store.begin_write(DOING)?;
     first::record(store, &first::routes(store, &History::load(store)?, wanted)?)?;
     let history = History::load(store)?;
@@ -284,7 +284,7 @@ pub fn needs_ledger(store: &dyn RouteState, lease: &Lease, wanted: &[Configured]
 }
 
 /// The destinations that have a lane with an unfinished change.
-pub fn unfinished(store: &dyn RouteState) -> Result<Vec<String>, StoreError> {
+pub fn unfinished(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
     let history = History::load(store)?;
     Ok(history.in_force().filter(|route| route.is_changing()).map(|route| route.destination().to_owned()).collect())
 }
@@ -300,7 +300,7 @@ pub enum FilterChange {
 
 /// The destination's unfinished change. A change that no relay has begun is found only with the `configured` filter.
 pub fn filter_change(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     destination: &str,
     configured: Option<&Routing>,
 ) -> Result<Option<FilterChange>, StoreError> {

@@ -11,13 +11,13 @@ use super::queue::Plan;
 use super::ranges::{common, gapless_end, top, up_to, without};
 use super::routes::{self, History, Route};
 use super::{
-    BAD_SETTING, RouteState, Unsettled, aside_upto, cover_pruned, each_event, envelope, number, oldest_stored, set,
+    BAD_SETTING, StoredState, Unsettled, aside_upto, cover_pruned, each_event, envelope, number, oldest_stored, set,
     unrouted,
 };
 use crate::StoreError;
 
 /// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
-fn end(store: &dyn RouteState, route: &Route, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
+fn end(store: &dyn StoredState, route: &Route, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
     let oldest = oldest_stored(store)?.unwrap_or_default();
     routes::update(store, (route.destination(), route.lane), |routes| {
         routes.retain(|route| route.through.as_ref().is_some_and(|through| top(through).max(route.ended_at) >= oldest));
@@ -26,17 +26,17 @@ fn end(store: &dyn RouteState, route: &Route, through: SeqRanges, ended_at: Seq)
 }
 
 /// As [`end`], where the lane may not go on to deliver the events that are pending.
-pub(super) fn give_up(store: &dyn RouteState, route: &Route, through: SeqRanges) -> Result<(), StoreError> {
+pub(super) fn give_up(store: &dyn StoredState, route: &Route, through: SeqRanges) -> Result<(), StoreError> {
     let ended_at = if route.routing.statements_only { store.newest_position()? } else { Seq::ZERO };
     end(store, route, through, ended_at)
 }
 
 /// How often the destination was rewound or forgotten. While this number stays, an event that it gets again is a duplicate.
-pub fn restarts(store: &dyn RouteState, destination: &str) -> Result<i64, StoreError> {
+pub fn restarts(store: &dyn StoredState, destination: &str) -> Result<i64, StoreError> {
     number(store, &format!("restarts:{destination}"))
 }
 
-fn count_restart(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+fn count_restart(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     set(store, &format!("restarts:{destination}"), &(restarts(store, destination)? + 1))
 }
 
@@ -52,7 +52,7 @@ pub struct FinalState {
 }
 
 /// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
-pub fn close(store: &dyn RouteState, destination: &str, lanes: &[FinalState]) -> Result<(), StoreError> {
+pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalState]) -> Result<(), StoreError> {
     for FinalState { lane, settled, unsettled } in lanes {
         if let Some(route) = routes::open(store, destination, *lane)? {
             give_up(store, &Route { unsettled: unsettled.clone(), ..route }, settled.clone())?;
@@ -63,7 +63,7 @@ pub fn close(store: &dyn RouteState, destination: &str, lanes: &[FinalState]) ->
 }
 
 /// Marks the routes of a destination as forgotten, once it has the lane assignment that a later one of its name will start with.
-pub fn disown(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+pub fn disown(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let has_ledger = store.lane_positions()?.iter().any(|at| at.destination == destination && at.has_ledger);
     let end =
         if has_ledger { (number(store, "epoch")?, store.load_lane(destination, 0)?.1.generation) } else { (0, 0) };
@@ -72,7 +72,7 @@ pub fn disown(store: &dyn RouteState, destination: &str) -> Result<(), StoreErro
 
 /// Gives the routes of `from` to `to`. Those of a forgotten destination named `to` stay, unless they describe a ledger: the
 /// rename replaces that, so it is refused while the ledger is the only proof that a stored statement was applied.
-pub fn rename(store: &dyn RouteState, from: &str, to: &str) -> Result<(), StoreError> {
+pub fn rename(store: &dyn StoredState, from: &str, to: &str) -> Result<(), StoreError> {
     let forgotten = routes::take(store, to)?.into_iter().filter(|route| route.forgotten.is_some());
     let (sql, kept): (Vec<Route>, Vec<Route>) = forgotten.partition(|route| route.routing.statements_only);
     let last = sql.iter().map(Route::last).max().unwrap_or_default();
@@ -101,7 +101,7 @@ pub struct SettledByLanes {
 }
 
 /// Records that a lane was taken from a holder that did not stop cleanly, and may have applied statements beyond its cursor.
-pub fn note_interrupted(store: &dyn RouteState, destination: &str, lane: u32) -> Result<(), StoreError> {
+pub fn note_interrupted(store: &dyn StoredState, destination: &str, lane: u32) -> Result<(), StoreError> {
     match routes::open(store, destination, lane)?.filter(|route| route.routing.statements_only) {
         Some(route) => routes::save(store, &Route { doubt_upto: store.newest_position()?, ..route }),
         None => Ok(()),
@@ -110,7 +110,7 @@ pub fn note_interrupted(store: &dyn RouteState, destination: &str, lane: u32) ->
 
 /// Runs `replace`, which gives the destination other lanes, and gives those the filter of the old ones.
 pub fn with_new_lanes(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     destination: &str,
     settled: &SettledByLanes,
     replace: impl FnOnce() -> Result<(), StoreError>,
@@ -144,7 +144,7 @@ pub fn with_new_lanes(
 
 /// Corrects a lane whose cursor was moved back. Its filter applies to what it reads again, and its blocked keys may start
 /// before those events.
-pub fn after_rewind(store: &dyn RouteState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
+pub fn after_rewind(store: &dyn StoredState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
     count_restart(store, destination)?;
     let history = History::load(store)?;
     let Some(at) = history.lanes_of(destination).find(|at| at.lane == index) else { return Ok(()) };
@@ -179,7 +179,7 @@ pub fn after_rewind(store: &dyn RouteState, destination: &str, index: u32, now: 
 
 /// Records that a lane of the destination has lost what it applied after `last`, under earlier filters too.
 pub fn lost_after(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     destination: &str,
     (split, lane): (&Split, u32),
     last: Seq,
@@ -193,7 +193,7 @@ pub fn lost_after(
 
 /// Makes a lane owe the events among `lost` that it has settled. Returns those that its filter no longer takes.
 pub fn queue_lost(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (destination, index): (&str, u32),
     lost: &SeqRanges,
     now: Millis,
@@ -221,7 +221,7 @@ pub fn queue_lost(
 }
 
 /// Records that dead letters are pending again at their own positions, which are ascending.
-pub fn after_reinstating(store: &dyn RouteState, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
+pub fn after_reinstating(store: &dyn StoredState, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
     if events.first().copied() < store.oldest_position()? {
         cover_pruned(store)?;
     }
@@ -232,7 +232,7 @@ pub fn after_reinstating(store: &dyn RouteState, destination: &str, events: &[Se
 }
 
 /// Changes every route of a destination.
-fn update_all(store: &dyn RouteState, destination: &str, change: impl Fn(&mut Route)) -> Result<(), StoreError> {
+fn update_all(store: &dyn StoredState, destination: &str, change: impl Fn(&mut Route)) -> Result<(), StoreError> {
     let mut lanes: Vec<u32> = History::load(store)?.of(destination).map(|route| route.lane).collect();
     lanes.dedup();
     lanes

@@ -11,13 +11,13 @@ use super::group::members;
 use super::lane::LaneView;
 use super::ranges::{gapless_end, up_to};
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, RouteState, detached_at, gains, oldest_stored, topics, unrouted, writers};
+use super::{BAD_SETTING, Configured, StoredState, detached_at, gains, oldest_stored, topics, unrouted, writers};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 
 /// An open route for each lane that lacks one, unless nothing is known about its filter.
 pub(super) fn routes(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     history: &History,
     wanted: &[Configured],
 ) -> Result<Vec<Route>, StoreError> {
@@ -65,7 +65,7 @@ pub(super) fn routes(
 /// The topics that destinations of the same kind as `heir` give up, and that cannot move yet or may have skip marks to hand over.
 /// With `takes_all`, every topic that they give up.
 fn held_topics(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     history: &History,
     wanted: &[Configured],
     heir: &Routing,
@@ -87,7 +87,7 @@ fn held_topics(
 }
 
 /// Stores the [`routes()`]. Their lanes counted as taking every event so far, so those events are checked again.
-pub(super) fn record(store: &dyn RouteState, first: &[Route]) -> Result<(), StoreError> {
+pub(super) fn record(store: &dyn StoredState, first: &[Route]) -> Result<(), StoreError> {
     first.iter().try_for_each(|route| {
         unrouted::check_again(store, gapless_end(&route.before))?;
         routes::save(store, route)

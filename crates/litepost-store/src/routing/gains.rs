@@ -12,7 +12,7 @@ use super::lane::LaneView;
 use super::queue::Plan;
 use super::routes::{History, Route};
 use super::writers::{self, Former};
-use super::{Configured, RouteState, detached_at, each_event, envelope, topics, unrouted};
+use super::{Configured, StoredState, detached_at, each_event, envelope, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 use crate::text::quoted;
@@ -47,7 +47,7 @@ struct Sources<'a> {
 
 impl<'a> Sources<'a> {
     fn load(
-        store: &dyn RouteState,
+        store: &dyn StoredState,
         history: &'a History,
         wanted: &'a [Configured],
         (routing, gained): (&Routing, &[String]),
@@ -83,7 +83,7 @@ impl<'a> Sources<'a> {
     }
 
     /// The events that move to `to` although an operator has skipped them.
-    fn skipped(&self, store: &dyn RouteState, to: &Routing) -> Result<Vec<Event>, StoreError> {
+    fn skipped(&self, store: &dyn StoredState, to: &Routing) -> Result<Vec<Event>, StoreError> {
         let mut found = Vec::new();
         for other in &self.others {
             for &seq in &other.lane.state.decisions.skips {
@@ -95,7 +95,7 @@ impl<'a> Sources<'a> {
 
     /// Fails if `start = "now"` would leave out a backlog that moves to the `lane` of a `db_dir`'s file. The file cannot show whether
     /// the destination is new, and so meant to start without it.
-    fn require_no_backlog(&self, store: &dyn RouteState, lane: &LaneView<'_>, to: &Routing) -> Result<(), StoreError> {
+    fn require_no_backlog(&self, store: &dyn StoredState, lane: &LaneView<'_>, to: &Routing) -> Result<(), StoreError> {
         for other in &self.others {
             each_event(store, other.lane.floor(), lane.at.start_after, |envelope| {
                 let event = envelope.event();
@@ -130,7 +130,7 @@ impl<'a> Sources<'a> {
 /// Fails if a topic moves, in one change or in two, from a lane that holds a key, or that has `on_dead = "hold"` and a pending replay
 /// of the topic. Dead letters and replays belong to their destination, so they cannot follow, and the later events would overtake them.
 pub(super) fn require_movable(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (lane, route): (&LaneView<'_>, &Route),
     (history, wanted): (&History, &[Configured]),
 ) -> Result<(), StoreError> {
@@ -171,7 +171,7 @@ pub(super) fn require_movable(
 /// Fails at the first pending replay for which `is_overtaken` holds. That is asked in order, for all of the lane's events after
 /// `after`.
 fn require_no_replay(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (lane, route): (&LaneView<'_>, &Route),
     after: Seq,
     change: &str,
@@ -196,7 +196,7 @@ fn require_no_replay(
 
 /// A replay in order may have been appended, and a gained older event of its key would go before it.
 fn require_no_later_replay(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (lane, route): (&LaneView<'_>, &Route),
     plan: &Plan,
     is_gained: impl Fn(&Event) -> bool,
@@ -213,7 +213,7 @@ fn require_no_later_replay(
 
 /// Plans the change of a lane from `route` to `next`. Fails if events would have to be queued in a format 1 file.
 pub(super) fn plan(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (history, wanted): (&History, &[Configured]),
     (lane, route): (&LaneView<'_>, &Route),
     (next, former): (&Configured, &[Former<'_>]),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::routes::{History, Route};
-use super::{Configured, LanePosition, RouteState, Routed, topics};
+use super::{Configured, LanePosition, Routed, StoredState, topics};
 use crate::StoreError;
 use crate::lanes::holder_is_gone;
 
@@ -39,14 +39,14 @@ impl Member<'_> {
     }
 
     /// Whether its ledger may have events that its cursor lacks.
-    pub(super) fn needs_ledger(&self, store: &dyn RouteState) -> Result<bool, StoreError> {
+    pub(super) fn needs_ledger(&self, store: &dyn StoredState) -> Result<bool, StoreError> {
         let newest = store.newest_position()?;
         Ok(self.at.has_ledger
             && (self.at.acked < newest || store.reaches_back_to(&self.at.destination, self.at.lane, newest)?))
     }
 
     /// Why the lane cannot be changed yet, if it cannot.
-    pub(super) fn obstacle(&self, store: &dyn RouteState) -> Result<Option<Routed>, StoreError> {
+    pub(super) fn obstacle(&self, store: &dyn StoredState) -> Result<Option<Routed>, StoreError> {
         if self.at.is_changing_lanes() {
             return Ok(Some(waiting(self.at, "has its new lanes", HELD_PATIENCE)));
         }

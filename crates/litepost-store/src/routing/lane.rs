@@ -6,7 +6,7 @@ use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions, LaneState};
 use litepost_core::{Event, Line, LineKind, Seq, SeqRanges};
 
 use super::ranges::{settled, top, without};
-use super::{LanePosition, RouteState, each_event};
+use super::{LanePosition, StoredState, each_event};
 use crate::StoreError;
 
 /// The stored state of a lane.
@@ -16,7 +16,7 @@ pub(super) struct LaneView<'a> {
 }
 
 impl<'a> LaneView<'a> {
-    pub(super) fn load(store: &dyn RouteState, at: &'a LanePosition) -> Result<Self, StoreError> {
+    pub(super) fn load(store: &dyn StoredState, at: &'a LanePosition) -> Result<Self, StoreError> {
         Ok(Self { at, state: store.load_lane(&at.destination, at.lane)?.0 })
     }
 
@@ -72,7 +72,7 @@ impl<'a> LaneView<'a> {
     }
 
     /// What the cursor has passed, without the events in blocked keys, and with those that a replay in order has appended again.
-    pub(super) fn settled(&self, store: &dyn RouteState) -> Result<SeqRanges, StoreError> {
+    pub(super) fn settled(&self, store: &dyn StoredState) -> Result<SeqRanges, StoreError> {
         let mut settled = without(&self.passed(), &self.blocked(store)?);
         for &seq in self.state.decisions.replayed.iter().filter(|seq| !self.has_passed(**seq)) {
             settled.insert(seq);
@@ -81,7 +81,7 @@ impl<'a> LaneView<'a> {
     }
 
     /// The events in blocked keys, in order. Scheduled events are not read.
-    fn blocked(&self, store: &dyn RouteState) -> Result<Vec<Seq>, StoreError> {
+    fn blocked(&self, store: &dyn StoredState) -> Result<Vec<Seq>, StoreError> {
         let (mut blocked, mut after) = (Vec::new(), self.top());
         for (line, row) in &self.state.blocked {
             match line.kind {
@@ -100,7 +100,7 @@ impl<'a> LaneView<'a> {
 }
 
 /// The events in a lane's blocked keys, in order.
-pub fn blocked_events(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
+pub fn blocked_events(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
     let found = store.lane_positions()?.into_iter().find(|at| (&*at.destination, at.lane) == (destination, lane));
     found.map_or(Ok(Vec::new()), |at| LaneView::load(store, &at)?.blocked(store))
 }

@@ -13,7 +13,7 @@ use litepost_core::{Applied, Event, Line};
 
 use super::lane::LaneView;
 use super::routes::History;
-use super::{RouteState, each_event};
+use super::{StoredState, each_event};
 use crate::StoreError;
 use crate::lanes::Lease;
 
@@ -50,7 +50,7 @@ impl Key {
 }
 
 /// The settlement that the lane's last holder would have saved.
-pub fn unsaved(store: &dyn RouteState, lease: &Lease, applied: &Applied) -> Result<Option<Settlement>, StoreError> {
+pub fn unsaved(store: &dyn StoredState, lease: &Lease, applied: &Applied) -> Result<Option<Settlement>, StoreError> {
     let _snapshot = store.begin_read("comparing a ledger with its cursor")?;
     let history = History::load(store)?;
     let is_ours = |at: &super::LanePosition| (&*at.destination, at.lane) == (&*lease.destination, lease.lane);

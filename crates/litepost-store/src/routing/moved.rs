@@ -10,7 +10,7 @@ use litepost_core::{Event, Seq};
 
 use super::lane::LaneView;
 use super::routes::{self, Era, History, Route};
-use super::{RouteState, Unsettled, each_event};
+use super::{StoredState, Unsettled, each_event};
 use crate::StoreError;
 use crate::lanes::{Routing, holder_is_gone};
 
@@ -125,7 +125,7 @@ impl Predecessor {
     }
 
     /// Ends the open routes at what their lanes have settled, except where a relay may still hold the lane.
-    fn end_routes(&mut self, store: &dyn RouteState, history: &History) -> Result<(), StoreError> {
+    fn end_routes(&mut self, store: &dyn StoredState, history: &History) -> Result<(), StoreError> {
         for at in
             history.lanes_of(&self.configured.destination).filter(|at| at.holder.as_deref().is_none_or(holder_is_gone))
         {
@@ -142,7 +142,7 @@ impl Predecessor {
 /// The destinations that may have applied events which are now for `successor`: some of `others`, given with their
 /// configured filters, and those that are no longer configured. One of the latter may have had the successor's own name.
 pub fn predecessors(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     successor: &str,
     others: &[Routing],
 ) -> Result<Vec<Predecessor>, StoreError> {
@@ -191,7 +191,7 @@ pub fn predecessors(
 
 /// Whether `successor` has yet to settle an event up to `last` that `old` took, or any that it inherited from a forgotten destination.
 /// Until it has, it needs the state of `old` to skip the statements that are already applied.
-pub fn is_taking_over(store: &dyn RouteState, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
+pub fn is_taking_over(store: &dyn StoredState, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
     let _snapshot = store.begin_read(DOING)?;
     let (history, mut lanes, mut found) = (History::load(store)?, Vec::new(), false);
     for (at, route) in history.open().filter(|(at, _)| at.destination == successor.destination) {

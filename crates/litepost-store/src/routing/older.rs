@@ -10,7 +10,7 @@ use litepost_core::{Event, Seq};
 use super::group::{Member, members};
 use super::lane::LaneView;
 use super::routes::History;
-use super::{Configured, RouteState, detached_at, each_event, first, gains, receivers, topics, writers};
+use super::{Configured, StoredState, detached_at, each_event, first, gains, receivers, topics, writers};
 use crate::lanes::Start;
 use crate::{StoreError, clock};
 
@@ -27,7 +27,7 @@ pub struct OlderEvents {
 
 /// Counts them for each sink of `wanted` that `is_asked` accepts.
 pub fn older_events(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     wanted: &[Configured],
     is_asked: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<OlderEvents>, StoreError> {
@@ -52,7 +52,7 @@ pub fn older_events(
 }
 
 /// The new sinks of `wanted` that take a topic from another sink, and that `start = "continue"` would make its successor.
-pub fn would_continue(store: &dyn RouteState, wanted: &[Configured]) -> Result<Vec<String>, StoreError> {
+pub fn would_continue(store: &dyn StoredState, wanted: &[Configured]) -> Result<Vec<String>, StoreError> {
     let _snapshot = store.begin_read("comparing the configuration with the outbox")?;
     let (history, mut found) = (history_under(store, wanted)?, Vec::new());
     let (known, renames) = ((&history, wanted), receivers::differences(store, &history, wanted)?.renames);
@@ -80,14 +80,14 @@ pub fn would_continue(store: &dyn RouteState, wanted: &[Configured]) -> Result<V
 }
 
 /// The routes that a relay with this configuration would begin with.
-fn history_under(store: &dyn RouteState, wanted: &[Configured]) -> Result<History, StoreError> {
+fn history_under(store: &dyn StoredState, wanted: &[Configured]) -> Result<History, StoreError> {
     let history = History::load(store)?.with_profiles(wanted);
     let first = first::routes(store, &history, wanted)?;
     Ok(history.with(first))
 }
 
 fn of_new_sink(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     known: (&History, &[Configured]),
     own: &Configured,
     last: Seq,
@@ -106,7 +106,7 @@ fn of_new_sink(
 }
 
 fn of_lane(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     known: (&History, &[Configured]),
     member: Member<'_>,
     last: Seq,
@@ -128,7 +128,7 @@ fn of_lane(
 }
 
 fn count(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (after, last): (Seq, Seq),
     counts: impl Fn(&Event) -> bool,
 ) -> Result<u64, StoreError> {

@@ -11,7 +11,7 @@ use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
 use litepost_core::{Event, Line, Millis, Seq};
 
 use super::lane::LaneView;
-use super::{LanePosition, RouteState, cover_pruned, each_event};
+use super::{LanePosition, StoredState, cover_pruned, each_event};
 use crate::StoreError;
 use crate::lanes::Routing;
 
@@ -19,7 +19,7 @@ use crate::lanes::Routing;
 const STEP_ROWS: usize = 500;
 
 /// One write of a plan.
-pub(super) type Step<'a> = Box<dyn Fn(&dyn RouteState) -> Result<(), StoreError> + 'a>;
+pub(super) type Step<'a> = Box<dyn Fn(&dyn StoredState) -> Result<(), StoreError> + 'a>;
 
 /// What a key contains under the new filter.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Plan {
     /// Reads the passed events after `after`. Of those that `routing` takes, `owes` picks the ones that the lane is to
     /// deliver; it is told whether an event is in a blocked key now.
     pub(super) fn read(
-        store: &dyn RouteState,
+        store: &dyn StoredState,
         lane: &LaneView<'_>,
         routing: &Routing,
         (after, now): (Seq, Millis),

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::routes::{self, History, Route};
-use super::{Configured, RouteState, topics};
+use super::{Configured, StoredState, topics};
 use crate::StoreError;
 
 const DOING: &str = "comparing the configuration with the outbox";
@@ -49,7 +49,7 @@ pub struct Differences {
 }
 
 /// See [`crate::LaneWrite::compare`].
-pub fn compare(store: &dyn RouteState, wanted: &[Configured]) -> Result<Differences, StoreError> {
+pub fn compare(store: &dyn StoredState, wanted: &[Configured]) -> Result<Differences, StoreError> {
     let snapshot = store.begin_read(DOING)?;
     let history = History::load(store)?;
     let differences = differences(store, &history, wanted)?;
@@ -85,12 +85,12 @@ fn profile_of(route: &Route, wanted: &[Configured]) -> Profile {
 }
 
 /// The renames that `wanted` implies. Only reads.
-pub fn renames(store: &dyn RouteState, wanted: &[Configured]) -> Result<Vec<Rename>, StoreError> {
+pub fn renames(store: &dyn StoredState, wanted: &[Configured]) -> Result<Vec<Rename>, StoreError> {
     Ok(differences(store, &History::load(store)?, wanted)?.renames)
 }
 
 pub(super) fn differences(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     history: &History,
     wanted: &[Configured],
 ) -> Result<Differences, StoreError> {
@@ -130,7 +130,7 @@ fn marker(name: &str) -> String {
 }
 
 /// Records who has made a rename. A running relay takes its sink back from another relay, but not from an operator.
-pub(crate) fn note_rename(store: &dyn RouteState, from: &str, to: &str, by_relay: bool) -> Result<(), StoreError> {
+pub(crate) fn note_rename(store: &dyn StoredState, from: &str, to: &str, by_relay: bool) -> Result<(), StoreError> {
     store.delete_setting(&marker(to))?;
     if by_relay { store.save_setting(&marker(from), to) } else { store.delete_setting(&marker(from)) }
 }

@@ -9,7 +9,7 @@ use litepost_core::{Seq, SeqRanges};
 use super::group::is_held;
 use super::lane::LaneView;
 use super::routes::{self, History, Route};
-use super::{LanePosition, RouteState, each_event, topics};
+use super::{LanePosition, StoredState, each_event, topics};
 use crate::StoreError;
 
 const DOING: &str = "moving the cursor of a removed sink";
@@ -27,7 +27,7 @@ pub struct Removed {
 }
 
 /// Advances the lanes of the destinations that are not among `configured`, as far as the fastest configured one.
-pub fn pass_removed(store: &dyn RouteState, configured: &[String]) -> Result<Removed, StoreError> {
+pub fn pass_removed(store: &dyn StoredState, configured: &[String]) -> Result<Removed, StoreError> {
     let (kept, mut removed): (Vec<_>, Vec<_>) =
         store.lane_positions()?.into_iter().partition(|at| configured.contains(&at.destination));
     let cursors = || kept.iter().map(|at| at.acked);
@@ -79,7 +79,7 @@ struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     /// Stops at the first event that the lane takes, and at a gap in the log.
-    fn plan(store: &dyn RouteState, at: &'a LanePosition, route: &Route, last: Seq) -> Result<Self, StoreError> {
+    fn plan(store: &dyn StoredState, at: &'a LanePosition, route: &Route, last: Seq) -> Result<Self, StoreError> {
         let lane = LaneView::load(store, at)?;
         let (mut above, mut next, mut events) = (lane.state.acked_above.clone(), at.acked.next(), 0);
         each_event(store, at.acked, last, |envelope| {
@@ -96,7 +96,7 @@ impl<'a> Pass<'a> {
 }
 
 /// Writes nothing if a route has changed since `version`, or somebody has taken one of the lanes since it was read.
-fn write(store: &dyn RouteState, version: i64, passes: &[Pass<'_>]) -> Result<(), StoreError> {
+fn write(store: &dyn StoredState, version: i64, passes: &[Pass<'_>]) -> Result<(), StoreError> {
     let tx = store.begin_write(DOING)?;
     let state = |at: &LanePosition| (at.destination.clone(), at.lane, at.token, at.acked, at.passed_over);
     let current: Vec<_> = store.lane_positions()?.iter().map(state).collect();

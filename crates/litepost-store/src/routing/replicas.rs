@@ -6,28 +6,28 @@
 use litepost_core::Millis;
 
 use super::routes::History;
-use super::{RouteState, retention, set};
+use super::{StoredState, retention, set};
 use crate::StoreError;
 
 const DOING: &str = "restarting the retention of unrouted events";
 const SUSPENDED: &str = "unrouted_suspended";
 
 /// Whether a destination other than a replica is registered.
-pub fn has_event_destination(store: &dyn RouteState) -> Result<bool, StoreError> {
+pub fn has_event_destination(store: &dyn StoredState) -> Result<bool, StoreError> {
     Ok(History::load(store)?.in_force().any(|route| !route.routing.topics.is_internal()))
 }
 
 /// How long unrouted events are kept at present; `None` for ever.
-pub fn effective_retention(store: &dyn RouteState) -> Result<Option<i64>, StoreError> {
+pub fn effective_retention(store: &dyn StoredState) -> Result<Option<i64>, StoreError> {
     if is_retention_suspended(store)? { Ok(None) } else { retention(store) }
 }
 
-fn is_retention_suspended(store: &dyn RouteState) -> Result<bool, StoreError> {
+fn is_retention_suspended(store: &dyn StoredState) -> Result<bool, StoreError> {
     Ok(store.setting(SUSPENDED)?.is_some())
 }
 
 /// Suspends or restarts the retention, as the registered destinations require. True while it is suspended.
-pub(super) fn update_retention(store: &dyn RouteState, now: Millis) -> Result<bool, StoreError> {
+pub(super) fn update_retention(store: &dyn StoredState, now: Millis) -> Result<bool, StoreError> {
     let (suspended, history) = (is_retention_suspended(store)?, History::load(store)?);
     if history.in_force().all(|route| route.routing.topics.is_internal()) {
         let has_replica = history.in_force().next().is_some();

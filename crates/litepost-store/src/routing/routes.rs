@@ -10,7 +10,7 @@ use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicF
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{gapless_end, top, up_to};
-use super::{BAD_SETTING, Configured, LanePosition, Profile, RouteState, Unsettled, number, receivers, set, topics};
+use super::{BAD_SETTING, Configured, LanePosition, Profile, StoredState, Unsettled, number, receivers, set, topics};
 use crate::StoreError;
 use crate::lanes::Routing;
 
@@ -190,12 +190,12 @@ pub(super) fn nothing(destination: &str) -> Routing {
 }
 
 /// Changes whenever a route does.
-pub fn routes_version(store: &dyn RouteState) -> Result<i64, StoreError> {
+pub fn routes_version(store: &dyn StoredState) -> Result<i64, StoreError> {
     number(store, VERSION)
 }
 
 /// Makes every decision stale that was based on the routes so far.
-pub(super) fn touch(store: &dyn RouteState) -> Result<(), StoreError> {
+pub(super) fn touch(store: &dyn StoredState) -> Result<(), StoreError> {
     set(store, VERSION, &(routes_version(store)? + 1))
 }
 
@@ -214,12 +214,12 @@ fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreEr
 }
 
 /// The routes of one lane, oldest first.
-fn of_lane(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
+fn of_lane(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
     store.setting(&name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
 }
 
 /// Deletes the routes of a destination and returns them, each lane's in order.
-pub(super) fn take(store: &dyn RouteState, destination: &str) -> Result<Vec<Route>, StoreError> {
+pub(super) fn take(store: &dyn StoredState, destination: &str) -> Result<Vec<Route>, StoreError> {
     let mut taken = Vec::new();
     for (name, text) in store.route_settings()? {
         let (owner, lane) = split_name(&name)?;
@@ -232,34 +232,34 @@ pub(super) fn take(store: &dyn RouteState, destination: &str) -> Result<Vec<Rout
 }
 
 /// The route that a lane applies now, if it has recorded one.
-pub(super) fn open(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Option<Route>, StoreError> {
+pub(super) fn open(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Route>, StoreError> {
     Ok(of_lane(store, destination, lane)?.pop().filter(|route| route.through.is_none()))
 }
 
 /// Whether the destination has `on_dead = "hold"`.
-pub(crate) fn holds_keys(store: &dyn RouteState, destination: &str) -> Result<bool, StoreError> {
+pub(crate) fn holds_keys(store: &dyn StoredState, destination: &str) -> Result<bool, StoreError> {
     Ok(open(store, destination, 0)?.is_some_and(|route| route.profile.holds))
 }
 
 /// The filter that a lane applies now, if it has recorded one.
-pub fn filter(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
+pub fn filter(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
     Ok(open(store, destination, lane)?.map(|route| route.routing))
 }
 
 /// Whether the destination has taken the event or will; `None` if it has recorded no filter.
-pub fn has_taken(store: &dyn RouteState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
+pub fn has_taken(store: &dyn StoredState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
     let history = History::load(store)?;
     let is_recorded = history.of_present(destination).next().is_some();
     Ok(is_recorded.then(|| history.is_taken_by(destination, event)))
 }
 
 /// The first ledger rows that belong to the present destination of this name.
-pub fn first_era(store: &dyn RouteState, destination: &str) -> Result<Era, StoreError> {
+pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<Era, StoreError> {
     Ok(History::load(store)?.of(destination).filter_map(|route| route.forgotten).max().unwrap_or_default())
 }
 
 /// The last position to which an earlier filter of the destination may have applied.
-pub(crate) fn last_change(store: &dyn RouteState, destination: &str) -> Result<Seq, StoreError> {
+pub(crate) fn last_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
     let end = |route: &Route| match &route.through {
         Some(through) if !route.routing.statements_only => top(through),
         _ => route.ended_at,
@@ -269,7 +269,7 @@ pub(crate) fn last_change(store: &dyn RouteState, destination: &str) -> Result<S
 
 /// Changes the routes of one lane.
 pub(super) fn update(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (destination, lane): (&str, u32),
     change: impl FnOnce(&mut Vec<Route>),
 ) -> Result<(), StoreError> {
@@ -281,7 +281,7 @@ pub(super) fn update(
 }
 
 /// Replaces or adds the open route of a lane. With `through`, that ends it.
-pub(super) fn save(store: &dyn RouteState, route: &Route) -> Result<(), StoreError> {
+pub(super) fn save(store: &dyn StoredState, route: &Route) -> Result<(), StoreError> {
     update(store, (route.destination(), route.lane), |routes| {
         routes.retain(|route| route.through.is_some());
         // The lane continues after an interrupted `forget`, and reads its own ledger.
@@ -299,7 +299,7 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn load(store: &dyn RouteState) -> Result<Self, StoreError> {
+    pub(super) fn load(store: &dyn StoredState) -> Result<Self, StoreError> {
         let (lanes, mut recorded) = (store.lane_positions()?, Vec::new());
         for (name, text) in store.route_settings()? {
             let (destination, lane) = split_name(&name)?;

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use litepost_core::{Seq, SeqRanges};
 
 use super::ranges::{common, up_to};
-use super::{BAD_SETTING, RouteState};
+use super::{BAD_SETTING, StoredState};
 use crate::lineage::state_name;
 use crate::{Store, StoreError};
 
@@ -39,12 +39,12 @@ impl Undelivered {
     }
 }
 
-fn read(store: &dyn RouteState, setting: &str) -> Result<SeqRanges, StoreError> {
+fn read(store: &dyn StoredState, setting: &str) -> Result<SeqRanges, StoreError> {
     SeqRanges::parse(&store.setting(setting)?.unwrap_or_default()).ok_or(BAD_SETTING)
 }
 
 /// What is recorded for the event at `seq`.
-pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
+pub fn find(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
     for why in Undelivered::ALL {
         if read(store, &why.setting(state_name, seq))?.contains(seq) {
             return Ok(Some(why));
@@ -54,14 +54,14 @@ pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option
 }
 
 /// The last event of `destination` that is recorded as possibly lost.
-pub fn last_possibly_lost(store: &dyn RouteState, destination: &str) -> Result<Option<Seq>, StoreError> {
+pub fn last_possibly_lost(store: &dyn StoredState, destination: &str) -> Result<Option<Seq>, StoreError> {
     let setting = Undelivered::PossiblyLost.setting(&state_name(store, destination)?, Seq::ZERO);
     Ok(read(store, &setting)?.as_slice().last().map(|range| range.1))
 }
 
 /// Records `events`.
 pub fn record(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     state_name: &str,
     why: Undelivered,
     events: RangeInclusive<Seq>,
@@ -78,7 +78,7 @@ pub fn record(
 /// Records those of `skipped` that `from` did not deliver. `to` has taken their table over, and skips what `from` has settled.
 pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Result<(), StoreError> {
     let (Some(first), Some(last)) = (skipped.iter().min(), skipped.iter().max()) else { return Ok(()) };
-    let routes = store.route_state()?;
+    let routes = store.stored_state()?;
     let (name, mut settings, mut found) = (state_name(&*routes, from)?, BTreeMap::new(), Vec::new());
     for (&seq, why) in skipped.iter().flat_map(|seq| Undelivered::ALL.map(|why| (seq, why))) {
         let setting = why.setting(&name, seq);
@@ -95,14 +95,14 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
     if found.is_empty() {
         return Ok(());
     }
-    let routes = store.writable_route_state()?;
+    let routes = store.writable_stored_state()?;
     let (tx, name) = (routes.begin_write("recording skipped dead letters")?, state_name(&*routes, to)?);
     found.into_iter().try_for_each(|(seq, why)| record(&*routes, &name, why, seq..=seq))?;
     tx.commit()
 }
 
 /// Deletes the records from `first` on, because those events will be read again.
-pub fn clear(store: &dyn RouteState, state_name: &str, first: Seq) -> Result<(), StoreError> {
+pub fn clear(store: &dyn StoredState, state_name: &str, first: Seq) -> Result<(), StoreError> {
     crate::left_out::clear(store, state_name, first)?;
     let later = Undelivered::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
     let end = format!("purged:{state_name};");

@@ -12,7 +12,7 @@ use litepost_core::{Millis, REPLICATION_TOPIC, Seq, TopicFilter};
 use serde_json::json;
 
 use super::routes::{self, History};
-use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, Kinds, RouteState, each_event, number, set};
+use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, Kinds, StoredState, each_event, number, set};
 use crate::StoreError;
 use crate::lanes::{Routing, Tended};
 use crate::operations::Who;
@@ -43,7 +43,7 @@ pub struct Checked {
 }
 
 /// How long unrouted events are kept, in milliseconds; `None` for ever.
-pub fn retention(store: &dyn RouteState) -> Result<Option<i64>, StoreError> {
+pub fn retention(store: &dyn StoredState) -> Result<Option<i64>, StoreError> {
     match store.setting(RETENTION)?.as_deref() {
         None => Ok(Some(DEFAULT_RETAIN_UNROUTED_MS)),
         Some("never") => Ok(None),
@@ -52,7 +52,7 @@ pub fn retention(store: &dyn RouteState) -> Result<Option<i64>, StoreError> {
 }
 
 /// Sets [`retention`].
-pub fn set_retention(store: &dyn RouteState, keep_ms: Option<i64>) -> Result<(), StoreError> {
+pub fn set_retention(store: &dyn StoredState, keep_ms: Option<i64>) -> Result<(), StoreError> {
     if retention(store)? == keep_ms {
         return Ok(());
     }
@@ -60,18 +60,18 @@ pub fn set_retention(store: &dyn RouteState, keep_ms: Option<i64>) -> Result<(),
 }
 
 /// How far the check has got.
-pub(super) fn checked_upto(store: &dyn RouteState) -> Result<Seq, StoreError> {
+pub(super) fn checked_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
     number(store, ROUTED_UPTO).map(Seq)
 }
 
 /// Has the events after `after` checked again.
-pub(super) fn check_again(store: &dyn RouteState, after: Seq) -> Result<(), StoreError> {
+pub(super) fn check_again(store: &dyn StoredState, after: Seq) -> Result<(), StoreError> {
     if number(store, ROUTED_UPTO)? > after.0 { set(store, ROUTED_UPTO, &after.0) } else { Ok(()) }
 }
 
 /// Tells routed events from unrouted ones.
 struct Classifier<'a> {
-    store: &'a dyn RouteState,
+    store: &'a dyn StoredState,
     history: History,
     /// See [`History::start_after`].
     start_after: Seq,
@@ -82,7 +82,7 @@ struct Classifier<'a> {
 }
 
 impl<'a> Classifier<'a> {
-    fn new(store: &'a dyn RouteState) -> Result<Self, StoreError> {
+    fn new(store: &'a dyn StoredState) -> Result<Self, StoreError> {
         let history = History::load(store)?;
         Ok(Self {
             store,
@@ -157,7 +157,7 @@ impl<'a> Classifier<'a> {
 type Findings = Vec<(Seq, String, bool)>;
 
 /// Checks the next events, unless the check has reached `needed` already. Also returns whether a change is unfinished.
-fn check(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<(Checked, bool), StoreError> {
+fn check(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<(Checked, bool), StoreError> {
     let snapshot = store.begin_read(DOING)?;
     let (from, classifier) = (checked_upto(store)?, Classifier::new(store)?);
     let mut checked = Checked { upto: from, version: routes::routes_version(store)?, more: false };
@@ -178,7 +178,7 @@ fn check(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<(Checked, b
 
 /// Advances `checked`. `None` if nothing had to be read, in which case progress is not worth a write either.
 fn find(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     mut classifier: Classifier<'_>,
     checked: &mut Checked,
 ) -> Result<Option<Findings>, StoreError> {
@@ -225,7 +225,7 @@ fn find(
 }
 
 /// The recorded events that one step can meet, and whether each is taken.
-fn recorded_after(store: &dyn RouteState, after: Seq) -> Result<BTreeMap<Seq, bool>, StoreError> {
+fn recorded_after(store: &dyn StoredState, after: Seq) -> Result<BTreeMap<Seq, bool>, StoreError> {
     let (most, mut recorded) = (i64::try_from(READ_MAX).unwrap_or(i64::MAX), BTreeMap::new());
     store.each_unrouted(after, most, &mut |seq, _, taken| {
         recorded.insert(seq, taken);
@@ -234,7 +234,7 @@ fn recorded_after(store: &dyn RouteState, after: Seq) -> Result<BTreeMap<Seq, bo
 }
 
 /// Takes up to `steps` steps of checking, until `needed` is reached or no step gets further.
-fn check_some(store: &dyn RouteState, needed: Seq, mut steps: u32, now: Millis) -> Result<Checked, StoreError> {
+fn check_some(store: &dyn StoredState, needed: Seq, mut steps: u32, now: Millis) -> Result<Checked, StoreError> {
     loop {
         let (checked, is_changing) = check(store, needed, now)?;
         steps = steps.saturating_sub(1);
@@ -247,12 +247,12 @@ fn check_some(store: &dyn RouteState, needed: Seq, mut steps: u32, now: Millis) 
 }
 
 /// Checks events until `needed` is reached or no step gets further.
-pub fn check_upto(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
+pub fn check_upto(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
     check_some(store, needed, u32::MAX, now)
 }
 
 /// Takes up to `steps` steps each of checking events and of ending their retention. Deletes no event.
-pub fn tend(store: &dyn RouteState, steps: u32, now: Millis) -> Result<(Tended, Checked), StoreError> {
+pub fn tend(store: &dyn StoredState, steps: u32, now: Millis) -> Result<(Tended, Checked), StoreError> {
     let checked = check_some(store, Seq(i64::MAX), steps, now)?;
     let mut tended = Tended { more: checked.more, ..Tended::default() };
     if !store.can_set_aside()?
@@ -272,7 +272,7 @@ pub fn tend(store: &dyn RouteState, steps: u32, now: Millis) -> Result<(Tended, 
 
 /// Ends the retention of some events, unless the routes have changed since `version`. Returns how many rows went, and how many
 /// of the events nobody had taken.
-fn expire(store: &dyn RouteState, version: i64, now: Millis) -> Result<(usize, usize), StoreError> {
+fn expire(store: &dyn StoredState, version: i64, now: Millis) -> Result<(usize, usize), StoreError> {
     let Some(keep_ms) = retention(store)? else { return Ok((0, 0)) };
     let cutoff = Millis(now.0.saturating_sub(keep_ms));
     if !store.has_unrouted_since(cutoff)? {
@@ -296,7 +296,7 @@ fn expire(store: &dyn RouteState, version: i64, now: Millis) -> Result<(usize, u
 }
 
 /// Counts from where the check has stopped, in a file that cannot record unrouted events.
-pub fn count_in_log(store: &dyn RouteState) -> Result<Vec<TopicCount>, StoreError> {
+pub fn count_in_log(store: &dyn StoredState) -> Result<Vec<TopicCount>, StoreError> {
     let mut classifier = Classifier::new(store)?;
     let from = checked_upto(store)?.max(classifier.start_after);
     if retention(store)? == Some(0) || classifier.routes_everything(from) {

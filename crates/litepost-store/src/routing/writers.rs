@@ -15,7 +15,7 @@ use super::group::{Member, members};
 use super::lane::LaneView;
 use super::ranges::top;
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, LanePosition, RouteState, detached_at, each_event, set, topics};
+use super::{BAD_SETTING, Configured, LanePosition, StoredState, detached_at, each_event, set, topics};
 use crate::StoreError;
 use crate::lanes::{HolderInfo, Routing, Start, holder_is_gone};
 use crate::lineage::state_name;
@@ -55,7 +55,7 @@ fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> boo
 
 /// Runs before a destination begins or ceases to keep a ledger. Fails if only that ledger shows what an interrupted relay has
 /// applied. An interruption from before the ledger is recorded, so that the destination can return to its `writer_class`.
-pub fn check_ledger_change(store: &dyn RouteState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
+pub fn check_ledger_change(store: &dyn StoredState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
     let (history, newest) = (History::load(store)?, store.newest_position()?);
     if has_ledger && history.lanes_of(destination).any(|at| !at.has_ledger) {
         forget_earlier_ledger(store, destination)?;
@@ -84,7 +84,7 @@ pub fn check_ledger_change(store: &dyn RouteState, destination: &str, has_ledger
 }
 
 /// A destination that keeps a ledger again is not expected to have its earlier one.
-fn forget_earlier_ledger(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+fn forget_earlier_ledger(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     if Record::read(store, destination)?.is_empty() {
         return Ok(());
     }
@@ -94,7 +94,7 @@ fn forget_earlier_ledger(store: &dyn RouteState, destination: &str) -> Result<()
 
 /// The routes from which the lane `at` takes tables or topics over under these rules.
 pub(super) fn former<'a>(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (history, wanted): (&'a History, &[Configured]),
     at: &LanePosition,
     gained: &[String],
@@ -108,7 +108,7 @@ pub(super) fn former<'a>(
 
 /// The routes that give up some of `gained`, and that have the receiver of `own` or a lane for which `inherits_from` holds.
 pub(super) fn former_where<'a>(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     (history, wanted): (&'a History, &[Configured]),
     own: &Configured,
     gained: &[String],
@@ -154,7 +154,7 @@ pub(super) fn former_where<'a>(
 
 /// The topics of which one of `keepers` has passed over an event that the ended `route` had settled.
 fn taken_over(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     history: &History,
     route: &Route,
     keepers: &[&Route],
@@ -277,7 +277,7 @@ impl Former<'_> {
 /// What a lane passes over, under its old `route`, so that it reads neither what `former` have settled, nor what the original of a
 /// detached copy had: its ranges above the cursor afterwards, and the number of new positions. `None` if it has no such event ahead.
 pub(super) fn pass_over(
-    store: &dyn RouteState,
+    store: &dyn StoredState,
     former: &[Former<'_>],
     (lane, route): (&LaneView<'_>, &Route),
     next: &Routing,

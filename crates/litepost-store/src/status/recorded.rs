@@ -133,7 +133,7 @@ impl RecordedDestination {
             dead_total: sum(|counters| counters.dead),
             expired: sum(|counters| counters.expired),
             skipped: sum(|counters| counters.skipped),
-            left_out: crate::left_out::total(snapshot.routes(), &snapshot.state_name(name)?)?,
+            left_out: crate::left_out::total(snapshot.stored(), &snapshot.state_name(name)?)?,
             lanes: lanes.iter().cloned().map(lane_status).collect(),
             ..DestinationStatus::default()
         };

@@ -67,7 +67,7 @@ pub(super) fn blocked_events_are_retained_from_their_own_settlement(create: Crea
         for day in settled_on + 7..settled_on + 14 {
             let stored = stored_on(&outbox, day);
             assert!(stored.contains(&24) && !stored.contains(&14), "day {day}: {stored:?}");
-            if outbox.store().route_state().unwrap().can_set_aside().unwrap() {
+            if outbox.store().stored_state().unwrap().can_set_aside().unwrap() {
                 assert_eq!(stored, [24, 30], "day {day}");
             }
         }

@@ -91,7 +91,7 @@ pub(super) fn what_a_ledger_applied_under_the_old_filter_is_remembered(create: C
     assert_eq!(outbox.cursors(|lane| (lane.acked, lane.counters.unrouted, lane.counters.delivered)), [(Seq(2), 1, 1)]);
     assert_eq!(outbox.lanes.set_routing(&lease, &configured(&["other"]), true, Millis(1)).unwrap(), Routed::Applied(1));
     outbox.healthy();
-    let found = routing::predecessors(&*outbox.store().route_state().unwrap(), "shop.next", &[new]).unwrap();
+    let found = routing::predecessors(&*outbox.store().stored_state().unwrap(), "shop.next", &[new]).unwrap();
     let settled_in = |seq| found[0].settled_in(&outbox.read(|state| state.envelope(Seq(seq))).unwrap());
     assert_eq!([1, 2, 3].map(settled_in), [None, Some(0), None]);
 }
@@ -143,8 +143,8 @@ pub(super) fn closed_routes_still_show_what_a_destination_has_taken(create: Crea
     route(&mut outbox, &["orders"]);
     outbox.settle(0, &settlement(2, &[], vec![(key("j"), waits(2, 1, BlockedState::Backoff))]));
     let lanes = [routing::FinalState { lane: 0, settled: SeqRanges::parse("1-1").unwrap(), unsettled: None }];
-    outbox.write(|tx| routing::close(tx.routes(), D, &lanes));
+    outbox.write(|tx| routing::close(tx.stored(), D, &lanes));
     let has_taken =
-        |seq| outbox.read(|state| routing::has_taken(state.routes(), D, &state.envelope(Seq(seq))?.unwrap()));
+        |seq| outbox.read(|state| routing::has_taken(state.stored(), D, &state.envelope(Seq(seq))?.unwrap()));
     assert_eq!([has_taken(1), has_taken(2)], [Some(true), Some(false)]);
 }

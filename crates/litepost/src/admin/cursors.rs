@@ -64,7 +64,7 @@ impl CursorAdmin for SqliteTx<'_> {
         cursors: &[Cursor],
         settled: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {
-        routing::with_new_lanes(&self.routes, destination, settled, || {
+        routing::with_new_lanes(&self.stored, destination, settled, || {
             self.run(DOING, "DELETE FROM main.litepost_cursor WHERE destination = ?1", [destination])?;
             let sql = "INSERT INTO main.litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 0, 0, 0)";
@@ -117,7 +117,7 @@ impl CursorAdmin for SqliteTx<'_> {
     }
 
     fn disown(&self, destination: &str) -> Result<(), StoreError> {
-        routing::disown(&self.routes, destination)?;
+        routing::disown(&self.stored, destination)?;
         self.run(DOING, "UPDATE main.litepost_split SET newest = 0 WHERE destination = ?1", [destination])
     }
 

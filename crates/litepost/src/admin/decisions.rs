@@ -2,13 +2,13 @@
 
 use litepost_core::{Millis, Seq};
 use litepost_store::Cancellation;
+use litepost_store::StoredState as _;
 use litepost_store::admin::DecisionAdmin;
 use litepost_store::operations::{Pause, Who};
-use litepost_store::routing::RouteState as _;
 use rusqlite::params;
 
 use super::SqliteTx;
-use crate::aside::{Routes, all_events};
+use crate::aside::{SqliteState, all_events};
 use crate::error::StoreError;
 
 const MARKING: &str = "skipping events";
@@ -30,7 +30,7 @@ impl DecisionAdmin for SqliteTx<'_> {
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
-        Routes(self.connection).mark_skipped(destination, seq)
+        SqliteState(self.connection).mark_skipped(destination, seq)
     }
 
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {

@@ -35,7 +35,7 @@ impl IdentityAdmin for SqliteTx<'_> {
             );
             self.run(RENAMING, &sql, [from, to])?;
         }
-        routing::rename(&self.routes, from, to)?;
+        routing::rename(&self.stored, from, to)?;
         Ok(rows)
     }
 
@@ -72,7 +72,7 @@ impl IdentityAdmin for SqliteTx<'_> {
         if let Some(mark) = self.connection.path().and_then(|path| mark_of(Path::new(path))) {
             self.set_meta(NEW_EPOCH, "file_mark", Some(&mark))?;
         }
-        lineage::record_adoption(&self.routes, self, was_copy)?;
+        lineage::record_adoption(&self.stored, self, was_copy)?;
         let splits = "DELETE FROM main.litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM main.litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";

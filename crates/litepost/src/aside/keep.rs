@@ -5,11 +5,12 @@
 
 use std::collections::HashMap;
 
-use litepost_store::routing::{ASIDE_UPTO, RouteState as _};
+use litepost_store::StoredState as _;
+use litepost_store::routing::ASIDE_UPTO;
 use rusqlite::{Connection, params};
 
 use super::released::Released;
-use super::{Routes, event_columns, is_available, text, upto};
+use super::{SqliteState, event_columns, is_available, text, upto};
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
@@ -67,7 +68,7 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
             copy.execute([seq]).doing(DOING)?;
         }
     }
-    Routes(tx).save_setting(ASIDE_UPTO, &last.to_string())
+    SqliteState(tx).save_setting(ASIDE_UPTO, &last.to_string())
 }
 
 /// For at most `most` events of `first..=last` that are set aside: the position, and whether the event is still needed.

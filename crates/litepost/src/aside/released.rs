@@ -1,11 +1,11 @@
 //! Lines whose blocked events were settled within `retain`; see [`litepost_store::retention`].
 
 use litepost_core::pipeline::Settlement;
+use litepost_store::StoredState as _;
 use litepost_store::retention::{self, CURRENT_GENERATION};
-use litepost_store::routing::RouteState as _;
 use rusqlite::{Connection, params};
 
-use super::{DOING, Routes};
+use super::{DOING, SqliteState};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::Lease;
 
@@ -14,7 +14,7 @@ pub(crate) fn record(tx: &Connection, lease: &Lease, settlement: &Settlement) ->
     if settlement.blocked.is_empty() && settlement.released.is_empty() {
         return Ok(());
     }
-    let Some(prefix) = Routes(tx).setting(CURRENT_GENERATION)? else { return Ok(()) };
+    let Some(prefix) = SqliteState(tx).setting(CURRENT_GENERATION)? else { return Ok(()) };
     let sql = "INSERT INTO main.litepost_meta (name, value) SELECT ?1 || line_kind || ':' || line, printf('%020d', first_seq) \
         FROM main.litepost_blocked WHERE destination = ?2 AND lane = ?3 AND line_kind = ?4 AND line = ?5 AND first_seq < ?6 \
         ON CONFLICT (name) DO UPDATE SET value = min(value, excluded.value)";
@@ -35,7 +35,7 @@ pub(super) struct Released<'a> {
 
 impl<'a> Released<'a> {
     pub(super) fn load(connection: &'a Connection) -> Result<Self, StoreError> {
-        Ok(Self { connection, generations: retention::generations(&Routes(connection))? })
+        Ok(Self { connection, generations: retention::generations(&SqliteState(connection))? })
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -1,11 +1,12 @@
-//! The SQL behind the rules of [`litepost_store::routing`].
+//! The SQL behind [`StoredState`].
 
 use std::borrow::{Borrow, Cow};
 
 use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Event, Line, Millis, Seq, SeqRanges};
+use litepost_store::StoredState;
 use litepost_store::operations::Who;
-use litepost_store::routing::{Envelope, EnvelopeVisitor, LanePosition, RouteState, Transaction};
+use litepost_store::routing::{Envelope, EnvelopeVisitor, LanePosition, Transaction};
 use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
@@ -17,8 +18,8 @@ use crate::lanes::{self, CursorRow};
 const WRITING: &str = "applying a routing change";
 const DUE: &str = "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
 
-/// A connection, owned or borrowed, as the rules of routing use it.
-pub(crate) struct Routes<C>(pub(crate) C);
+/// A connection, owned or borrowed, as the shared rules use it.
+pub(crate) struct SqliteState<C>(pub(crate) C);
 
 struct Open<'a>(rusqlite::Transaction<'a>, &'static str);
 
@@ -29,7 +30,7 @@ impl Transaction for Open<'_> {
     }
 }
 
-impl<C: Borrow<Connection>> Routes<C> {
+impl<C: Borrow<Connection>> SqliteState<C> {
     fn connection(&self) -> &Connection {
         self.0.borrow()
     }
@@ -52,7 +53,7 @@ impl<C: Borrow<Connection>> Routes<C> {
     }
 }
 
-impl<C: Borrow<Connection>> RouteState for Routes<C> {
+impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
         let begun = rusqlite::Transaction::new_unchecked(self.connection(), TransactionBehavior::Deferred);
         Ok(Box::new(Open(begun.doing(doing)?, doing)))
@@ -262,7 +263,7 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
     }
 }
 
-/// A row of [`RouteState::each_stored`].
+/// A row of [`StoredState::each_stored`].
 struct Stored<'a>(&'a Row<'a>);
 
 impl Envelope for Stored<'_> {

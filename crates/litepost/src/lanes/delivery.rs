@@ -15,7 +15,7 @@ use litepost_store::routing::{self, Configured, Routed};
 use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
 
 use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
-use crate::aside::Routes;
+use crate::aside::SqliteState;
 use crate::cached::Cached as _;
 use crate::error::Doing as _;
 use crate::log::LogReader;
@@ -80,7 +80,7 @@ impl LaneWrite for LaneStore {
     }
 
     fn lane_positions(&self) -> Result<Vec<routing::LanePosition>, StoreError> {
-        routing::RouteState::lane_positions(&Routes(&self.connection))
+        litepost_store::StoredState::lane_positions(&SqliteState(&self.connection))
     }
 
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
@@ -144,7 +144,7 @@ impl LaneWrite for LaneStore {
     }
 
     fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
-        routing::restarts(&Routes(&self.connection), destination)
+        routing::restarts(&SqliteState(&self.connection), destination)
     }
 
     fn last_operation(&self, destination: &str) -> Result<Option<(i64, Millis)>, StoreError> {
@@ -154,15 +154,15 @@ impl LaneWrite for LaneStore {
     }
 
     fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
-        litepost_store::lineage::record_dispute(&Routes(&self.connection), epoch)
+        litepost_store::lineage::record_dispute(&SqliteState(&self.connection), epoch)
     }
 
     fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
-        Lineage::read(&Routes(&self.connection), destination)
+        Lineage::read(&SqliteState(&self.connection), destination)
     }
 
     fn compare(&mut self, configured: &[Configured]) -> Result<routing::Differences, StoreError> {
-        routing::compare(&Routes(&self.connection), configured)
+        routing::compare(&SqliteState(&self.connection), configured)
     }
 
     fn set_routing(
@@ -172,11 +172,11 @@ impl LaneWrite for LaneStore {
         ledger_is_read: bool,
         now_wall: Millis,
     ) -> Result<Routed, StoreError> {
-        routing::set_routing(&Routes(&self.connection), lease, configured, ledger_is_read, now_wall)
+        routing::set_routing(&SqliteState(&self.connection), lease, configured, ledger_is_read, now_wall)
     }
 
     fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
-        let Some(settlement) = routing::unsaved(&Routes(&self.connection), lease, applied)? else { return Ok(()) };
+        let Some(settlement) = routing::unsaved(&SqliteState(&self.connection), lease, applied)? else { return Ok(()) };
         self.settle(&[(lease, &settlement)], crate::clock::wall()).map(drop)
     }
 
@@ -199,31 +199,31 @@ impl LaneWrite for LaneStore {
     }
 
     fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
-        loss::report(&Routes(&self.connection), lease, generation, report)
+        loss::report(&SqliteState(&self.connection), lease, generation, report)
     }
 
     fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
-        out_of_order::Record::read(&Routes(&self.connection), destination)
+        out_of_order::Record::read(&SqliteState(&self.connection), destination)
     }
 
     fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
-        out_of_order::record(&Routes(&self.connection), lease, applied)
+        out_of_order::record(&SqliteState(&self.connection), lease, applied)
     }
 
     fn record_left_out(&mut self, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
-        left_out::record(&Routes(&self.connection), lease, verdicts)
+        left_out::record(&SqliteState(&self.connection), lease, verdicts)
     }
 
     fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-        left_out::among(&Routes(&self.connection), state_name, events)
+        left_out::among(&SqliteState(&self.connection), state_name, events)
     }
 
     fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
-        Horizon::read(&Routes(&self.connection), destination, lane)
+        Horizon::read(&SqliteState(&self.connection), destination, lane)
     }
 
     fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
-        horizon.save(&Routes(&self.connection), destination, lane)
+        horizon.save(&SqliteState(&self.connection), destination, lane)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
@@ -241,7 +241,7 @@ impl LaneWrite for LaneStore {
     }
 
     fn pass_removed(&mut self, configured: &[String]) -> Result<routing::Removed, StoreError> {
-        routing::pass_removed(&Routes(&self.connection), configured)
+        routing::pass_removed(&SqliteState(&self.connection), configured)
     }
 
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
@@ -253,7 +253,7 @@ impl LaneWrite for LaneStore {
     }
 
     fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
-        litepost_store::retention::track(&Routes(&self.connection), keep.retain_ms, now_wall)
+        litepost_store::retention::track(&SqliteState(&self.connection), keep.retain_ms, now_wall)
     }
 
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {

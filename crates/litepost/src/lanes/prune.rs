@@ -12,7 +12,7 @@ use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
 use super::pace::{Pace, ROWS_MAX};
 use super::{LaneStore, Pruned, Retention, sweep, tally};
-use crate::aside::{self, Routes};
+use crate::aside::{self, SqliteState};
 use crate::cached::Cached as _;
 use crate::clock;
 use crate::connection::set_patience;
@@ -140,7 +140,7 @@ impl Pruner<'_> {
         // Rows never change, so they are looked through outside the write lock: once read, they are in memory, too. Most
         // calls find nothing to do, and end here.
         let (connection, version) = (&*self.connection, self.version);
-        let expired = retention::track(&Routes(connection), keep.retain_ms, now_wall)?;
+        let expired = retention::track(&SqliteState(connection), keep.retain_ms, now_wall)?;
         let snapshot = connection.unchecked_transaction().doing(doing)?;
         let found = prunable(&snapshot, keep, expired, now_wall, limit.min(ROWS_MAX))?;
         let Some(Prunable { first: found_first, last: found_last, topics }) = found else {
@@ -148,7 +148,7 @@ impl Pruner<'_> {
         };
         require_continuous(&snapshot)?;
         snapshot.commit().doing(doing)?;
-        let checked = routing::check_upto(&Routes(connection), Seq(found_last), now_wall)?;
+        let checked = routing::check_upto(&SqliteState(connection), Seq(found_last), now_wall)?;
         if checked.upto.0 < found_first {
             return Ok(Some(Pruned::default()));
         }
@@ -156,7 +156,7 @@ impl Pruner<'_> {
         let tx = crate::write_lock::begin(connection).doing(doing)?;
         let locked = clock::mono();
         // Somebody has just given the log a trigger: the next call looks whose it is.
-        if sweep::schema_version(&tx)? != version || routing::routes_version(&Routes(&*tx))? != checked.version {
+        if sweep::schema_version(&tx)? != version || routing::routes_version(&SqliteState(&*tx))? != checked.version {
             return Ok(Some(Pruned::default()));
         }
         let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(Pruned::default())) };

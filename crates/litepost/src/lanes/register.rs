@@ -3,8 +3,9 @@
 use litepost_core::pipeline::{Counters, Decisions, LaneState};
 use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
 use litepost_store::Loaded;
+use litepost_store::StoredState as _;
 use litepost_store::lease::{check_lanes, must_be};
-use litepost_store::routing::{RouteState as _, check_ledger_change};
+use litepost_store::routing::check_ledger_change;
 use rusqlite::{Connection, Row, params};
 
 use super::blocked::{self, settled_by_all};
@@ -84,7 +85,7 @@ impl LaneStore {
             }
         }
         if found.is_empty() && start != Start::Earliest {
-            litepost_store::lineage::record_registration(&crate::aside::Routes(&*tx), destination, now)?;
+            litepost_store::lineage::record_registration(&crate::aside::SqliteState(&*tx), destination, now)?;
         }
         failpoint::pass(Point::RegisterBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
@@ -111,7 +112,7 @@ impl LaneStore {
         if !differs {
             return Ok(());
         }
-        check_ledger_change(&crate::aside::Routes(&self.connection), destination, ledger)?;
+        check_ledger_change(&crate::aside::SqliteState(&self.connection), destination, ledger)?;
         let tx = self.write(doing)?;
         tx.execute(
             "UPDATE main.litepost_cursor SET ledger = ?2, reached = 0 WHERE destination = ?1",
@@ -300,7 +301,7 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
             decisions.replayed.insert(seq);
         }
     }
-    decisions.buried.extend(crate::aside::Routes(connection).settled_in_lines(destination)?);
+    decisions.buried.extend(crate::aside::SqliteState(connection).settled_in_lines(destination)?);
     let pauses = "SELECT kind, name FROM main.litepost_pause WHERE destination = ?1";
     for (kind, name) in connection.rows(doing, pauses, [destination], |row| <(String, String)>::try_from(row))? {
         match kind.as_str() {

@@ -369,7 +369,7 @@ fn recount_lines(tx: &Connection) -> Result<(), StoreError> {
         .and_then(|mut s| s.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
         .doing(DOING)?;
     for (destination, lane) in lanes {
-        litepost_store::routing::after_rewind(&aside::Routes(tx), &destination, lane, clock::wall())?;
+        litepost_store::routing::after_rewind(&aside::SqliteState(tx), &destination, lane, clock::wall())?;
     }
     tx.execute_batch("DELETE FROM litepost_blocked WHERE waiting = 0 AND (state <> 'held' OR line_kind = 'event')")
         .doing(DOING)

@@ -6,7 +6,7 @@ use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
 use rusqlite::{Connection, params};
 
 use super::{SqliteSnapshot, optional_millis, text};
-use crate::aside::{Routes, is_available};
+use crate::aside::{SqliteState, is_available};
 use crate::cached::Cached as _;
 use crate::cancelled::excluding;
 use crate::error::StoreError;
@@ -20,12 +20,12 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
-        routing::effective_retention(&Routes(self.connection))
+        routing::effective_retention(&SqliteState(self.connection))
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
         if !is_available(self.connection)? {
-            return routing::count_in_log(&Routes(self.connection));
+            return routing::count_in_log(&SqliteState(self.connection));
         }
         let unrouted = matching(self.connection, None)?;
         let sql = format!("SELECT topic, count(*), min(since) {unrouted} GROUP BY topic ORDER BY topic");

@@ -55,7 +55,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn envelope(&self, seq: Seq) -> Result<Option<Event>, StoreError> {
-        litepost_store::routing::envelope(&aside::Routes(self.connection), seq)
+        litepost_store::routing::envelope(&aside::SqliteState(self.connection), seq)
     }
 
     fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {

@@ -4,11 +4,12 @@ use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedState, Decisions};
 use litepost_core::{Event, Millis, Seq};
+use litepost_store::StoredState;
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::Wish;
 use litepost_store::operations::{AuditEntry, Scope};
-use litepost_store::routing::{self, RouteState};
+use litepost_store::routing;
 use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
 use serde_json::Value as Json;
@@ -64,12 +65,12 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
 }
 
 impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
-    fn routes(&self) -> &dyn RouteState {
-        &self.routes
+    fn stored(&self) -> &dyn StoredState {
+        &self.stored
     }
 
     fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError> {
-        routing::each_envelope(&self.routes, after, last, visit)
+        routing::each_envelope(&self.stored, after, last, visit)
     }
 
     fn positions(

@@ -92,7 +92,7 @@ fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
         }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
-    let (configured, state) = (crate::commands::locate::routing(file), file.location().store().route_state()?);
+    let (configured, state) = (crate::commands::locate::routing(file), file.location().store().stored_state()?);
     let to_wanted = |(routing, (_, policy)): (_, &(Destination, Policy))| Configured {
         routing,
         start: lanes::Start::Earliest,

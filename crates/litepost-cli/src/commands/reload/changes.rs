@@ -70,7 +70,7 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
 
 fn state(snapshot: &dyn Snapshot, routing: &Routing, all: &[Configured]) -> Result<State, StoreError> {
     let name = &routing.destination;
-    if let Some(rename) = renames(snapshot.routes(), all)?.into_iter().find(|rename| rename.to == *name) {
+    if let Some(rename) = renames(snapshot.stored(), all)?.into_iter().find(|rename| rename.to == *name) {
         let is_held = snapshot.cursors()?.iter().any(|lane| lane.destination == rename.from && lane.owner.is_some());
         let reason = format!("another relay serves it as {}; reload or stop that relay", rename.from);
         return Ok(if is_held { State::Obstructed(reason) } else { State::Applying });

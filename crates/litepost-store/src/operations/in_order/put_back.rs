@@ -95,7 +95,7 @@ pub(super) fn run(
             held.row = BlockedLine { state, attempts: 0, error_code: None, error: None, next_attempt: now, ..held.row };
         }
         let events: Vec<_> = letters.iter().map(|letter| letter.seq).collect();
-        routing::after_reinstating(tx.routes(), destination, &events)?;
+        routing::after_reinstating(tx.stored(), destination, &events)?;
         tx.save_cursor(&lane)?;
         tx.save_key(destination, &held)
     })?;

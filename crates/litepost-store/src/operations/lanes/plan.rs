@@ -72,12 +72,12 @@ impl Write {
         match self {
             Self::Insert(lane, rows) => {
                 *moved.0.entry(lane).or_default() += events(&rows);
-                tx.routes().save_lines(destination, lane, (&rows, &[]), 0).map(|()| rows.len())
+                tx.stored().save_lines(destination, lane, (&rows, &[]), 0).map(|()| rows.len())
             }
             Self::Delete(lane, rows) => {
                 *moved.0.entry(lane).or_default() -= events(&rows);
                 let lines: Vec<Line> = rows.into_iter().map(|(line, _)| line).collect();
-                tx.routes().save_lines(destination, lane, (&[], &lines), 0).map(|()| lines.len())
+                tx.stored().save_lines(destination, lane, (&[], &lines), 0).map(|()| lines.len())
             }
             Self::Switch(switch) => {
                 let Switch { to, positions, waiting, moves, settled, settled_up_to } = *switch;
@@ -201,7 +201,7 @@ fn settled_by_lanes(
     let mut by_old_lane = vec![Vec::new(); old.lanes.len()];
     for lane in keys.iter().map(|key| key.lane).collect::<BTreeSet<u32>>() {
         if let Some(blocked) = by_old_lane.get_mut(lane as usize) {
-            *blocked = blocked_events(state.routes(), &old.lanes[0].destination, lane)?;
+            *blocked = blocked_events(state.stored(), &old.lanes[0].destination, lane)?;
         }
     }
     let mut all = by_old_lane.concat();

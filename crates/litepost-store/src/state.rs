@@ -1,4 +1,4 @@
-//! The reads and writes that the rules of routing need of a store.
+//! The reads and writes that the shared rules need of a store: those of routing, recovery and retention.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow;
@@ -11,7 +11,7 @@ use crate::StoreError;
 use crate::lanes::CursorRow;
 use crate::operations::Who;
 
-/// An open transaction of a [`RouteState`], which is rolled back when dropped.
+/// An open transaction of a [`StoredState`], which is rolled back when dropped.
 pub trait Transaction {
     /// Commits.
     fn commit(self: Box<Self>) -> Result<(), StoreError>;
@@ -80,7 +80,7 @@ pub struct Kinds {
 }
 
 /// One connection. Ranges exclude `after` and include `last`.
-pub trait RouteState {
+pub trait StoredState {
     /// Begins a transaction in which all reads see one state.
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError>;
 
@@ -102,7 +102,7 @@ pub trait RouteState {
     /// Whether a setting's name is `from` or later, and before `to`.
     fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError>;
 
-    /// Deletes the first 500 of the settings that [`RouteState::has_settings`] finds.
+    /// Deletes the first 500 of the settings that [`StoredState::has_settings`] finds.
     fn delete_settings(&self, from: &str, to: &str) -> Result<(), StoreError>;
 
     /// The last position that every cursor has passed. Where events cannot be set aside, it is before all blocked ones.
@@ -162,7 +162,7 @@ pub trait RouteState {
     /// The events of a destination that are settled although a blocked line may start before them, in order.
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError>;
 
-    /// Adds to [`RouteState::settled_in_lines`], or removes from it.
+    /// Adds to [`StoredState::settled_in_lines`], or removes from it.
     fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError>;
 
     /// See [`crate::admin::DecisionAdmin::mark_skipped`].
