@@ -20,16 +20,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use litepost_core::pipeline::Settlement;
-use litepost_core::{Applied, Millis, Seq, Split};
-use litepost_store::StoredState as _;
-use litepost_store::horizon::Horizon;
+use litepost_core::{Millis, Seq, Split};
+use litepost_store::StoredState;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::{Holding, Shown};
-use litepost_store::left_out::{self, Verdict};
-use litepost_store::lineage::Lineage;
-use litepost_store::loss::{self, LossReport};
-use litepost_store::out_of_order;
-use litepost_store::routing::{self, Configured, Routed};
+use litepost_store::routing;
 use litepost_store::{LaneWrite, Loaded, Store as _, StoreError};
 use tokio_postgres::Row;
 
@@ -119,15 +114,15 @@ fn small(row: &Row, at: usize, table: &'static str, column: &'static str) -> Res
 }
 
 impl LaneWrite for Lanes {
+    fn stored(&self) -> &dyn StoredState {
+        &self.db
+    }
+
     fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
         litepost_store::lease::check_lanes(&split)?;
         self.registered.insert(destination.to_owned(), split.clone());
         self.leases_written_by = None;
         register::register(&self.db, destination, &split, start)
-    }
-
-    fn lane_positions(&self) -> Result<Vec<routing::LanePosition>, StoreError> {
-        self.db.lane_positions()
     }
 
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
@@ -179,41 +174,6 @@ impl LaneWrite for Lanes {
         load::load_until(&self.db, destination, lane, horizon)
     }
 
-    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
-        state_name(&self.db, destination)
-    }
-
-    fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
-        routing::restarts(&self.db, destination)
-    }
-
-    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
-        litepost_store::lineage::record_dispute(&self.db, epoch)
-    }
-
-    fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
-        Lineage::read(&self.db, destination)
-    }
-
-    fn compare(&mut self, configured: &[Configured]) -> Result<routing::Differences, StoreError> {
-        routing::compare(&self.db, configured)
-    }
-
-    fn set_routing(
-        &mut self,
-        lease: &Lease,
-        configured: &[Configured],
-        ledger_is_read: bool,
-        now_wall: Millis,
-    ) -> Result<Routed, StoreError> {
-        routing::set_routing(&self.db, lease, configured, ledger_is_read, now_wall)
-    }
-
-    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
-        let Some(settlement) = routing::unsaved(&self.db, lease, applied)? else { return Ok(()) };
-        self.settle(&[(lease, &settlement)], litepost_store::clock::wall()).map(drop)
-    }
-
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
         crate::cancelled::claim(&self.db, destination, seqs)
     }
@@ -232,40 +192,8 @@ impl LaneWrite for Lanes {
         lease::set_health(&self.db, lease, state, error.map(|error| self.charset.fit(error)).as_deref(), now_wall)
     }
 
-    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
-        loss::report(&self.db, lease, generation, report)
-    }
-
-    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
-        out_of_order::Record::read(&self.db, destination)
-    }
-
-    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
-        out_of_order::record(&self.db, lease, applied)
-    }
-
-    fn record_left_out(&mut self, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
-        left_out::record(&self.db, lease, verdicts)
-    }
-
-    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-        left_out::among(&self.db, state_name, events)
-    }
-
-    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
-        Horizon::read(&self.db, destination, lane)
-    }
-
-    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
-        horizon.save(&self.db, destination, lane)
-    }
-
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
         receipts::write(&self.db, keep_ms, now_wall, limit)
-    }
-
-    fn pass_removed(&mut self, configured: &[String]) -> Result<routing::Removed, StoreError> {
-        routing::pass_removed(&self.db, configured)
     }
 
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
@@ -274,10 +202,6 @@ impl LaneWrite for Lanes {
 
     fn data_version(&mut self) -> Result<i64, StoreError> {
         self.newest.get(&self.idle, Duration::from_secs(60), || Ok(self.db.newest_position()?.0))
-    }
-
-    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
-        litepost_store::retention::track(&self.db, keep.retain_ms, now_wall)
     }
 
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {

@@ -8,15 +8,14 @@ use std::sync::Arc;
 use litepost_core::pipeline::{BlockedLine, LaneState, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 
-use crate::StoreError;
 use crate::horizon::Horizon;
 use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use crate::lease::Holding;
 use crate::lineage::Lineage;
 use crate::loss::LossReport;
-use crate::out_of_order;
 use crate::receipts::{PruneBudget, Written};
 use crate::routing::{Configured, Differences, LanePosition, Removed, Routed};
+use crate::{StoreError, StoredState, left_out, lineage, loss, out_of_order, retention, routing};
 
 /// The answer to [`LaneWrite::load_until`].
 #[derive(Debug)]
@@ -83,15 +82,22 @@ pub trait LogRead: Send {
 /// Writes the delivery state. Each call is atomic, except [`LaneWrite::set_routing`], [`LaneWrite::tend_aside`] and those that
 /// write receipts, which take several atomic steps.
 pub trait LaneWrite: Send {
+    /// The same connection, for the rules that all stores share.
+    fn stored(&self) -> &dyn StoredState;
+
     /// Creates the lanes of a new destination. Fails if it exists with another split.
     fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError>;
 
     /// Every lane, sorted by destination and lane.
-    fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError>;
+    fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
+        self.stored().lane_positions()
+    }
 
     /// Stores the configured profiles of the registered destinations, and returns what else differs. Takes the write lock only
     /// if a profile has changed.
-    fn compare(&mut self, configured: &[Configured]) -> Result<Differences, StoreError>;
+    fn compare(&mut self, configured: &[Configured]) -> Result<Differences, StoreError> {
+        routing::compare(self.stored(), configured)
+    }
 
     /// Records whether the destination keeps a ledger.
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError>;
@@ -140,10 +146,14 @@ pub trait LaneWrite: Send {
     fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError>;
 
     /// The destination's name before any rename, under which it keeps its own state.
-    fn state_name(&self, destination: &str) -> Result<String, StoreError>;
+    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
+        lineage::state_name(self.stored(), destination)
+    }
 
     /// See [`crate::routing::restarts`].
-    fn restarts(&self, destination: &str) -> Result<i64, StoreError>;
+    fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
+        routing::restarts(self.stored(), destination)
+    }
 
     /// The id and time of the newest audit entry of an operation on the destination. Only an outbox that takes turns needs it.
     fn last_operation(&self, _destination: &str) -> Result<Option<(i64, Millis)>, StoreError> {
@@ -151,10 +161,14 @@ pub trait LaneWrite: Send {
     }
 
     /// See [`crate::lineage::record_dispute`].
-    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError>;
+    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
+        lineage::record_dispute(self.stored(), epoch)
+    }
 
     /// See [`Lineage::read`].
-    fn lineage(&self, destination: &str) -> Result<Lineage, StoreError>;
+    fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
+        Lineage::read(self.stored(), destination)
+    }
 
     /// Puts the lane's filter in `configured` into effect, or says what that waits for. The lane must not deliver before the
     /// answer is [`Routed::Applied`]. `ledger_is_read` says whether [`Routed::NeedsLedger`] was answered under this lease.
@@ -165,10 +179,15 @@ pub trait LaneWrite: Send {
         configured: &[Configured],
         ledger_is_read: bool,
         now_wall: Millis,
-    ) -> Result<Routed, StoreError>;
+    ) -> Result<Routed, StoreError> {
+        routing::set_routing(self.stored(), lease, configured, ledger_is_read, now_wall)
+    }
 
     /// Settles the events that the destination's ledger has and the lane's cursor lacks.
-    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError>;
+    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
+        let Some(settlement) = routing::unsaved(self.stored(), lease, applied)? else { return Ok(()) };
+        self.settle(&[(lease, &settlement)], crate::clock::wall()).map(drop)
+    }
 
     /// Must precede the delivery of these scheduled events. Makes later cancellations of them fail, unless `destination` skips
     /// them, and returns those that are cancelled. `None` while a transaction that may have cancelled one is open.
@@ -187,25 +206,39 @@ pub trait LaneWrite: Send {
     ) -> Result<bool, StoreError>;
 
     /// Records what a lane of this generation has found out about lost data.
-    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError>;
+    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
+        loss::report(self.stored(), lease, generation, report)
+    }
 
     /// Reads which events the destination has applied out of log order.
-    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError>;
+    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
+        out_of_order::Record::read(self.stored(), destination)
+    }
 
     /// Adds transactions to that record, unless the lease is lost. Those of one lane are ascending.
-    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError>;
+    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
+        out_of_order::record(self.stored(), lease, applied)
+    }
 
     /// See [`crate::left_out::record`].
-    fn record_left_out(&mut self, lease: &Lease, verdicts: &[crate::left_out::Verdict]) -> Result<(), StoreError>;
+    fn record_left_out(&mut self, lease: &Lease, verdicts: &[left_out::Verdict]) -> Result<(), StoreError> {
+        left_out::record(self.stored(), lease, verdicts)
+    }
 
     /// See [`crate::left_out::among`].
-    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError>;
+    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+        left_out::among(self.stored(), state_name, events)
+    }
 
     /// See [`Horizon::read`].
-    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError>;
+    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
+        Horizon::read(self.stored(), destination, lane)
+    }
 
     /// See [`Horizon::save`].
-    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError>;
+    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
+        horizon.save(self.stored(), destination, lane)
+    }
 
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;
@@ -222,7 +255,9 @@ pub trait LaneWrite: Send {
     }
 
     /// See [`crate::routing::pass_removed`].
-    fn pass_removed(&mut self, configured: &[String]) -> Result<Removed, StoreError>;
+    fn pass_removed(&mut self, configured: &[String]) -> Result<Removed, StoreError> {
+        routing::pass_removed(self.stored(), configured)
+    }
 
     /// Takes up to `steps` steps of classifying, expiring and deleting events that are set aside.
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError>;
@@ -231,7 +266,9 @@ pub trait LaneWrite: Send {
     fn data_version(&mut self) -> Result<i64, StoreError>;
 
     /// See [`crate::retention::track`]. [`LaneWrite::prune_some`] does this too.
-    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError>;
+    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
+        retention::track(self.stored(), keep.retain_ms, now_wall)
+    }
 
     /// Deletes some of the oldest events that nothing needs, without delaying producers for long.
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError>;

@@ -1,6 +1,7 @@
 //! The SQL behind [`StoredState`].
 
 use std::borrow::{Borrow, Cow};
+use std::ops::{Deref, DerefMut};
 
 use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Event, Line, Millis, Seq, SeqRanges};
@@ -19,7 +20,22 @@ const WRITING: &str = "applying a routing change";
 const DUE: &str = "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
 
 /// A connection, owned or borrowed, as the shared rules use it.
+#[derive(Debug)]
 pub(crate) struct SqliteState<C>(pub(crate) C);
+
+impl Deref for SqliteState<Connection> {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.0
+    }
+}
+
+impl DerefMut for SqliteState<Connection> {
+    fn deref_mut(&mut self) -> &mut Connection {
+        &mut self.0
+    }
+}
 
 struct Open<'a>(rusqlite::Transaction<'a>, &'static str);
 

@@ -31,7 +31,7 @@ impl LaneStore {
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
         let wanted = Configured::list(routing, start, configured);
-        match routing::set_routing(&SqliteState(&self.connection), lease, &wanted, true, now_wall)? {
+        match routing::set_routing(&self.connection, lease, &wanted, true, now_wall)? {
             Routed::Applied(queued) => Ok(queued),
             Routed::Waiting { reason, .. } => Err(StoreError::Refused { message: reason, way_out: "try again later" }),
             Routed::NeedsLedger | Routed::LeaseLost => Ok(0),
@@ -46,16 +46,12 @@ impl LaneStore {
         routing: &Routing,
         configured: &[Routing],
     ) -> Result<bool, StoreError> {
-        routing::needs_ledger(
-            &SqliteState(&self.connection),
-            lease,
-            &Configured::list(routing, Start::Earliest, configured),
-        )
+        routing::needs_ledger(&self.connection, lease, &Configured::list(routing, Start::Earliest, configured))
     }
 
     /// The destinations for which [`LaneStore::set_routing`] has a change to finish, even if their filter stays the same.
     pub fn ready_to_queue(&mut self, _now_wall: Millis) -> Result<Vec<String>, StoreError> {
-        routing::unfinished(&SqliteState(&self.connection))
+        routing::unfinished(&self.connection)
     }
 
     /// Settles the events that the destination has applied under its stored filter, and that the lane's cursor lacks.
@@ -70,19 +66,19 @@ impl LaneStore {
 
     /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.
     pub fn set_retain_unrouted(&mut self, keep_ms: Option<i64>) -> Result<(), StoreError> {
-        routing::set_retention(&SqliteState(&self.connection), keep_ms)
+        routing::set_retention(&self.connection, keep_ms)
     }
 
     /// Whether a destination other than a replica is registered.
     #[doc(hidden)]
     pub fn has_event_destination(&self) -> Result<bool, StoreError> {
-        routing::has_event_destination(&SqliteState(&self.connection))
+        routing::has_event_destination(&self.connection)
     }
 
     /// Records new unrouted events, ends the retention of old ones, and deletes events that are set aside and no longer
     /// needed. Each of the three takes at most `steps` short transactions, and resumes where the last call stopped.
     pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
-        let (mut tended, checked) = routing::tend(&SqliteState(&self.connection), steps, now_wall)?;
+        let (mut tended, checked) = routing::tend(&self.connection, steps, now_wall)?;
         if !aside::is_available(&self.connection)? {
             return Ok(tended);
         }

@@ -3,19 +3,12 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
-use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
-use litepost_store::horizon::Horizon;
+use litepost_core::{Chunk, EventRef, Millis, Seq, Split};
 use litepost_store::lease::Holding;
-use litepost_store::left_out::{self, Verdict};
-use litepost_store::lineage::Lineage;
-use litepost_store::loss::{self, LossReport};
-use litepost_store::out_of_order;
 use litepost_store::receipts::{PruneBudget, Written};
-use litepost_store::routing::{self, Configured, Routed};
-use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
+use litepost_store::{LaneWrite, Loaded, LogRead, StoreError, StoredState};
 
 use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
-use crate::aside::SqliteState;
 use crate::cached::Cached as _;
 use crate::error::Doing as _;
 use crate::log::LogReader;
@@ -75,12 +68,12 @@ impl LogRead for LogReader {
 }
 
 impl LaneWrite for LaneStore {
-    fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
-        Self::register(self, destination, split, start)
+    fn stored(&self) -> &dyn StoredState {
+        &self.connection
     }
 
-    fn lane_positions(&self) -> Result<Vec<routing::LanePosition>, StoreError> {
-        litepost_store::StoredState::lane_positions(&SqliteState(&self.connection))
+    fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
+        Self::register(self, destination, split, start)
     }
 
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
@@ -139,45 +132,10 @@ impl LaneWrite for LaneStore {
         super::register::load_until(&snapshot, destination, lane, horizon)
     }
 
-    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
-        Self::state_name(self, destination)
-    }
-
-    fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
-        routing::restarts(&SqliteState(&self.connection), destination)
-    }
-
     fn last_operation(&self, destination: &str) -> Result<Option<(i64, Millis)>, StoreError> {
         let sql = "SELECT audit_id, at FROM main.litepost_audit WHERE coalesce(destination, ?1) = ?1 AND action <> 'reload' \
             ORDER BY audit_id DESC LIMIT 1";
         self.connection.row("reading the audit log", sql, [destination], |row| Ok((row.get(0)?, Millis(row.get(1)?))))
-    }
-
-    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
-        litepost_store::lineage::record_dispute(&SqliteState(&self.connection), epoch)
-    }
-
-    fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
-        Lineage::read(&SqliteState(&self.connection), destination)
-    }
-
-    fn compare(&mut self, configured: &[Configured]) -> Result<routing::Differences, StoreError> {
-        routing::compare(&SqliteState(&self.connection), configured)
-    }
-
-    fn set_routing(
-        &mut self,
-        lease: &Lease,
-        configured: &[Configured],
-        ledger_is_read: bool,
-        now_wall: Millis,
-    ) -> Result<Routed, StoreError> {
-        routing::set_routing(&SqliteState(&self.connection), lease, configured, ledger_is_read, now_wall)
-    }
-
-    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
-        let Some(settlement) = routing::unsaved(&SqliteState(&self.connection), lease, applied)? else { return Ok(()) };
-        self.settle(&[(lease, &settlement)], crate::clock::wall()).map(drop)
     }
 
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
@@ -198,34 +156,6 @@ impl LaneWrite for LaneStore {
         Self::set_health(self, lease, state, error, now_wall)
     }
 
-    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
-        loss::report(&SqliteState(&self.connection), lease, generation, report)
-    }
-
-    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
-        out_of_order::Record::read(&SqliteState(&self.connection), destination)
-    }
-
-    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
-        out_of_order::record(&SqliteState(&self.connection), lease, applied)
-    }
-
-    fn record_left_out(&mut self, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
-        left_out::record(&SqliteState(&self.connection), lease, verdicts)
-    }
-
-    fn left_out_among(&self, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-        left_out::among(&SqliteState(&self.connection), state_name, events)
-    }
-
-    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
-        Horizon::read(&SqliteState(&self.connection), destination, lane)
-    }
-
-    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
-        horizon.save(&SqliteState(&self.connection), destination, lane)
-    }
-
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
         Self::write_receipts(self, keep_ms, now_wall, limit)
     }
@@ -240,20 +170,12 @@ impl LaneWrite for LaneStore {
         self.write_receipts_and_prune(keep_ms, now_wall, limit, Some(budget))
     }
 
-    fn pass_removed(&mut self, configured: &[String]) -> Result<routing::Removed, StoreError> {
-        routing::pass_removed(&SqliteState(&self.connection), configured)
-    }
-
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
         Self::tend_aside(self, steps, now_wall)
     }
 
     fn data_version(&mut self) -> Result<i64, StoreError> {
         self.sweeper()?.0.pragma_query_value(None, "data_version", |row| row.get(0)).doing("checking for commits")
-    }
-
-    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
-        litepost_store::retention::track(&SqliteState(&self.connection), keep.retain_ms, now_wall)
     }
 
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {

@@ -71,7 +71,7 @@ impl LaneStore {
     ) -> Result<Demand, StoreError> {
         let names: Vec<String> = wanted.iter().map(|(routing, _)| routing.destination.clone()).collect();
         let mut demand = self.pending(&names, owner, now_wall, waiting)?;
-        let changing = routing::lanes_to_change(&SqliteState(&self.connection), wanted)?;
+        let changing = routing::lanes_to_change(&self.connection, wanted)?;
         let sql = "SELECT lane, state = 'closed' AND coalesce(owner, ?2) = ?2, \
                  EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination'), \
                  state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_skip AS s CROSS JOIN main.litepost_blocked AS b \

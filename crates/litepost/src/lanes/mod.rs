@@ -35,6 +35,7 @@ pub use litepost_store::lanes::{
 };
 use rusqlite::Connection;
 
+use crate::aside::SqliteState;
 use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
@@ -59,7 +60,7 @@ const STATEMENTS_MAX: usize = 64;
 /// The relay's one writer to a file.
 #[derive(Debug)]
 pub struct LaneStore {
-    connection: Connection,
+    connection: SqliteState<Connection>,
     durable: Durable,
     busy_timeout_ms: u32,
     /// How each destination is split, as far as this process knows.
@@ -109,7 +110,7 @@ impl LaneStore {
             .pragma_update(None, "synchronous", if wal { "NORMAL" } else { "FULL" })
             .doing("opening the database")?;
         Ok(Self {
-            connection,
+            connection: SqliteState(connection),
             durable: Durable::default(),
             busy_timeout_ms,
             registered: HashMap::new(),
