@@ -3,6 +3,7 @@
 //! Invariant: setting a limit takes no lock that a producer holds or waits for.
 
 use litepost_store::StoreError;
+use litepost_store::meta;
 
 use crate::PostgresStore;
 use crate::db::Db;
@@ -30,10 +31,10 @@ pub enum Limit {
 impl Limit {
     fn name(self) -> &'static str {
         match self {
-            Self::Pending => "max_pending",
-            Self::PendingBytes => "max_pending_bytes",
-            Self::Payload => "max_payload_bytes",
-            Self::Headers => "max_header_bytes",
+            Self::Pending => meta::MAX_PENDING,
+            Self::PendingBytes => meta::MAX_PENDING_BYTES,
+            Self::Payload => meta::MAX_PAYLOAD_BYTES,
+            Self::Headers => meta::MAX_HEADER_BYTES,
         }
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use litepost_core::pipeline::{BlockedLine, ScheduledRows};
 use litepost_core::{Chunk, Event, EventRef, InlineStr, Millis, Seq};
 use litepost_store::lanes::Wish;
+use litepost_store::meta;
 use litepost_store::{LogRead, Store as _, StoreError};
 
 pub(crate) use self::decode::{columns, decode, only_for};
@@ -227,11 +228,13 @@ impl LogRead for Log {
     }
 
     fn origin(&self) -> Result<String, StoreError> {
-        meta(&self.db, "origin")
+        meta(&self.db, meta::ORIGIN)
     }
 
     fn epoch(&self) -> Result<i64, StoreError> {
-        meta(&self.db, "epoch")?.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })
+        meta(&self.db, meta::EPOCH)?
+            .parse()
+            .map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Invariant: a migration is one transaction under an advisory lock, so concurrent calls install it once.
 
-use litepost::schema::compatibility::{PRODUCER_OBJECTS, admits_producer, min_producer_setting};
+use litepost::schema::compatibility::{PRODUCER_OBJECTS, admits_producer};
 use litepost_store::StoreError;
+use litepost_store::meta;
 
 use crate::PostgresStore;
 use crate::db::{Columns as _, Db};
@@ -262,8 +263,11 @@ fn producer_version(db: &Db) -> Result<u32, StoreError> {
     let present = present(db)?;
     let has = |name: &str| present.iter().any(|object| object == name);
     let sql = "SELECT value FROM litepost_meta WHERE litepost_meta.name = $1";
-    let oldest =
-        if has("litepost_meta") { db.value::<String>(CHECKING, sql, &[&min_producer_setting(found)])? } else { None };
+    let oldest = if has("litepost_meta") {
+        db.value::<String>(CHECKING, sql, &[&meta::min_producer_version(found)])?
+    } else {
+        None
+    };
     if !admits_producer(oldest.as_deref(), VERSION) {
         return Err(StoreError::SchemaNewer { found, known: VERSION });
     }

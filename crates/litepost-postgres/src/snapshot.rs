@@ -9,6 +9,7 @@ mod inspect;
 mod state;
 
 use litepost_store::StoredState as _;
+use litepost_store::meta;
 use litepost_store::snapshot::{Direction, Identity, Inspect};
 use litepost_store::status::Growth;
 use litepost_store::{Reader, Snapshot, StoreError, Value};
@@ -92,8 +93,8 @@ impl<'a> PostgresSnapshot<'a> {
 
 impl Snapshot for PostgresSnapshot<'_> {
     fn identity(&self) -> Result<Identity, StoreError> {
-        let epoch = self.tx.setting("epoch")?.and_then(|epoch| epoch.parse().ok());
-        let identity = self.tx.setting("origin")?.zip(epoch).map(|(origin, epoch)| Identity { origin, epoch });
+        let epoch = self.tx.setting(meta::EPOCH)?.and_then(|epoch| epoch.parse().ok());
+        let identity = self.tx.setting(meta::ORIGIN)?.zip(epoch).map(|(origin, epoch)| Identity { origin, epoch });
         identity.ok_or(StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 
@@ -121,7 +122,7 @@ impl Snapshot for PostgresSnapshot<'_> {
     }
 
     fn max_pending(&self) -> Result<Option<i64>, StoreError> {
-        Ok(self.tx.setting("max_pending")?.and_then(|limit| limit.parse().ok()))
+        Ok(self.tx.setting(meta::MAX_PENDING)?.and_then(|limit| limit.parse().ok()))
     }
 
     fn schema_authors(&self) -> Result<Vec<String>, StoreError> {

@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use litepost_core::Millis;
 use litepost_store::admin::{Admin, AdminTx, Commit, OwnEvent};
+use litepost_store::meta;
 use litepost_store::{Snapshot, StoreError};
 use serde::{Deserialize, Serialize};
 
@@ -87,19 +88,19 @@ impl Recurring {
             row.time = occurrence.0;
         }
         let json = serde_json::json!(row).to_string();
-        if tx.stored().setting(&self.setting())?.as_ref() != Some(&json) {
-            tx.stored().save_setting(&self.setting(), &json)?;
+        if tx.stored().setting(&meta::recurring(&self.name))?.as_ref() != Some(&json) {
+            tx.stored().save_setting(&meta::recurring(&self.name), &json)?;
             tx.commit()?;
         }
         Ok(Millis(row.time))
     }
 
-    fn setting(&self) -> String {
-        format!("recurring:{}", self.name)
-    }
-
     fn read(&self, snapshot: &dyn Snapshot) -> Result<Option<Row>, StoreError> {
-        let row = snapshot.stored().setting(&self.setting())?.map(|json| serde_json::from_str(&json)).transpose();
+        let row = snapshot
+            .stored()
+            .setting(&meta::recurring(&self.name))?
+            .map(|json| serde_json::from_str(&json))
+            .transpose();
         row.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 

@@ -9,17 +9,14 @@ mod evidence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost::schema::{PRUNED_UNSEEN, SEEN_VERSION};
 use litepost::statements::{DELETE_SETTING, READ_SETTING, SAVE_SETTING};
+use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::evidence::{renew_seal, replaceable_column};
 use crate::Error;
 use crate::catalog::{rows, text};
-
-/// The setting with the [`Seen`] schema.
-const SEEN: &str = "schema_seen_objects";
 
 /// The application's schema, compared with the one that was seen last. Change capture and replicas share it.
 pub(crate) struct Audit {
@@ -52,7 +49,7 @@ impl Audit {
     /// Only reads. Needs a transaction.
     pub(crate) fn read(snapshot: &Connection) -> Result<Self, Error> {
         let setting = |name: &str| snapshot.query_row(READ_SETTING, [name], |row| text(row, 0)).optional();
-        let Some((version, seen)) = setting(SEEN_VERSION)?.zip(setting(SEEN)?) else {
+        let Some((version, seen)) = setting(meta::SCHEMA_SEEN)?.zip(setting(meta::SCHEMA_SEEN_OBJECTS)?) else {
             return Ok(Self { suspicions: 0, gaps: BTreeMap::new(), is_saved: false });
         };
         let seen: Seen = serde_json::from_str(&seen).unwrap_or_default();
@@ -80,9 +77,9 @@ impl Audit {
     pub(crate) fn save(self, tx: &Connection) -> Result<(), Error> {
         let Self { suspicions, gaps, .. } = self;
         let seen = Seen { suspicions, gaps, marks: evidence::Marks::read(tx)?, ..Seen::read(tx)? };
-        tx.execute(SAVE_SETTING, (SEEN, serde_json::json!(seen).to_string()))?;
-        tx.execute(SAVE_SETTING, (SEEN_VERSION, schema_version(tx)?.to_string()))?;
-        tx.execute(DELETE_SETTING, [PRUNED_UNSEEN])?;
+        tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN_OBJECTS, serde_json::json!(seen).to_string()))?;
+        tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN, schema_version(tx)?.to_string()))?;
+        tx.execute(DELETE_SETTING, [meta::SCHEMA_UNSEEN_PRUNED])?;
         Ok(())
     }
 }

@@ -221,24 +221,6 @@ pub trait IdentityAdmin {
     /// pauses and imported receipts stay. Returns the number of rows moved.
     fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError>;
 
-    /// Sets a value of `litepost_meta`, or deletes it if `value` is `None`. `doing` names the write in errors.
-    fn set_meta(&self, doing: &'static str, name: &str, value: Option<&str>) -> Result<(), StoreError>;
-
-    /// Sets [`StateRead::state_name`].
-    fn set_state_name(&self, destination: &str, name: &str) -> Result<(), StoreError> {
-        self.set_meta(RENAMING, &format!("state_name:{destination}"), Some(name))
-    }
-
-    /// Adds an entry to [`StateRead::unfinished_renames`], or removes it if `to` is `None`.
-    fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError> {
-        self.set_meta(RENAMING, &format!("renaming:{from}"), to)
-    }
-
-    /// Sets an entry of [`StateRead::relays`], or removes it if `json` is `None`.
-    fn set_relay(&self, key: &str, json: Option<&str>) -> Result<(), StoreError> {
-        self.set_meta("registering the relay", &format!("relay:{key}"), json)
-    }
-
     /// Deletes the destination's cursors, blocked keys, counters, receipts, pauses and lane requests.
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError>;
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::StoreError;
 use crate::StoredState;
 use crate::lineage::{read, save, state_name};
+use crate::meta;
 
 /// The positions up to which every event is settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,7 +59,7 @@ impl Horizon {
 }
 
 fn setting(store: &dyn StoredState, destination: &str, lane: u32) -> Result<String, StoreError> {
-    Ok(format!("ledger_horizon:{}:{lane}", state_name(store, destination)?))
+    Ok(meta::ledger_horizon(&state_name(store, destination)?, lane))
 }
 
 fn highest(one: Settled, other: Settled) -> Settled {

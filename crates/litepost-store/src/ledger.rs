@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::StoredState;
 use crate::lanes::FormerSplit;
+use crate::meta;
 use crate::snapshot::Cursor;
 use crate::{Snapshot, StoreError};
 
@@ -31,20 +32,16 @@ impl CarriedOver {
 
     /// Reads the record of the destination with this state name.
     pub fn read(store: &dyn StoredState, state_name: &str) -> Result<Option<Self>, StoreError> {
-        let found = store.setting(&Self::setting(state_name))?.map(|json| serde_json::from_str(&json));
+        let found = store.setting(&meta::carried_over(state_name))?.map(|json| serde_json::from_str(&json));
         found.transpose().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 
     /// Replaces or deletes that record.
     pub fn save(store: &dyn StoredState, state_name: &str, record: Option<&Self>) -> Result<(), StoreError> {
         match record {
-            Some(record) => store.save_setting(&Self::setting(state_name), &serde_json::json!(record).to_string()),
-            None => store.delete_setting(&Self::setting(state_name)),
+            Some(record) => store.save_setting(&meta::carried_over(state_name), &serde_json::json!(record).to_string()),
+            None => store.delete_setting(&meta::carried_over(state_name)),
         }
-    }
-
-    fn setting(state_name: &str) -> String {
-        format!("carried_over:{state_name}")
     }
 
     /// See [`LaneHistory::confirmed`].

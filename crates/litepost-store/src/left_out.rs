@@ -11,6 +11,7 @@ use crate::StoreError;
 use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
+use crate::meta;
 
 /// The positions in one page. Each hexadecimal digit has four, the lowest in its lowest bit.
 const PAGE_POSITIONS: i64 = 2_048;
@@ -33,11 +34,11 @@ struct Bitmap<'a> {
 
 impl Bitmap<'_> {
     fn setting(&self, page: i64) -> String {
-        format!("left_out:{}:{page:016}", self.state_name)
+        meta::left_out(self.state_name, page)
     }
 
     fn first_page_setting(&self) -> String {
-        format!("left_out_from:{}", self.state_name)
+        meta::left_out_from(self.state_name)
     }
 
     /// The first page that is still kept; `None` if no event was ever left out.
@@ -121,21 +122,17 @@ pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[Verdict]) -> R
     pages.into_iter().try_for_each(|(page, digits)| bitmap.write(page, &digits))?;
     // A withdrawn verdict may be from a release that kept no total.
     let total = total(store, bitmap.state_name)?.saturating_add(added).max(0);
-    store.save_setting(&total_setting(bitmap.state_name), &total.to_string())?;
+    store.save_setting(&meta::left_out_total(bitmap.state_name), &total.to_string())?;
     tx.commit()
-}
-
-fn total_setting(state_name: &str) -> String {
-    format!("left_out_total:{state_name}")
 }
 
 /// How many events the destination has left out. Like those that it has delivered, they count again after a rewind.
 pub(crate) fn total(store: &dyn StoredState, state_name: &str) -> Result<i64, StoreError> {
-    Ok(store.setting(&total_setting(state_name))?.and_then(|text| text.parse().ok()).unwrap_or(0))
+    Ok(store.setting(&meta::left_out_total(state_name))?.and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
 pub(crate) fn forget_total(store: &dyn StoredState, state_name: &str) -> Result<(), StoreError> {
-    store.delete_setting(&total_setting(state_name))
+    store.delete_setting(&meta::left_out_total(state_name))
 }
 
 /// Those of `events` that are recorded; `None` if the destination has never left one out.

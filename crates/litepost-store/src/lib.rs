@@ -29,6 +29,7 @@ pub mod lineage;
 pub mod locate;
 #[doc(hidden)]
 pub mod loss;
+pub mod meta;
 pub mod operations;
 #[doc(hidden)]
 pub mod out_of_order;

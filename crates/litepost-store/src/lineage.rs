@@ -19,22 +19,10 @@ pub use self::signature::{Signature, UnknownEpochs};
 use crate::StoredState;
 use crate::admin::KeyFilter;
 use crate::ledger::CarriedOver;
+use crate::meta;
 use crate::routing;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
-
-const ADOPTIONS: &str = "adoptions";
-const DISPUTED_EPOCH: &str = "disputed_epoch";
-const FORKS: &str = "forks";
-
-/// The setting for [`Lineage::idle_before_upgrade`], a JSON array. Only the SQLite store writes it.
-pub const IDLE_BEFORE_UPGRADE: &str = "idle_before_upgrade";
-
-/// The setting for [`Lineage::repair`], a JSON array. Only the SQLite store writes it.
-pub const REPAIR: &str = "repair";
-
-/// The setting for [`Lineage::first_origin`]: a JSON array of the origin, the log's head and the time. Only the SQLite store writes it.
-pub const FIRST_ORIGIN: &str = "first_origin";
 
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
@@ -167,24 +155,24 @@ impl Lineage {
             at: Millis(at),
             cursor: cursors.get(destination).copied().unwrap_or(0),
         };
-        let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, ADOPTIONS)?.into_iter().map(end).collect();
+        let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, meta::ADOPTIONS)?.into_iter().map(end).collect();
         let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
         Ok(Self {
             adopted: ends.last().and_then(|end| Some((end.generation?, Seq(end.head)))),
             first_dead: dead.transpose()?.into_iter().flatten().min(),
             ends,
-            forks: read(store, FORKS)?,
+            forks: read(store, meta::FORKS)?,
             filter_changed_at: routing::last_change(store, destination)?,
             carried_over: CarriedOver::read(store, &name)?,
-            idle_before_upgrade: read(store, IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
-            recoveries: read(store, &recoveries(&name))?,
+            idle_before_upgrade: read(store, meta::IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
+            recoveries: read(store, &meta::recoveries(&name))?,
             takeover: Takeover::read(store, destination)?,
-            first_origin: read::<Option<_>>(store, FIRST_ORIGIN)?.map(|(origin, head, at)| {
+            first_origin: read::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(|(origin, head, at)| {
                 (origin, EpochEnd { epoch: 0, head, at: Millis(at), branch: 0, generation: Some(0), lanes: Vec::new() })
             }),
             is_local: false,
             former_names: names::former(store, destination)?,
-            repair: read::<Option<_>>(store, REPAIR)?.map(repair),
+            repair: read::<Option<_>>(store, meta::REPAIR)?.map(repair),
         })
     }
 
@@ -215,17 +203,17 @@ impl Lineage {
 
 /// Whether the server was restarted or replaced since the epoch began.
 pub fn has_failed_over(store: &dyn StoredState) -> Result<bool, StoreError> {
-    Ok(Lineage { forks: read(store, FORKS)?, ..Lineage::default() }.failed_over_in(read(store, "epoch")?))
+    Ok(Lineage { forks: read(store, meta::FORKS)?, ..Lineage::default() }.failed_over_in(read(store, meta::EPOCH)?))
 }
 
 /// The present term.
 pub fn term(store: &dyn StoredState) -> Result<i64, StoreError> {
-    read(store, "first_token").map(term_of)
+    read(store, meta::FIRST_TOKEN).map(term_of)
 }
 
 /// The latest epoch in which a destination's records have contradicted the outbox, or 0. The next adoption must pass it.
 pub fn disputed_epoch(store: &dyn StoredState) -> Result<i64, StoreError> {
-    read(store, DISPUTED_EPOCH)
+    read(store, meta::DISPUTED_EPOCH)
 }
 
 /// A lane's stop, if an adoption ends it.
@@ -240,7 +228,7 @@ pub fn record_dispute(store: &dyn StoredState, epoch: i64) -> Result<(), StoreEr
         return Ok(());
     }
     let tx = store.begin_write("recording a disputed epoch")?;
-    save(store, DISPUTED_EPOCH, &disputed_epoch(store)?.max(epoch))?;
+    save(store, meta::DISPUTED_EPOCH, &disputed_epoch(store)?.max(epoch))?;
     tx.commit()
 }
 
@@ -260,12 +248,12 @@ pub fn record_adoption(store: &dyn StoredState, state: &dyn Snapshot, was_copy: 
             token: Some(lane.token),
         });
     }
-    let (epoch, head) = (read::<i64>(store, "epoch")? - 1, store.newest_position()?.0);
-    let mut adoptions: Vec<Adoption> = read(store, ADOPTIONS)?;
+    let (epoch, head) = (read::<i64>(store, meta::EPOCH)? - 1, store.newest_position()?.0);
+    let mut adoptions: Vec<Adoption> = read(store, meta::ADOPTIONS)?;
     let at = clock::wall().0;
     let branch = if was_copy { at } else { adoptions.last().map_or(epoch, |last| last.branch) };
     adoptions.push(Adoption { epoch, head, at, branch, destinations });
-    save(store, ADOPTIONS, &adoptions)
+    save(store, meta::ADOPTIONS, &adoptions)
 }
 
 /// The position up to which no event of `lane` is pending.
@@ -281,25 +269,21 @@ pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
 pub fn end_term(store: &dyn StoredState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
     let lanes = store.lane_positions()?;
     let term = lanes.iter().map(|at| term_of(at.token)).fold(term(store)?, i64::max);
-    let mut forks: Vec<Fork> = read(store, FORKS)?;
+    let mut forks: Vec<Fork> = read(store, meta::FORKS)?;
     let with_intake = store.newest_position()?.0;
-    forks.push(Fork { epoch: read(store, "epoch")?, term, head: head.0, with_intake, is_failover });
-    save(store, FORKS, &forks[forks.len().saturating_sub(FORKS_MAX)..])?;
+    forks.push(Fork { epoch: read(store, meta::EPOCH)?, term, head: head.0, with_intake, is_failover });
+    save(store, meta::FORKS, &forks[forks.len().saturating_sub(FORKS_MAX)..])?;
     let first_token = (term + 1).max(clock::wall().0 / 1_000) * TOKENS_PER_TERM;
-    save(store, "first_token", &first_token).map(|()| first_token)
+    save(store, meta::FIRST_TOKEN, &first_token).map(|()| first_token)
 }
 
 pub(crate) fn state_name(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
-    Ok(store.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
-}
-
-fn recoveries(state_name: &str) -> String {
-    format!("recoveries:{state_name}")
+    Ok(store.setting(&meta::state_name(destination))?.unwrap_or_else(|| destination.to_owned()))
 }
 
 /// Adds the present time to [`Lineage::recoveries`].
 pub(crate) fn record_recovery(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    let setting = recoveries(&state_name(store, destination)?);
+    let setting = meta::recoveries(&state_name(store, destination)?);
     let mut times: Vec<i64> = read(store, &setting)?;
     times.push(clock::wall().0);
     save(store, &setting, &times)
@@ -307,7 +291,7 @@ pub(crate) fn record_recovery(store: &dyn StoredState, destination: &str) -> Res
 
 /// Records when a destination's first cursor in this outbox was made.
 pub fn record_registration(store: &dyn StoredState, destination: &str, now: Millis) -> Result<(), StoreError> {
-    save(store, &format!("registered_at:{}", state_name(store, destination)?), &now.0)
+    save(store, &meta::registered_at(&state_name(store, destination)?), &now.0)
 }
 
 /// That time, or a later one for a destination of an earlier version; `None` if it is not registered.
@@ -315,7 +299,7 @@ pub fn registered_at(store: &dyn crate::Store, destination: &str) -> Result<Opti
     let lanes = store.read(|state| state.cursors())?.into_iter().filter(|lane| lane.destination == destination);
     let Some(saved_at) = lanes.map(|lane| lane.updated_at).min() else { return Ok(None) };
     let routes = store.stored_state()?;
-    let recorded: Option<i64> = read(&*routes, &format!("registered_at:{}", state_name(&*routes, destination)?))?;
+    let recorded: Option<i64> = read(&*routes, &meta::registered_at(&state_name(&*routes, destination)?))?;
     Ok(Some(recorded.map_or(saved_at, Millis)))
 }
 

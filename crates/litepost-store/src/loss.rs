@@ -10,6 +10,7 @@ use crate::StoreError;
 use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
+use crate::meta;
 use crate::routing::undelivered::{self, Undelivered};
 
 /// What a lane has found at its destination.
@@ -29,26 +30,21 @@ pub enum LossReport {
 /// The generation and the number of each stopped lane.
 type Stops = BTreeSet<(i64, u32)>;
 
-/// Both stores' `lane_positions` queries use this name too.
-fn setting(state_name: &str) -> String {
-    format!("lost_data:{state_name}")
-}
-
 /// Whether a lane of the destination with this state name is stopped for lost data.
 pub fn is_stopped(store: &dyn StoredState, state_name: &str) -> Result<bool, StoreError> {
-    Ok(store.setting(&setting(state_name))?.is_some())
+    Ok(store.setting(&meta::lost_data(state_name))?.is_some())
 }
 
 /// Ends the stop, after an operator's decision.
 pub fn clear(store: &dyn StoredState, state_name: &str) -> Result<(), StoreError> {
-    store.delete_setting(&setting(state_name))
+    store.delete_setting(&meta::lost_data(state_name))
 }
 
 /// See [`crate::LaneWrite::report_loss`].
 pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
     let (name, own) = (state_name(store, &lease.destination)?, (generation, lease.lane));
     let changed = || {
-        let stored = store.setting(&setting(&name))?.map(|json| serde_json::from_str::<Stops>(&json));
+        let stored = store.setting(&meta::lost_data(&name))?.map(|json| serde_json::from_str::<Stops>(&json));
         let bad = |_| StoreError::BadState { table: "litepost_meta", column: "value" };
         let before = stored.transpose().map_err(bad)?.unwrap_or_default();
         // Every lane also checks what the lanes of earlier generations confirmed.
@@ -74,7 +70,7 @@ pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: L
     } else if lanes.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
         match changed()? {
             Some(stops) if stops.is_empty() => clear(store, &name)?,
-            Some(stops) => store.save_setting(&setting(&name), &serde_json::json!(stops).to_string())?,
+            Some(stops) => store.save_setting(&meta::lost_data(&name), &serde_json::json!(stops).to_string())?,
             None => {}
         }
     }

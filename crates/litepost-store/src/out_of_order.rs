@@ -15,6 +15,7 @@ use crate::StoreError;
 use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
+use crate::meta;
 
 /// The newest transactions move to a setting of their own when they take about this many bytes.
 const PAGE_BYTES: usize = 4_096;
@@ -152,11 +153,11 @@ impl Record {
     }
 
     fn setting(&self) -> String {
-        format!("out_of_order:{}", self.state_name)
+        meta::out_of_order(&self.state_name)
     }
 
     fn page(&self, number: u64) -> String {
-        format!("out_of_order_page:{}:{number:016}", self.state_name)
+        meta::out_of_order_page(&self.state_name, number)
     }
 
     /// Whether the destination has applied nothing out of order.

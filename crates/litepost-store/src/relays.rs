@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::Commit;
 use crate::holder::{HolderInfo, holder_is_gone};
+use crate::meta;
 use crate::{Snapshot, Store, StoreError, clock};
 
 /// Bounds the registrations of other hosts and containers, whose exit cannot be observed.
@@ -47,10 +48,10 @@ impl Sleep {
 pub fn set_sleep(store: &dyn Store, sleep: Option<&Sleep>) -> Result<(), StoreError> {
     let (admin, process) = (store.admin()?, HolderInfo::current());
     let tx = admin.begin("recording the relay's sleep", Commit::VisibleFirst)?;
-    for (key, json) in tx.relays()? {
+    for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
         if let Some(own) = serde_json::from_str(&json).ok().filter(|relay: &Registration| relay.process == process) {
             let registration = Registration { sleep: sleep.cloned(), ..own };
-            tx.set_relay(&key, Some(&serde_json::json!(registration).to_string()))?;
+            tx.stored().save_setting(&meta::relay(&key), &serde_json::json!(registration).to_string())?;
         }
     }
     tx.commit()
@@ -58,7 +59,12 @@ pub fn set_sleep(store: &dyn Store, sleep: Option<&Sleep>) -> Result<(), StoreEr
 
 /// The registrations, oldest first.
 pub fn registered(snapshot: &dyn Snapshot) -> Result<Vec<Registration>, StoreError> {
-    Ok(snapshot.relays()?.iter().filter_map(|(_, json)| serde_json::from_str(json).ok()).collect())
+    Ok(snapshot
+        .stored()
+        .settings_under(&meta::relay(""))?
+        .iter()
+        .filter_map(|(_, json)| serde_json::from_str(json).ok())
+        .collect())
 }
 
 /// Registers `process` for the outbox, or removes its registration if `outbox` is `None`. Also removes those of exited processes.
@@ -66,22 +72,22 @@ pub fn set_registration(store: &dyn Store, process: &HolderInfo, outbox: Option<
     let admin = store.admin()?;
     let tx = admin.begin("registering the relay", Commit::VisibleFirst)?;
     let mut unobservable = Vec::new();
-    for (key, json) in tx.relays()? {
+    for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
         let holder = HolderInfo::of(&json);
         if holder.as_ref() == Some(process) || holder_is_gone(&json) {
-            tx.set_relay(&key, None)?;
+            tx.stored().delete_setting(&meta::relay(&key))?;
         } else if !holder.is_some_and(|holder| holder.runs_here()) {
             unobservable.push(key);
         }
     }
     for key in unobservable.iter().rev().skip(REGISTRATIONS_MAX) {
-        tx.set_relay(key, None)?;
+        tx.stored().delete_setting(&meta::relay(key))?;
     }
     if let Some(outbox) = outbox {
         // Keys sort by age.
         let key = format!("{:015}{}", clock::wall().0, admin.random_id());
         let registration = Registration { process: process.clone(), outbox: outbox.to_owned(), sleep: None };
-        tx.set_relay(&key, Some(&serde_json::json!(registration).to_string()))?;
+        tx.stored().save_setting(&meta::relay(&key), &serde_json::json!(registration).to_string())?;
     }
     tx.commit()
 }

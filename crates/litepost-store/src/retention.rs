@@ -11,17 +11,9 @@ use litepost_core::{Millis, Seq};
 
 use crate::StoreError;
 use crate::StoredState;
+use crate::meta;
 
 const DOING: &str = "recording when events were settled";
-
-/// The setting with the prefix under which settlements record their lines, as `PREFIX KIND:LINE`. The value of such a row is
-/// the line's first position, padded to 20 digits. A prefix ends with the time at which its generation began.
-pub const CURRENT_GENERATION: &str = "retain:current";
-/// The setting with the prefix of the generation before, which was closed when the current one began.
-pub const FORMER_GENERATION: &str = "retain:former";
-const MARKS: &str = "retain:cursors";
-const LINES: &str = "retain:line:";
-const EVERYTHING: &str = "retain:";
 
 /// Marks within one `retain`. An event is kept longer by at most this fraction.
 const RESOLUTION: i64 = 100;
@@ -35,8 +27,8 @@ type Marks = Vec<(i64, i64)>;
 /// for one run, and leaves recording on for the relay.
 pub fn track(store: &dyn StoredState, retain_ms: Option<i64>, now: Millis) -> Result<Seq, StoreError> {
     match retain_ms {
-        None => delete_range(store, LINES, &after(LINES), u32::MAX)?,
-        Some(..=0) => delete_range(store, EVERYTHING, &after(EVERYTHING), DELETE_STEPS)?,
+        None => delete_range(store, meta::RETAIN_LINES, &meta::after(meta::RETAIN_LINES), u32::MAX)?,
+        Some(..=0) => delete_range(store, meta::RETAIN, &meta::after(meta::RETAIN), DELETE_STEPS)?,
         Some(retain_ms) => {
             rotate(store, retain_ms, now.0)?;
             let marks = update_marks(store, |marks, settled| advance(marks, settled, retain_ms, now.0))?;
@@ -49,7 +41,7 @@ pub fn track(store: &dyn StoredState, retain_ms: Option<i64>, now: Millis) -> Re
 
 /// Restarts the retention of events that are pending again, after a rewind or for a new destination.
 pub(crate) fn reopen(store: &dyn StoredState) -> Result<(), StoreError> {
-    if store.setting(MARKS)?.is_some() {
+    if store.setting(meta::RETAIN_CURSORS)?.is_some() {
         update_marks(store, lower)?;
     }
     Ok(())
@@ -58,9 +50,9 @@ pub(crate) fn reopen(store: &dyn StoredState) -> Result<(), StoreError> {
 /// The prefixes of the generations that keep events.
 pub fn generations(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
     let mut prefixes = Vec::new();
-    for name in [FORMER_GENERATION, CURRENT_GENERATION] {
+    for name in [meta::RETAIN_FORMER, meta::RETAIN_CURRENT] {
         if let Some(prefix) = store.setting(name)?
-            && store.has_settings(&prefix, &after(&prefix))?
+            && store.has_settings(&prefix, &meta::after(&prefix))?
         {
             prefixes.push(prefix);
         }
@@ -73,7 +65,8 @@ pub fn generations(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
 fn update_marks(store: &dyn StoredState, change: impl Fn(&mut Marks, i64)) -> Result<Marks, StoreError> {
     let changed = || -> Result<(Marks, bool), StoreError> {
         // Unreadable marks are replaced, which keeps events longer.
-        let stored: Marks = store.setting(MARKS)?.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        let stored: Marks =
+            store.setting(meta::RETAIN_CURSORS)?.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
         let mut marks = stored.clone();
         change(&mut marks, store.passed_by_all()?.0);
         let differs = marks != stored;
@@ -84,7 +77,7 @@ fn update_marks(store: &dyn StoredState, change: impl Fn(&mut Marks, i64)) -> Re
     }
     let tx = store.begin_write(DOING)?;
     let (marks, _) = changed()?;
-    store.save_setting(MARKS, &serde_json::json!(marks).to_string())?;
+    store.save_setting(meta::RETAIN_CURSORS, &serde_json::json!(marks).to_string())?;
     tx.commit()?;
     Ok(marks)
 }
@@ -122,11 +115,11 @@ fn rotate(store: &dyn StoredState, retain_ms: i64, now: i64) -> Result<(), Store
     if !store.can_set_aside()? {
         return Ok(());
     }
-    let (current, next) = (store.setting(CURRENT_GENERATION)?, format!("{LINES}{now:020}:"));
+    let (current, next) = (store.setting(meta::RETAIN_CURRENT)?, meta::retain_line(now, ""));
     let is_due = match &current {
         None => true,
         Some(current) => {
-            let began = current.trim_start_matches(LINES).trim_end_matches(':').parse().unwrap_or(0);
+            let began = current.trim_start_matches(meta::RETAIN_LINES).trim_end_matches(':').parse().unwrap_or(0);
             let has_ended = now.saturating_sub(began) >= retain_ms || is_from_wrong_clock(began, retain_ms, now);
             match &generations(store)?[..] {
                 [] => false,
@@ -137,15 +130,15 @@ fn rotate(store: &dyn StoredState, retain_ms: i64, now: i64) -> Result<(), Store
     };
     if is_due {
         let tx = store.begin_write(DOING)?;
-        if store.setting(CURRENT_GENERATION)? == current {
-            store.save_setting(FORMER_GENERATION, current.as_ref().unwrap_or(&next))?;
-            store.save_setting(CURRENT_GENERATION, &next)?;
+        if store.setting(meta::RETAIN_CURRENT)? == current {
+            store.save_setting(meta::RETAIN_FORMER, current.as_ref().unwrap_or(&next))?;
+            store.save_setting(meta::RETAIN_CURRENT, &next)?;
         }
         tx.commit()?;
     }
     // The current one is the earlier if the clock was set back.
-    let oldest = store.setting(FORMER_GENERATION)?.min(store.setting(CURRENT_GENERATION)?);
-    oldest.map_or(Ok(()), |oldest| delete_range(store, LINES, &oldest, DELETE_STEPS))
+    let oldest = store.setting(meta::RETAIN_FORMER)?.min(store.setting(meta::RETAIN_CURRENT)?);
+    oldest.map_or(Ok(()), |oldest| delete_range(store, meta::RETAIN_LINES, &oldest, DELETE_STEPS))
 }
 
 fn delete_range(store: &dyn StoredState, from: &str, to: &str, steps: u32) -> Result<(), StoreError> {
@@ -158,11 +151,6 @@ fn delete_range(store: &dyn StoredState, from: &str, to: &str, steps: u32) -> Re
         tx.commit()?;
     }
     Ok(())
-}
-
-/// The first name after all that start with `prefix`, which ends with a colon.
-fn after(prefix: &str) -> String {
-    format!("{};", prefix.trim_end_matches(':'))
 }
 
 #[cfg(test)]

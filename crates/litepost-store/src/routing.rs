@@ -58,17 +58,12 @@ pub use self::unsettled::Unsettled;
 pub use self::writers::check_ledger_change;
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
+use crate::meta;
 use crate::state::StoredState;
 pub use crate::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, Transaction};
 
 /// How long unrouted events are kept unless configured otherwise, in milliseconds.
 pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
-
-/// The setting that holds the position up to which every needed event is set aside.
-pub const ASIDE_UPTO: &str = "aside_upto";
-
-/// The setting that holds the log's head when a copy became an independent outbox.
-pub(crate) const DETACHED_AT: &str = "detached_at";
 
 const BAD_SETTING: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
 
@@ -113,18 +108,18 @@ impl Configured {
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
 pub fn aside_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
-    number(store, ASIDE_UPTO).map(Seq)
+    number(store, meta::ASIDE_UPTO).map(Seq)
 }
 
 /// The events up to here belong to the original of a detached copy, so `routing` gains none of them. A replica needs no event.
 fn detached_at(store: &dyn StoredState, routing: &Routing) -> Result<Seq, StoreError> {
-    if routing.topics.is_internal() { Ok(Seq::ZERO) } else { number(store, DETACHED_AT).map(Seq) }
+    if routing.topics.is_internal() { Ok(Seq::ZERO) } else { number(store, meta::DETACHED_AT).map(Seq) }
 }
 
 /// Declares everything before the oldest event of the log pruned, so that a blocked line may start there.
 pub fn cover_pruned(store: &dyn StoredState) -> Result<(), StoreError> {
     let oldest = store.oldest_position()?.unwrap_or(Seq(1));
-    set(store, ASIDE_UPTO, &aside_upto(store)?.0.max(oldest.0 - 1))
+    set(store, meta::ASIDE_UPTO, &aside_upto(store)?.0.max(oldest.0 - 1))
 }
 
 /// The stored event at `seq`, without its id and payload.

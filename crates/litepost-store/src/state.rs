@@ -108,8 +108,8 @@ pub trait StoredState {
     /// The last position that every cursor has passed. Where events cannot be set aside, it is before all blocked ones.
     fn passed_by_all(&self) -> Result<Seq, StoreError>;
 
-    /// The settings whose names start with `routes:`, sorted by name.
-    fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError>;
+    /// The settings whose names begin with `prefix`, which ends with a colon: the rest of each name, and its value. Sorted by name.
+    fn settings_under(&self, prefix: &str) -> Result<Vec<(String, String)>, StoreError>;
 
     /// Every lane, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError>;

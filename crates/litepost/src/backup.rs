@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use litepost_store::meta;
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
@@ -157,7 +158,7 @@ fn alone(path: &Path) -> Result<Replaced, StoreError> {
         Err(StoreError::Corrupt { .. }) => return Ok(Replaced::default()),
         other => other?,
     }
-    let epoch = meta(&connection, "epoch").ok().and_then(|epoch| epoch.parse().ok());
+    let epoch = meta(&connection, meta::EPOCH).ok().and_then(|epoch| epoch.parse().ok());
     let wal = connection::journal_mode(&connection).is_ok_and(|mode| mode == "wal");
     Ok(Replaced { epoch, in_place: epoch.is_some() && !wal })
 }
@@ -243,7 +244,7 @@ fn publish(part: &Path, to: &Path) -> Result<(), StoreError> {
 
 /// What the copy holds. Asked through the connection that made it: another one would leave a -wal and a -shm beside it.
 fn told(copied: &Connection, part: &Path, file: &Path) -> Result<Saved, StoreError> {
-    let epoch = meta(copied, "epoch")?;
+    let epoch = meta(copied, meta::EPOCH)?;
     let epoch = epoch.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;
     let head = crate::log::newest(copied)?.0;
     let bytes = std::fs::metadata(part).map_or(0, |found| found.len());

@@ -5,6 +5,7 @@
 
 use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change};
 use litepost_store::Value;
+use litepost_store::meta;
 use litepost_store::transfer::{TABLES, TransferredRow};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
@@ -14,19 +15,6 @@ use crate::stored::{deliver_after, key};
 use crate::value::from_sqlite;
 
 const DOING: &str = "moving the outbox";
-
-/// The settings that describe this file and not the outbox.
-const FILE_SETTINGS: [&str; 9] = [
-    "file_mark",
-    "min_producer_version_*",
-    "wal_begun",
-    "literal_upto",
-    "bytes:*",
-    "replica*",
-    "schema_seen*",
-    "changes:*",
-    "sqloutbox_*",
-];
 
 /// Internal events pass, so that replication's triggers never fail a write. The pauses stop a relay that is still running.
 const CLOSE: &str = "CREATE TRIGGER IF NOT EXISTS main.litepost_moved_events BEFORE INSERT ON litepost_outbox
@@ -130,7 +118,8 @@ fn select(table: &str) -> String {
             deliver_after!()
         ),
         "meta" => {
-            let wanted = FILE_SETTINGS.map(|pattern| format!("name NOT GLOB '{pattern}'"));
+            let wanted = meta::FAMILIES.iter().filter(|family| family.on_move == meta::OnMove::Stays);
+            let wanted: Vec<_> = wanted.map(|family| format!("name NOT GLOB '{}'", family.pattern())).collect();
             format!("SELECT * FROM main.litepost_meta WHERE {}", wanted.join(" AND "))
         }
         _ => format!("SELECT * FROM main.litepost_{table}"),
@@ -165,6 +154,7 @@ fn belongs_to(row: &TransferredRow, destination: &str) -> bool {
         Some(Value::Text(text)) => Some(text.as_str()),
         _ => None,
     };
-    let route = text("name").and_then(|name| name.strip_prefix("routes:")?.rsplit_once(':')).map(|route| route.0);
+    let route =
+        text("name").and_then(|name| meta::lane_of_routes(name.strip_prefix(meta::ROUTES)?)).map(|route| route.0);
     !row.contains_key("audit_id") && text("destination").or(route) == Some(destination)
 }

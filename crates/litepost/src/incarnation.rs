@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
@@ -84,18 +85,16 @@ pub(crate) fn derive_origin(connection: &Connection) -> Result<(), StoreError> {
         let random: String = connection.query_row("SELECT hex(randomblob(16))", [], |row| row.get(0)).doing(DOING)?;
         return extend_origin(connection, &random).map(drop);
     };
-    let before = serde_json::json!([crate::log::meta(connection, "origin")?, head, crate::clock::wall().0]);
+    let before = serde_json::json!([crate::log::meta(connection, meta::ORIGIN)?, head, crate::clock::wall().0]);
     if extend_origin(connection, &event)? {
-        connection
-            .execute(crate::statements::SAVE_SETTING, [litepost_store::lineage::FIRST_ORIGIN, &before.to_string()])
-            .doing(DOING)?;
+        connection.execute(crate::statements::SAVE_SETTING, [meta::FIRST_ORIGIN, &before.to_string()]).doing(DOING)?;
     }
     Ok(())
 }
 
 /// Replaces the origin with a hash of it and `more`. False if the file has destinations, whose records name the origin.
 fn extend_origin(connection: &Connection, more: &str) -> Result<bool, StoreError> {
-    let digest = Sha256::digest(format!("{}/{more}", crate::log::meta(connection, "origin")?));
+    let digest = Sha256::digest(format!("{}/{more}", crate::log::meta(connection, meta::ORIGIN)?));
     let origin = digest.iter().take(16).fold(0_u128, |all, byte| all << 8 | u128::from(*byte));
     let sql = "UPDATE main.litepost_meta SET value = ?1 WHERE name = 'origin' AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor)";
     Ok(connection.execute(sql, [format!("{origin:032x}")]).doing("recording the file's identity")? > 0)

@@ -4,6 +4,7 @@
 
 mod pending;
 
+use litepost_store::meta;
 use rusqlite::Connection;
 
 pub(crate) use self::pending::free_bytes;
@@ -41,8 +42,8 @@ pub fn set(connection: &mut Connection, limit: ByteLimit, bytes: Option<i64>) ->
         return Err(StoreError::BadSetting { setting: "a size limit", rule: "at least 1024 bytes" });
     }
     let name = match limit {
-        ByteLimit::Payload => "max_payload_bytes",
-        ByteLimit::Headers => "max_header_bytes",
+        ByteLimit::Payload => meta::MAX_PAYLOAD_BYTES,
+        ByteLimit::Headers => meta::MAX_HEADER_BYTES,
         ByteLimit::Pending => return pending::set(connection, bytes),
     };
     let bytes = bytes.unwrap_or(i64::MAX);
@@ -55,12 +56,12 @@ pub fn set(connection: &mut Connection, limit: ByteLimit, bytes: Option<i64>) ->
 
 /// The size of the largest payload that the file accepts.
 pub fn max_payload_bytes(connection: &Connection) -> Result<i64, StoreError> {
-    Ok(stored(connection, "max_payload_bytes")?.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES))
+    Ok(stored(connection, meta::MAX_PAYLOAD_BYTES)?.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES))
 }
 
 /// The size of the largest headers that the file accepts.
 pub fn max_header_bytes(connection: &Connection) -> Result<i64, StoreError> {
-    Ok(stored(connection, "max_header_bytes")?.unwrap_or(DEFAULT_MAX_HEADER_BYTES))
+    Ok(stored(connection, meta::MAX_HEADER_BYTES)?.unwrap_or(DEFAULT_MAX_HEADER_BYTES))
 }
 
 fn stored(connection: &Connection, name: &str) -> Result<Option<i64>, StoreError> {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use litepost_core::{Chunk, EventRef, Seq};
 use litepost_store::ledger::LaneHistory;
+use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::aside;
@@ -285,12 +286,12 @@ impl LogReader {
 
     /// Random id of the outbox file.
     pub fn origin(&self) -> Result<String, StoreError> {
-        self.meta("origin")
+        self.meta(meta::ORIGIN)
     }
 
     /// Incarnation of the outbox file: grows when a restored or copied file is adopted.
     pub fn epoch(&self) -> Result<i64, StoreError> {
-        self.meta("epoch")?.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })
+        self.meta(meta::EPOCH)?.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })
     }
 
     fn meta(&self, name: &str) -> Result<String, StoreError> {

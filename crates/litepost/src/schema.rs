@@ -19,9 +19,6 @@ mod state;
 pub(crate) mod text;
 
 #[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub use own::{PRUNED_UNSEEN, SEEN_VERSION};
-#[cfg(feature = "rusqlite")]
 pub(crate) use own::{change_own, record_pruning};
 #[cfg(feature = "rusqlite")]
 pub use repair::{Loss, Repair, repair};

@@ -13,6 +13,7 @@ mod triggers;
 use std::path::Path;
 
 use litepost_core::Millis;
+use litepost_store::meta;
 use litepost_store::snapshot::{Direction, Identity, Inspect};
 use litepost_store::status::Growth;
 use litepost_store::{Reader, Snapshot};
@@ -78,9 +79,9 @@ impl<'a> SqliteSnapshot<'a> {
 
 impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
     fn identity(&self) -> Result<Identity, StoreError> {
-        let epoch = meta(self.connection, "epoch")?.parse();
+        let epoch = meta(self.connection, meta::EPOCH)?.parse();
         let epoch = epoch.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;
-        Ok(Identity { origin: meta(self.connection, "origin")?, epoch })
+        Ok(Identity { origin: meta(self.connection, meta::ORIGIN)?, epoch })
     }
 
     fn is_copy(&self) -> bool {

@@ -125,8 +125,8 @@ impl Dispatch {
     async fn apply(&mut self, screen: &Screen, delivery: &mut Delivery) -> Result<Screened, Unavailable> {
         let repeats = self.repeats(screen, delivery).await?;
         let screened = screen.apply(delivery, repeats).await;
-        let (log, sent) = (&self.context.log, &delivery.events);
-        let must_record = log.unrecorded.with_verdicts(|verdicts| {
+        let (extra, sent) = (&self.context.log.context, &delivery.events);
+        let must_record = extra.unrecorded.with_verdicts(|verdicts| {
             verdicts.add(sent.iter().map(|event| event.seq), false);
             for (seq, group) in screened.left_out() {
                 verdicts.add_to_group(seq, group);
@@ -135,8 +135,8 @@ impl Dispatch {
             (screen.has_watermark && !sent.is_empty())
                 || verdicts.holds_any(sent.iter().map(|event| screen.group(event)))
         });
-        if must_record && let (Some(writer), Some(lease)) = (&log.writer, log.lease.clone()) {
-            let unrecorded = log.unrecorded.clone();
+        if must_record && let (Some(writer), Some(lease)) = (&extra.writer, extra.lease.clone()) {
+            let unrecorded = extra.unrecorded.clone();
             writer.call(move |store| unrecorded.record(store, &lease)).await.map_err(|error| no_record(&error))?;
         }
         Ok(screened)

@@ -23,7 +23,7 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
-        litepost_store::litepost_store::StoredState::mark_skipped(&*self.tx, destination, seq)
+        litepost_store::StoredState::mark_skipped(&*self.tx, destination, seq)
     }
 
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {

@@ -1,10 +1,11 @@
 //! Renames and deletes destinations, and starts epochs.
 
 use litepost_core::Seq;
+use litepost_store::StoredState as _;
 use litepost_store::admin::{IdentityAdmin, RENAMING};
+use litepost_store::meta;
 use litepost_store::{StoreError, lineage, routing};
 
-use crate::lanes::DELETE_SETTING;
 use crate::snapshot::{DESTINATION_TABLES, EVENTS, PostgresSnapshot};
 use crate::{identity, log};
 
@@ -45,11 +46,6 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
         Ok(rows)
     }
 
-    fn set_meta(&self, doing: &'static str, name: &str, value: Option<&str>) -> Result<(), StoreError> {
-        let Some(value) = value else { return self.run(doing, DELETE_SETTING, &[&name]) };
-        self.run(doing, &format!("INSERT INTO litepost_meta VALUES ($1, $2) {OR_REPLACE}"), &[&name, &value])
-    }
-
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
         ["cursor", "blocked", "tally", "receipt", "pause", "wanted", "settled"]
             .into_iter()
@@ -59,8 +55,8 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
         let was_copy = identity::is_copy(&self.tx)?;
         identity::adopt(&self.tx)?;
-        self.set_meta(NEW_EPOCH, "epoch", Some(&epoch.to_string()))?;
-        self.set_meta(NEW_EPOCH, "incarnation", Some(&litepost::ids::random_identity()[16..]))?;
+        self.tx.save_setting(meta::EPOCH, &epoch.to_string())?;
+        self.tx.save_setting(meta::INCARNATION, &litepost::ids::random_identity()[16..])?;
         lineage::record_adoption(&*self.tx, self, was_copy)?;
         let splits = "DELETE FROM litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \

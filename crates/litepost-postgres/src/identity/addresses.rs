@@ -5,11 +5,9 @@
 use litepost_store::StoreError;
 use litepost_store::StoredState as _;
 use litepost_store::lanes::HolderInfo;
+use litepost_store::meta;
 
 use crate::db::Db;
-
-/// The setting, with one address in each line.
-const ADDRESSES: &str = "addresses";
 
 /// The oldest are forgotten beyond this number.
 const ADDRESSES_MAX: usize = 256;
@@ -23,18 +21,18 @@ pub(super) fn is_url(name: &str) -> bool {
 /// Whether all of this connection's addresses are known; `None` if none has been recorded.
 pub(super) fn is_known(db: &Db) -> Result<Option<bool>, StoreError> {
     let has_all = |known: String| own(db).iter().all(|address| known.lines().any(|line| line == address));
-    Ok(db.setting(ADDRESSES)?.map(has_all))
+    Ok(db.setting(meta::ADDRESSES)?.map(has_all))
 }
 
 pub(super) fn add(db: &Db) -> Result<(), StoreError> {
-    let (known, own) = (db.setting(ADDRESSES)?.unwrap_or_default(), own(db));
+    let (known, own) = (db.setting(meta::ADDRESSES)?.unwrap_or_default(), own(db));
     let others = known.lines().filter(|line| !own.iter().any(|address| address == line));
     let all: Vec<&str> = own.iter().map(String::as_str).chain(others).take(ADDRESSES_MAX).collect();
-    db.save_setting(ADDRESSES, &all.join("\n"))
+    db.save_setting(meta::ADDRESSES, &all.join("\n"))
 }
 
 pub(super) fn clear(db: &Db) -> Result<(), StoreError> {
-    db.delete_setting(ADDRESSES)
+    db.delete_setting(meta::ADDRESSES)
 }
 
 fn own(db: &Db) -> Vec<String> {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState, ScheduledRows};
 use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
-use litepost_store::StoredState as _;
 use litepost_store::lanes::{Beat, CursorRow, FormerSplit};
 use litepost_store::{Loaded, StoreError};
 use tokio_postgres::Row;
@@ -218,9 +217,4 @@ pub(super) fn decode_split(
         ordering: Ordering::parse(ordering).ok_or_else(|| bad("ordering"))?,
         priority: TopicFilter::from_text(priority).ok_or_else(|| bad("priority"))?,
     })
-}
-
-/// The destination's name before any rename.
-pub(crate) fn state_name(db: &Db, destination: &str) -> Result<String, StoreError> {
-    Ok(db.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
 }

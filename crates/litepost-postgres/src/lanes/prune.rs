@@ -6,7 +6,8 @@
 use litepost_core::{Millis, Seq};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::{Pruned, Retention};
-use litepost_store::routing::{self, ASIDE_UPTO};
+use litepost_store::meta::ASIDE_UPTO;
+use litepost_store::routing::{self};
 use litepost_store::{StoreError, clock, retention};
 
 use super::Lanes;

@@ -4,6 +4,7 @@ use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Line, Millis, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::lanes::CursorRow;
+use litepost_store::meta;
 use litepost_store::operations::Who;
 use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, Transaction};
 use litepost_store::{StoreError, clock};
@@ -17,8 +18,6 @@ use crate::lock;
 
 const READING: &str = "reading the routing history";
 const WRITING: &str = "applying a routing change";
-
-pub(crate) const DELETE_SETTING: &str = "DELETE FROM litepost_meta WHERE name = $1";
 
 /// Rows that one statement reads or writes.
 const PAGE: u16 = 10_000;
@@ -69,7 +68,7 @@ impl StoredState for Db {
     }
 
     fn delete_setting(&self, name: &str) -> Result<(), StoreError> {
-        self.execute("deleting a setting", DELETE_SETTING, &[&name]).map(drop)
+        self.execute("deleting a setting", "DELETE FROM litepost_meta WHERE name = $1", &[&name]).map(drop)
     }
 
     fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError> {
@@ -86,9 +85,9 @@ impl StoredState for Db {
         Ok(Seq(self.value(READING, "SELECT min(acked) FROM litepost_cursor", &[])?.unwrap_or(0)))
     }
 
-    fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let sql = "SELECT name, value FROM litepost_meta WHERE name > 'routes:' AND name < 'routes;' ORDER BY name";
-        pairs(&self.query(READING, sql, &[])?)
+    fn settings_under(&self, prefix: &str) -> Result<Vec<(String, String)>, StoreError> {
+        let sql = "SELECT substr(name, length($1::text) + 1), value FROM litepost_meta WHERE name > $1 AND name < $2 ORDER BY name";
+        pairs(&self.query(READING, sql, &[&prefix, &meta::after(prefix)])?)
     }
 
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {

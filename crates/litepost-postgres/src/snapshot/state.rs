@@ -153,20 +153,6 @@ impl StateRead for PostgresSnapshot<'_> {
         })
     }
 
-    fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let sql = "SELECT substr(name, 10), value FROM litepost_meta WHERE name LIKE 'renaming:%' ORDER BY name";
-        self.rows(STATE, sql, &[], |row| Ok((row.column(0)?, row.column(1)?)))
-    }
-
-    fn relays(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let sql = "SELECT substr(name, 7), value FROM litepost_meta WHERE name LIKE 'relay:%' ORDER BY name";
-        self.rows(STATE, sql, &[], |row| Ok((row.column(0)?, row.column(1)?)))
-    }
-
-    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
-        lanes::state_name(&self.tx, destination)
-    }
-
     fn count_state(&self, destination: &str) -> Result<usize, StoreError> {
         let counts =
             DESTINATION_TABLES.map(|table| format!("(SELECT count(*) FROM litepost_{table} WHERE destination = $1)"));

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use litepost::schema::PRUNED_UNSEEN;
 use litepost::statements::READ_SETTING;
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -192,7 +192,7 @@ struct Writes(Option<Vec<(String, i64)>>);
 
 impl Writes {
     fn read(snapshot: &Connection, after: i64) -> rusqlite::Result<Self> {
-        if snapshot.prepare(READ_SETTING)?.exists([PRUNED_UNSEEN])? {
+        if snapshot.prepare(READ_SETTING)?.exists([meta::SCHEMA_UNSEEN_PRUNED])? {
             return Ok(Self(None));
         }
         let sql = "SELECT topic, count(*) FILTER (WHERE type IN ('row.created', 'row.updated')), count(*) \

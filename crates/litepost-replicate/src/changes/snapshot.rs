@@ -3,6 +3,8 @@
 //! Invariant: a chunk reads its rows, appends them and stores its position in one write transaction. An `r` event is
 //! therefore the row's current state at its place in the log, and a crash neither repeats nor skips one.
 
+use litepost::statements::{LIST_SETTINGS, READ_SETTING};
+use litepost_store::meta;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension as _, params_from_iter};
 use serde::{Deserialize, Serialize};
@@ -97,8 +99,7 @@ pub fn request(connection: &mut Connection, name: &str) -> Result<(), Error> {
 
 /// The tables whose snapshot is not yet in the log, in lower case.
 pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
-    let sql = "SELECT substr(name, 10) FROM main.litepost_meta WHERE name > 'snapshot:' AND name < 'snapshot;'";
-    Ok(rows(connection, sql, (), |row| text(row, 0))?)
+    Ok(rows(connection, LIST_SETTINGS, [meta::snapshot("")], |row| text(row, 0))?)
 }
 
 /// Schedules a snapshot of a table, in the transaction that creates its triggers.
@@ -273,11 +274,10 @@ fn range_after(columns: &[SortColumn], after: &[KeyValue], equal: usize) -> Stri
 
 /// A damaged position starts the snapshot again.
 fn load(connection: &Connection, id: &str) -> rusqlite::Result<Option<Position>> {
-    let sql = "SELECT value FROM main.litepost_meta WHERE name = 'snapshot:' || ?1";
-    let stored = connection.query_row(sql, [id], |row| text(row, 0)).optional()?;
+    let stored = connection.query_row(READ_SETTING, [meta::snapshot(id)], |row| text(row, 0)).optional()?;
     Ok(stored.map(|json| serde_json::from_str(&json).unwrap_or_default()))
 }
 
 fn store(connection: &Connection, id: &str, position: Option<&Position>) -> rusqlite::Result<()> {
-    state::put(connection, &format!("snapshot:{id}"), position)
+    state::put(connection, &meta::snapshot(id), position)
 }

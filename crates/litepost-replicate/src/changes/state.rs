@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use litepost::statements::{DELETE_SETTING, SAVE_SETTING};
+use litepost::statements::{DELETE_SETTING, LIST_SETTINGS, SAVE_SETTING};
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -28,13 +29,12 @@ pub(super) struct Record {
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.
 pub(super) fn records(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Record>> {
-    let sql = "SELECT substr(name, 9), value FROM main.litepost_meta WHERE name > 'changes:' AND name < 'changes;'";
     let read = |row: &rusqlite::Row<'_>| Ok((text(row, 0)?, serde_json::from_str(&text(row, 1)?).unwrap_or_default()));
-    Ok(rows(connection, sql, (), read)?.into_iter().collect())
+    Ok(rows(connection, LIST_SETTINGS, [meta::changes("")], read)?.into_iter().collect())
 }
 
 pub(super) fn store(connection: &Connection, id: &str, record: Option<&Record>) -> rusqlite::Result<()> {
-    put(connection, &format!("changes:{id}"), record)
+    put(connection, &meta::changes(id), record)
 }
 
 /// Stores `value` as JSON in `litepost_meta`; `None` deletes it.

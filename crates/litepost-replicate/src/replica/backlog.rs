@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use litepost::SqliteStore;
 use litepost::connection::{self, Access};
 use litepost_core::{Millis, Seq, Stop};
+use litepost_store::meta;
 use litepost_store::operations::{Operator, Recopy, Who};
 use litepost_store::{breaker, clock};
 use rusqlite::{Connection, OptionalExtension as _};
@@ -36,19 +37,14 @@ pub enum MaxBacklog {
     Unlimited,
 }
 
-/// The setting that holds a replica's limit, unless it has the default.
-pub(super) fn setting(destination: &str) -> String {
-    format!("replica_max_backlog:{destination}")
-}
-
 /// The limit with which a replica was last started; `None` for the default.
 pub fn stored_max_backlog(database: &Path, destination: &str) -> Result<Option<MaxBacklog>, Error> {
-    settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &setting(destination))
+    settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &meta::replica_max_backlog(destination))
 }
 
 /// The record of a replica that has lost its backlog, until it has caught up.
 pub(super) fn pending_recopy(source: &Connection, destination: &str) -> Result<Option<Recopy>, Error> {
-    let Some(recopy) = settings::get::<Recopy>(source, &Recopy::setting(destination))? else { return Ok(None) };
+    let Some(recopy) = settings::get::<Recopy>(source, &meta::replica_recopy(destination))? else { return Ok(None) };
     Ok(cursor(source, destination)?.is_some_and(|(acked, _)| acked < recopy.marker.0).then_some(recopy))
 }
 
@@ -113,7 +109,7 @@ impl Backlogs {
         {
             return Ok(false);
         }
-        let limit = match settings::get(&snapshot, &setting(destination))? {
+        let limit = match settings::get(&snapshot, &meta::replica_max_backlog(destination))? {
             Some(MaxBacklog::Unlimited) => return Ok(false),
             Some(MaxBacklog::Bytes(bytes)) => bytes,
             None => (TABLES_FACTOR * (self.used_bytes()? - self.bytes_after(self.pruned()?)?)).max(DEFAULT_BYTES_MIN),

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -143,10 +144,10 @@ pub(super) fn copy_again(connection: &Connection, tables: &BTreeSet<String>) -> 
 /// Stops using the unique index of `table` as its key if that can hold NULL.
 pub(super) fn avoid_null_keys(connection: &Connection, table: &str) -> Result<(), Error> {
     let tx = litepost::write_lock::begin(connection)?;
-    let mut captured: Captured = settings::get(&tx, settings::CAPTURE)?.unwrap_or_default();
+    let mut captured: Captured = settings::get(&tx, meta::REPLICA_CAPTURE)?.unwrap_or_default();
     if let Some(choice) = captured.tables.get_mut(table).and_then(|known| known.choice.as_mut()) {
         choice.had_null = true;
-        settings::set(&tx, settings::CAPTURE, &captured)?;
+        settings::set(&tx, meta::REPLICA_CAPTURE, &captured)?;
         install(&tx, &BTreeSet::new())?;
     }
     Ok(tx.commit()?)
@@ -158,7 +159,7 @@ pub(super) fn is_current(snapshot: &Connection) -> Result<bool, Error> {
         return Ok(!objects(snapshot)?.iter().any(Object::is_ours));
     }
     let version = schema_version(snapshot)?;
-    let captured: Option<Captured> = settings::get(snapshot, settings::CAPTURE)?;
+    let captured: Option<Captured> = settings::get(snapshot, meta::REPLICA_CAPTURE)?;
     Ok(captured.is_some_and(|captured| (captured.version, captured.format) == (version, FORMAT)))
 }
 
@@ -175,7 +176,7 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
     if is_wanted(tx)? {
         update(tx, &found, again, audit.as_ref().map_or(0, |audit| audit.suspicions))?;
     } else {
-        settings::delete(tx, settings::CAPTURE)?;
+        settings::delete(tx, meta::REPLICA_CAPTURE)?;
         found.iter().filter(|object| object.is_ours()).try_for_each(|object| drop_trigger(tx, &object.name))?;
         tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{FUNNEL}"))?;
     }
@@ -183,7 +184,7 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
 }
 
 fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicions: i64) -> Result<(), Error> {
-    let before: Captured = settings::get(tx, settings::CAPTURE)?.unwrap_or_default();
+    let before: Captured = settings::get(tx, meta::REPLICA_CAPTURE)?.unwrap_or_default();
     let (replicas, fenced) = replicas(tx)?;
     let mut tables = identity::catalog(tx, &before, &replicas, false)?.tables;
     tables.retain(|table| replicas.iter().any(|options| options.takes(&table.name)));
@@ -222,7 +223,7 @@ fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicion
     triggers.execute(tx, may_be_vacuumed)?;
     let (version, seal) = (schema_version(tx)?, Replacement::new(&objects(tx)?).seal);
     let captured = Captured { version, suspicions: Some(suspicions), format: FORMAT, seal, tables: after, ..before };
-    settings::set(tx, settings::CAPTURE, &captured)?;
+    settings::set(tx, meta::REPLICA_CAPTURE, &captured)?;
     log::append_marker(tx).map(drop)
 }
 
@@ -230,7 +231,7 @@ fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicion
 fn replicas(tx: &Connection) -> Result<(Vec<Options>, Vec<Options>), Error> {
     let (mut all, mut fenced) = (Vec::new(), Vec::new());
     for (destination, options) in settings::replicas(tx)? {
-        fenced.extend(settings::text(tx, &settings::fence(&destination))?.map(|_| options.clone()));
+        fenced.extend(settings::text(tx, &meta::replica_fence(&destination))?.map(|_| options.clone()));
         all.push(options);
     }
     Ok((all, fenced))

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use litepost_core::UnavailableKind::{Connect, Timeout};
+use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::{Replication, capture, lease, settings};
@@ -61,7 +62,7 @@ pub(super) fn around<T>(
 /// Whether the replica's tables are read-only in the source.
 pub(super) fn is_raised(source: &Connection, destination: &str) -> Result<bool, Error> {
     Ok(settings::has_table(source, "litepost_meta")?
-        && settings::text(source, &settings::fence(destination))?.is_some())
+        && settings::text(source, &meta::replica_fence(destination))?.is_some())
 }
 
 fn set(source: &Connection, destination: &str, is_raised: bool) -> Result<(), Error> {
@@ -69,9 +70,9 @@ fn set(source: &Connection, destination: &str, is_raised: bool) -> Result<(), Er
     source.pragma_update(None, "synchronous", "FULL")?;
     let tx = litepost::write_lock::begin(source)?;
     if is_raised {
-        settings::set(&tx, &settings::fence(destination), &true)?;
+        settings::set(&tx, &meta::replica_fence(destination), &true)?;
     } else {
-        settings::delete(&tx, &settings::fence(destination))?;
+        settings::delete(&tx, &meta::replica_fence(destination))?;
     }
     capture::install(&tx, &BTreeSet::new())?;
     Ok(tx.commit()?)

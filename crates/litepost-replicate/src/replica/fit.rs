@@ -1,6 +1,7 @@
 //! Whether the source's values fit the target: the scan of `--dry-run`, and the choice to round those that do not.
 
 use litepost::connection::{self, Access};
+use litepost_store::meta;
 
 use super::rows::Budget;
 use super::{Replication, settings};
@@ -9,14 +10,9 @@ use crate::destination::Problem;
 
 const PAGE_ROWS: usize = 5_000;
 
-/// The setting that exists while a replica rounds. It is not among the `Options`, which programs build with literals.
-pub(super) fn setting(destination: &str) -> String {
-    format!("replica_round:{destination}")
-}
-
 /// Whether a replica was last started with [`Replication::rounding`].
 pub fn stored_rounding(database: &std::path::Path, destination: &str) -> Result<bool, Error> {
-    Ok(settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &setting(destination))?
+    Ok(settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &meta::replica_round(destination))?
         .unwrap_or(false))
 }
 

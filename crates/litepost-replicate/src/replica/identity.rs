@@ -3,6 +3,7 @@
 //! Invariant: the choice depends only on the schema, the replicas' options and the choice that is stored with the
 //! triggers, so the triggers and all replicas agree on it. Rows are read only for an index that is new as a key.
 
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +42,7 @@ impl Choice {
 /// The source's catalog as a replica with `options` sees it, whether or not that replica has been started.
 pub(super) fn catalog_for(snapshot: &Connection, options: &Options, is_shared: bool) -> Result<Catalog, Error> {
     let mut replicas: Vec<Options> = settings::replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
-    let captured = if replicas.is_empty() { None } else { settings::get(snapshot, settings::CAPTURE)? };
+    let captured = if replicas.is_empty() { None } else { settings::get(snapshot, meta::REPLICA_CAPTURE)? };
     replicas.push(options.clone());
     catalog(snapshot, &captured.unwrap_or_default(), &replicas, is_shared)
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use litepost::connection::{self, Access};
+use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::{Replication, settings};
@@ -13,11 +14,6 @@ use crate::{Error, TimeZones};
 /// The rows of a column that are searched for a time without an offset.
 const SEARCHED_ROWS: u32 = 100_000;
 
-/// The setting that exists while a replica has time zones.
-pub(super) fn setting(destination: &str) -> String {
-    format!("replica_time_zones:{destination}")
-}
-
 /// The time zones with which a replica was last started.
 pub fn stored_time_zones(database: &Path, destination: &str) -> Result<TimeZones, Error> {
     stored(&connection::open(database, Access::ReadOnly)?, destination)
@@ -27,7 +23,7 @@ pub(super) fn stored(source: &Connection, destination: &str) -> Result<TimeZones
     if !settings::has_table(source, "litepost_meta")? {
         return Ok(TimeZones::default());
     }
-    Ok(settings::get(source, &setting(destination))?.unwrap_or_default())
+    Ok(settings::get(source, &meta::replica_time_zones(destination))?.unwrap_or_default())
 }
 
 impl Replication {
@@ -44,9 +40,9 @@ impl Replication {
         }
         let tx = litepost::write_lock::begin(source)?;
         if self.time_zones == TimeZones::default() {
-            settings::delete(&tx, &setting(&self.destination))?;
+            settings::delete(&tx, &meta::replica_time_zones(&self.destination))?;
         } else {
-            settings::set(&tx, &setting(&self.destination), &self.time_zones)?;
+            settings::set(&tx, &meta::replica_time_zones(&self.destination), &self.time_zones)?;
         }
         Ok(tx.commit()?)
     }

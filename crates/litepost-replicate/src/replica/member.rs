@@ -4,15 +4,13 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, Access};
 use litepost::lanes::LaneStore;
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::{Replication, log, settings};
 use crate::Error;
 use crate::destination::SourceTag;
-
-/// A random number from the file's first start as a source. The clones of a template can have the same origin.
-const FILE_ID: &str = "replica_file_id";
 
 /// One of many sources.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,21 +23,17 @@ pub struct Member {
     pub matched: Option<PathBuf>,
 }
 
-pub(super) fn setting(destination: &str) -> String {
-    format!("replica_member:{destination}")
-}
-
 pub(super) fn stored(source: &Connection, destination: &str) -> Result<Option<Member>, Error> {
-    settings::get_if_installed(source, &setting(destination))
+    settings::get_if_installed(source, &meta::replica_member(destination))
 }
 
 /// Needs a write transaction.
 pub(super) fn store(tx: &Connection, destination: &str, member: Option<&Member>) -> Result<(), Error> {
-    let Some(member) = member else { return settings::delete(tx, &setting(destination)).map(drop) };
-    if settings::text(tx, FILE_ID)?.is_none() {
-        settings::set(tx, FILE_ID, &super::capture::random(tx)?)?;
+    let Some(member) = member else { return settings::delete(tx, &meta::replica_member(destination)).map(drop) };
+    if settings::text(tx, meta::REPLICA_FILE_ID)?.is_none() {
+        settings::set(tx, meta::REPLICA_FILE_ID, &super::capture::random(tx)?)?;
     }
-    settings::set(tx, &setting(destination), member)
+    settings::set(tx, &meta::replica_member(destination), member)
 }
 
 /// Whether any replica of the file writes shared tables.
@@ -57,7 +51,7 @@ impl Member {
 
     /// What the target knows the file by. It includes the name, so that copies of one file have separate positions.
     pub(super) fn origin(&self, source: &Connection, outbox_origin: &str) -> Result<String, Error> {
-        let id = settings::text(source, FILE_ID)?.unwrap_or_default();
+        let id = settings::text(source, meta::REPLICA_FILE_ID)?.unwrap_or_default();
         Ok(log::digest([outbox_origin, &id, &self.tag.name].map(str::as_bytes)))
     }
 }

@@ -43,7 +43,7 @@ use litepost_core::{HeaderFilter, Ordering, TopicFilter};
 use litepost_engine::DestinationConfig;
 use litepost_engine::sink::SinkFactory;
 use litepost_store::lanes::Start;
-use litepost_store::operations::Recopy;
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -196,7 +196,8 @@ impl Replication {
         let snapshot = source.unchecked_transaction()?;
         let (whole, outbox) = (self.catalog(&snapshot)?, schema::version(&snapshot)?);
         self.select(&snapshot)?;
-        let captured = if outbox == SchemaState::Absent { None } else { settings::get(&snapshot, settings::CAPTURE)? };
+        let captured =
+            if outbox == SchemaState::Absent { None } else { settings::get(&snapshot, meta::REPLICA_CAPTURE)? };
         let shape = Shape::read(&snapshot, &captured.unwrap_or_default(), self)?;
         drop(snapshot);
         let mut target = self.connect(&source)?;
@@ -230,8 +231,8 @@ impl Replication {
         if let Some(limit) = schema::max_pending(&source)? {
             schema::set_max_pending(&mut source, Some(limit))?;
         }
-        settings::update(&source, &fit::setting(&self.destination), self.rounds.then_some(&true))?;
-        settings::update(&source, &backlog::setting(&self.destination), self.max_backlog.as_ref())?;
+        settings::update(&source, &meta::replica_round(&self.destination), self.rounds.then_some(&true))?;
+        settings::update(&source, &meta::replica_max_backlog(&self.destination), self.max_backlog.as_ref())?;
         self.store_time_zones(&source)?;
         let stored = settings::options(&source, &self.destination)?;
         if stored.as_ref() == Some(&self.options) && member::stored(&source, &self.destination)? == self.member {
@@ -239,15 +240,15 @@ impl Replication {
             return Ok(selection);
         }
         let tx = litepost::write_lock::begin(&source)?;
-        settings::set(&tx, &settings::replica(&self.destination), &self.options)?;
+        settings::set(&tx, &meta::replica(&self.destination), &self.options)?;
         member::store(&tx, &self.destination, self.member.as_ref())?;
         if is_created {
-            settings::set(&tx, settings::CREATED, &true)?;
+            settings::set(&tx, meta::REPLICA_CREATED_OUTBOX, &true)?;
         }
         if stored.is_none() {
             let (tables, skipped) = (selection.tables.len(), selection.skipped.clone());
             let progress = Progress { copying: true, tables, skipped, ..Progress::default() };
-            settings::set(&tx, &settings::progress(&self.destination), &progress)?;
+            settings::set(&tx, &meta::replica_progress(&self.destination), &progress)?;
         }
         capture::install(&tx, &BTreeSet::new())?;
         tx.commit()?;
@@ -303,7 +304,7 @@ impl Replication {
     /// The tables as they are now, without checking their triggers.
     fn stored_shape(&self, source: &Connection) -> Result<Shape, Error> {
         let snapshot = source.unchecked_transaction()?;
-        Shape::read(&snapshot, &settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default(), self)
+        Shape::read(&snapshot, &settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default(), self)
     }
 
     fn catalog(&self, source: &Connection) -> Result<catalog::Catalog, Error> {
@@ -380,8 +381,8 @@ impl Replication {
     fn owner(&self, source: &Connection) -> Result<Owner, Error> {
         let mut owner = Owner { destination: self.destination.clone(), ..Owner::default() };
         if settings::has_table(source, "litepost_meta")? {
-            owner.origin = settings::text(source, "origin")?.ok_or_else(|| settings::missing("origin"))?;
-            owner.epoch = settings::get(source, "epoch")?.ok_or_else(|| settings::missing("epoch"))?;
+            owner.origin = settings::text(source, meta::ORIGIN)?.ok_or_else(|| settings::missing(meta::ORIGIN))?;
+            owner.epoch = settings::get(source, meta::EPOCH)?.ok_or_else(|| settings::missing(meta::EPOCH))?;
             if let Some(member) = &self.member {
                 owner.origin = member.origin(source, &owner.origin)?;
             }
@@ -416,7 +417,7 @@ pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Optio
 
 /// Records that litepost's tables were created for a replica, so that [`uninstall()`] may drop them.
 pub fn claim_outbox(source: &Connection) -> Result<(), Error> {
-    settings::update(source, settings::CREATED, Some(&true))
+    settings::update(source, meta::REPLICA_CREATED_OUTBOX, Some(&true))
 }
 
 /// Whether a cutover has made a replica's tables read-only in the source.
@@ -430,15 +431,15 @@ pub fn is_fenced(database: &Path, destination: &str) -> Result<bool, Error> {
 pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     let source = connection::open(database, Access::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
-    let existed = settings::delete(&tx, &settings::replica(destination))?;
+    let existed = settings::delete(&tx, &meta::replica(destination))?;
     for setting in [
-        settings::progress,
-        settings::fence,
-        fit::setting,
-        local_times::setting,
-        backlog::setting,
-        member::setting,
-        Recopy::setting,
+        meta::replica_progress,
+        meta::replica_fence,
+        meta::replica_round,
+        meta::replica_time_zones,
+        meta::replica_max_backlog,
+        meta::replica_member,
+        meta::replica_recopy,
     ] {
         settings::delete(&tx, &setting(destination))?;
     }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use litepost_core::Millis;
 use litepost_store::clock;
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +108,7 @@ pub fn summaries(connection: &Connection) -> Result<Vec<Summary>, Error> {
 /// The progress of every replica of a database. It only reads, and a bounded amount.
 pub fn progress(connection: &Connection) -> Result<Vec<Progress>, Error> {
     let of = |destination: String| {
-        let stored = settings::get(connection, &settings::progress(&destination))?.unwrap_or_default();
+        let stored = settings::get(connection, &meta::replica_progress(&destination))?.unwrap_or_default();
         let (pending_changes, lag_ms) = lag(connection, &destination)?;
         Ok(Progress { destination, pending_changes, lag_ms, ..stored })
     };
@@ -169,13 +170,13 @@ impl Reporter {
             skipped: shape.skipped.clone(),
             ..Progress::default()
         };
-        let name = settings::progress(&self.destination);
+        let name = meta::replica_progress(&self.destination);
         if self.stored.as_ref().is_some_and(|(last, _)| *last == progress) {
             return Ok(());
         }
         if settings::get(connection, &name)?.as_ref() != Some(&progress) {
             let tx = litepost::write_lock::begin(connection)?;
-            if settings::text(&tx, &settings::replica(&self.destination))?.is_some() {
+            if settings::text(&tx, &meta::replica(&self.destination))?.is_some() {
                 settings::set(&tx, &name, &progress)?;
             }
             tx.commit()?;

@@ -1,31 +1,11 @@
 //! What replication keeps in the source, as JSON in `litepost_meta`. A table of its own would show up in schema tools.
 
+use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::{Error, Options};
-
-/// The setting that describes the installed triggers.
-pub(super) const CAPTURE: &str = "replica_capture";
-
-/// The setting that holds a replica's options. It exists as long as the replica does.
-pub(super) fn replica(destination: &str) -> String {
-    format!("replica:{destination}")
-}
-
-/// The setting that holds a replica's copy progress.
-pub(super) fn progress(destination: &str) -> String {
-    format!("replica_progress:{destination}")
-}
-
-/// The setting that exists once a replica's cutover has made its tables read-only in the source.
-pub(super) fn fence(destination: &str) -> String {
-    format!("replica_fence:{destination}")
-}
-
-/// The setting that exists if litepost's tables were created for a replica.
-pub(super) const CREATED: &str = "replica_created_outbox";
 
 pub(super) fn has_table(connection: &Connection, name: &str) -> Result<bool, Error> {
     let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND name = ?1";
@@ -37,9 +17,8 @@ pub(super) fn replicas(connection: &Connection) -> Result<Vec<(String, Options)>
     if !has_table(connection, "litepost_meta")? {
         return Ok(Vec::new());
     }
-    let sql = "SELECT substr(name, 9), value FROM main.litepost_meta WHERE name > 'replica:' AND name < 'replica;'";
-    let mut statement = connection.prepare_cached(sql)?;
-    let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get::<_, String>(1)?)))?;
+    let mut statement = connection.prepare_cached(litepost::statements::LIST_SETTINGS)?;
+    let rows = statement.query_map([meta::replica("")], |row| Ok((row.get(0)?, row.get::<_, String>(1)?)))?;
     rows.map(|row| row.map_err(Error::from).and_then(|(name, text)| Ok((name, parse(&text)?)))).collect()
 }
 

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use litepost::connection::{self, Access};
+use litepost_store::meta;
 use rusqlite::Connection;
 use tokio_util::sync::CancellationToken;
 
@@ -291,7 +292,7 @@ impl Source {
             let snapshot = self.connection.unchecked_transaction()?;
             let version = capture::schema_version(&snapshot)?;
             if let Some(known) = self.known.as_ref().filter(|known| known.version == version)
-                && settings::text(&snapshot, settings::CAPTURE)?.as_ref() == Some(&known.text)
+                && settings::text(&snapshot, meta::REPLICA_CAPTURE)?.as_ref() == Some(&known.text)
             {
                 return read(&snapshot, Arc::clone(&known.shape));
             }
@@ -311,7 +312,7 @@ impl Source {
         let snapshot = self.connection.unchecked_transaction()?;
         litepost::schema::require_known(&snapshot)?;
         let is_stored = self.replication.is_stored(&snapshot)?;
-        let Some(text) = settings::text(&snapshot, settings::CAPTURE)?.filter(|_| is_stored) else {
+        let Some(text) = settings::text(&snapshot, meta::REPLICA_CAPTURE)?.filter(|_| is_stored) else {
             return Err(Error::Refused {
                 message: format!(
                     "the replica {} was removed, or started elsewhere with other options",

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
+use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::{capture, settings};
@@ -48,7 +49,7 @@ pub fn uninstall(database: &Path, any_creator: bool) -> Result<Uninstalled, Erro
         SchemaState::Absent => return Ok(Uninstalled::Absent),
         SchemaState::Current(_) | SchemaState::Older(_) => match other_use(&tx)? {
             Some(reason) => Uninstalled::InUse(reason),
-            None if any_creator || settings::text(&tx, settings::CREATED)?.is_some() => Uninstalled::Dropped,
+            None if any_creator || settings::text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => Uninstalled::Dropped,
             None => Uninstalled::Unclaimed,
         },
         _ => return Ok(Uninstalled::InUse("they are damaged or from a newer litepost".to_owned())),

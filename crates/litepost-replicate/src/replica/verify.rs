@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
 
@@ -179,7 +180,7 @@ pub(super) fn schedule_repair(replication: &Replication, source: &Connection) ->
 impl<'a> Verifier<'a> {
     fn run(replication: &Replication, source: &'a Connection, scope: Scope) -> Result<(Comparison, Self), Error> {
         let snapshot = source.unchecked_transaction()?;
-        let captured: Captured = settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default();
+        let captured: Captured = settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default();
         let (shape, version) = (Shape::read(&snapshot, &captured, replication)?, capture::schema_version(&snapshot)?);
         let is_renumbered = captured.may_be_vacuumed(&snapshot)?;
         drop(snapshot);

@@ -10,6 +10,7 @@ use crate::StoredState;
 use crate::dead::DeadSummary;
 use crate::lanes::{Routing, Wish};
 use crate::ledger::CarriedOver;
+use crate::meta;
 use crate::operations::{AuditEntry, Scope};
 use crate::routing::{self, FilterChange};
 use crate::snapshot::BlockedKey;
@@ -121,13 +122,14 @@ pub trait StateRead {
     ) -> Result<Vec<AuditEntry>, StoreError>;
 
     /// The old and new names of the renames that were begun and not finished.
-    fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError>;
-
-    /// The keys and JSON texts of the [registered relays](crate::relays), ordered by key.
-    fn relays(&self) -> Result<Vec<(String, String)>, StoreError>;
+    fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
+        self.stored().settings_under(&meta::renaming(""))
+    }
 
     /// The name under which a destination keeps its own state. A rename does not change it.
-    fn state_name(&self, destination: &str) -> Result<String, StoreError>;
+    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
+        crate::lineage::state_name(self.stored(), destination)
+    }
 
     /// The number of rows that [`super::IdentityAdmin::move_destination`] would move.
     fn count_state(&self, destination: &str) -> Result<usize, StoreError>;

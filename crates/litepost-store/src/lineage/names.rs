@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{read, save, state_name};
 use crate::StoreError;
 use crate::StoredState;
+use crate::meta;
 
 /// An earlier name.
 #[derive(Clone, Debug)]
@@ -31,7 +32,7 @@ pub struct Takeover {
 
 impl Takeover {
     fn setting(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
-        Ok(format!("name_takeover:{}", state_name(store, destination)?))
+        Ok(meta::name_takeover(&state_name(store, destination)?))
     }
 
     pub(crate) fn read(store: &dyn StoredState, destination: &str) -> Result<Option<Self>, StoreError> {
@@ -47,14 +48,10 @@ impl Takeover {
     }
 }
 
-fn setting(state_name: &str) -> String {
-    format!("former_names:{state_name}")
-}
-
 /// Oldest first. Version 0.1.1 kept only the first name.
 fn recorded(store: &dyn StoredState, destination: &str) -> Result<Vec<String>, StoreError> {
     let state_name = state_name(store, destination)?;
-    let names: Option<Vec<String>> = read(store, &setting(&state_name))?;
+    let names: Option<Vec<String>> = read(store, &meta::former_names(&state_name))?;
     let mut names = names.unwrap_or_else(|| state_name.split('~').take(1).map(str::to_owned).collect());
     names.retain(|name| name != destination);
     Ok(names)
@@ -88,7 +85,7 @@ pub(super) fn former(store: &dyn StoredState, destination: &str) -> Result<Vec<F
 pub(crate) fn record_rename(store: &dyn StoredState, from: &str, has_rows: bool) -> Result<(), StoreError> {
     let mut names = recorded(store, from)?;
     names.extend(has_rows.then(|| from.to_owned()));
-    save(store, &setting(&state_name(store, from)?), &names)
+    save(store, &meta::former_names(&state_name(store, from)?), &names)
 }
 
 /// Runs when a destination is forgotten, so that a later one of its name does not inherit them.
@@ -96,5 +93,5 @@ pub(crate) fn forget_names(store: &dyn StoredState, destination: &str) -> Result
     if recorded(store, destination)?.is_empty() {
         return Ok(());
     }
-    save(store, &setting(&state_name(store, destination)?), &Vec::<String>::new())
+    save(store, &meta::former_names(&state_name(store, destination)?), &Vec::<String>::new())
 }

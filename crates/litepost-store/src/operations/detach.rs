@@ -9,10 +9,9 @@ use serde_json::json;
 
 use super::lost::clear_confirmed;
 use super::{Operator, cursors};
+use crate::StoreError;
 use crate::admin::{AdminTx, Commit};
-use crate::{StoreError, lineage, routing};
-
-const DOING: &str = "making a copy independent";
+use crate::meta;
 
 impl Operator {
     /// Does nothing unless the outbox is a copy. Otherwise it returns the number of pending events, which become skipped dead
@@ -29,9 +28,9 @@ impl Operator {
             tx.fence(None)?;
             // MQTT client ids use its beginning, and the id is random at its end.
             let origin: String = self.admin.random_id().chars().rev().collect();
-            tx.set_meta(DOING, "origin", Some(&origin))?;
-            [lineage::FIRST_ORIGIN, lineage::REPAIR].iter().try_for_each(|name| tx.set_meta(DOING, name, None))?;
-            tx.set_meta(DOING, routing::DETACHED_AT, Some(&cursors::head(tx)?.to_string()))?;
+            tx.stored().save_setting(meta::ORIGIN, &origin)?;
+            [meta::FIRST_ORIGIN, meta::REPAIR].iter().try_for_each(|name| tx.stored().delete_setting(name))?;
+            tx.stored().save_setting(meta::DETACHED_AT, &cursors::head(tx)?.to_string())?;
             let skipped = skip_pending(tx)?;
             Ok((Some(skipped), json!({ "origin": origin, "former_origin": former.origin, "skipped": skipped })))
         })

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::epoch::move_to;
 use super::{Operator, cursors};
 use crate::StoreError;
+use crate::meta;
 use crate::snapshot::{Cursor, Snapshot};
 
 /// The record of a backlog that was dropped.
@@ -22,15 +23,9 @@ pub struct Recopy {
 }
 
 impl Recopy {
-    /// The name of the setting that holds it as JSON.
-    #[must_use]
-    pub fn setting(destination: &str) -> String {
-        format!("replica_recopy:{destination}")
-    }
-
     /// The record of a lane that has not caught up since.
     pub(crate) fn pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
-        let stored = snapshot.stored().setting(&Self::setting(&lane.destination))?;
+        let stored = snapshot.stored().setting(&meta::replica_recopy(&lane.destination))?;
         Ok(stored.and_then(|text| serde_json::from_str::<Self>(&text).ok()).filter(|found| lane.acked < found.marker))
     }
 }
@@ -46,7 +41,7 @@ impl Operator {
                 lane.counters.unrouted += to.0 - lane.furthest().0;
                 move_to(tx, lane, to)?;
                 tx.write(|tx| {
-                    tx.stored().save_setting(&Recopy::setting(destination), &record.to_string())?;
+                    tx.stored().save_setting(&meta::replica_recopy(destination), &record.to_string())?;
                     tx.rebase_tallies(destination)
                 })?;
             }

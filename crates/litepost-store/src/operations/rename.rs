@@ -17,6 +17,7 @@ use crate::dead::DeadFilter;
 use crate::lanes::HolderInfo;
 use crate::ledger::LaneHistory;
 use crate::lineage::{Takeover, Watermark, record_rename, was_name_of_other};
+use crate::meta;
 use crate::out_of_order::Record;
 use crate::routing::{self, Configured, Rename};
 use crate::snapshot::Snapshot;
@@ -56,7 +57,7 @@ impl Operator {
             let Some(tx) = tx.writer() else { return Ok((tx.count_state(from)?, json!({}))) };
             let rows = self.move_state(tx, from, to)?;
             routing::note_rename(tx.stored(), from, to, false)?;
-            tx.set_renaming(from, Some(to))?;
+            tx.stored().save_setting(&meta::renaming(from), to)?;
             Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
         })
     }
@@ -99,9 +100,9 @@ impl Operator {
         if has_rows {
             tx.save_split(from, &last)?;
         }
-        tx.set_state_name(to, &tx.state_name(from)?)?;
+        tx.stored().save_setting(&meta::state_name(to), &tx.state_name(from)?)?;
         // A later destination with the old name must not share the state.
-        tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
+        tx.stored().save_setting(&meta::state_name(from), &format!("{from}~{}", &self.admin.random_id()[24..]))?;
         Takeover::delete(tx.stored(), to)?;
         if let Some(generation) = first_unused {
             renumber(tx, to, generation)?;
@@ -126,7 +127,7 @@ impl Operator {
     pub fn finish_rename(&mut self, from: &str, to: &str, state_kept: bool) -> Result<(), StoreError> {
         self.with_lanes(FINISH, to, |tx| {
             tx.write(|tx| {
-                tx.set_renaming(from, None)?;
+                tx.stored().delete_setting(&meta::renaming(from))?;
                 if state_kept { Ok(()) } else { clear_confirmed(tx, to) }
             })?;
             Ok(((), json!({ "from": from, "to": to, "state_kept": state_kept })))

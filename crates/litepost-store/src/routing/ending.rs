@@ -15,6 +15,7 @@ use super::{
     unrouted,
 };
 use crate::StoreError;
+use crate::meta;
 
 /// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
 fn end(store: &dyn StoredState, route: &Route, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
@@ -33,11 +34,11 @@ pub(super) fn give_up(store: &dyn StoredState, route: &Route, through: SeqRanges
 
 /// How often the destination was rewound or forgotten. While this number stays, an event that it gets again is a duplicate.
 pub fn restarts(store: &dyn StoredState, destination: &str) -> Result<i64, StoreError> {
-    number(store, &format!("restarts:{destination}"))
+    number(store, &meta::restarts(destination))
 }
 
 fn count_restart(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    set(store, &format!("restarts:{destination}"), &(restarts(store, destination)? + 1))
+    set(store, &meta::restarts(destination), &(restarts(store, destination)? + 1))
 }
 
 /// What is kept of a lane that is forgotten.
@@ -66,7 +67,7 @@ pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalState]) -
 pub fn disown(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let has_ledger = store.lane_positions()?.iter().any(|at| at.destination == destination && at.has_ledger);
     let end =
-        if has_ledger { (number(store, "epoch")?, store.load_lane(destination, 0)?.1.generation) } else { (0, 0) };
+        if has_ledger { (number(store, meta::EPOCH)?, store.load_lane(destination, 0)?.1.generation) } else { (0, 0) };
     update_all(store, destination, |route| route.forgotten = route.forgotten.or(Some(end)))
 }
 

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::routes::{self, History, Route};
 use super::{Configured, StoredState, topics};
 use crate::StoreError;
+use crate::meta;
 
 const DOING: &str = "comparing the configuration with the outbox";
 
@@ -100,8 +101,8 @@ pub(super) fn differences(
         let is_new = history.lanes_of(to).next().is_none();
         let is_free = |from: &&str| found.renames.iter().all(|other| other.from != *from);
         if is_new && let Some(from) = replaced(history, wanted, own).filter(is_free) {
-            let is_contested =
-                store.setting(&marker(to))?.is_some() && history.lanes_of(from).all(|at| at.pause.is_none());
+            let is_contested = store.setting(&meta::renamed_by_relay(to))?.is_some()
+                && history.lanes_of(from).all(|at| at.pause.is_none());
             found.renames.push(Rename { from: from.to_owned(), to: to.clone(), is_contested });
         }
         let differs = history.open().any(|(at, route)| at.destination == *to && !route.has_filter_of(&own.routing));
@@ -125,12 +126,12 @@ fn replaced<'a>(history: &'a History, wanted: &[Configured], own: &Configured) -
         .then_some(from)
 }
 
-fn marker(name: &str) -> String {
-    format!("renamed_by_relay:{name}")
-}
-
 /// Records who has made a rename. A running relay takes its sink back from another relay, but not from an operator.
 pub(crate) fn note_rename(store: &dyn StoredState, from: &str, to: &str, by_relay: bool) -> Result<(), StoreError> {
-    store.delete_setting(&marker(to))?;
-    if by_relay { store.save_setting(&marker(from), to) } else { store.delete_setting(&marker(from)) }
+    store.delete_setting(&meta::renamed_by_relay(to))?;
+    if by_relay {
+        store.save_setting(&meta::renamed_by_relay(from), to)
+    } else {
+        store.delete_setting(&meta::renamed_by_relay(from))
+    }
 }

@@ -8,9 +8,9 @@ use litepost_core::Millis;
 use super::routes::History;
 use super::{StoredState, retention, set};
 use crate::StoreError;
+use crate::meta;
 
 const DOING: &str = "restarting the retention of unrouted events";
-const SUSPENDED: &str = "unrouted_suspended";
 
 /// Whether a destination other than a replica is registered.
 pub fn has_event_destination(store: &dyn StoredState) -> Result<bool, StoreError> {
@@ -23,7 +23,7 @@ pub fn effective_retention(store: &dyn StoredState) -> Result<Option<i64>, Store
 }
 
 fn is_retention_suspended(store: &dyn StoredState) -> Result<bool, StoreError> {
-    Ok(store.setting(SUSPENDED)?.is_some())
+    Ok(store.setting(meta::UNROUTED_SUSPENDED)?.is_some())
 }
 
 /// Suspends or restarts the retention, as the registered destinations require. True while it is suspended.
@@ -32,14 +32,14 @@ pub(super) fn update_retention(store: &dyn StoredState, now: Millis) -> Result<b
     if history.in_force().all(|route| route.routing.topics.is_internal()) {
         let has_replica = history.in_force().next().is_some();
         if has_replica && !suspended {
-            set(store, SUSPENDED, &1)?;
+            set(store, meta::UNROUTED_SUSPENDED, &1)?;
         }
         return Ok(has_replica || suspended);
     }
     if suspended {
         let tx = store.begin_write(DOING)?;
         store.restart_retention(now)?;
-        store.delete_setting(SUSPENDED)?;
+        store.delete_setting(meta::UNROUTED_SUSPENDED)?;
         tx.commit()?;
     }
     Ok(false)

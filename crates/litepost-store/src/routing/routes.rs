@@ -13,8 +13,7 @@ use super::ranges::{gapless_end, top, up_to};
 use super::{BAD_SETTING, Configured, LanePosition, Profile, StoredState, Unsettled, number, receivers, set, topics};
 use crate::StoreError;
 use crate::lanes::Routing;
-
-const VERSION: &str = "routes_version";
+use crate::meta;
 
 /// An epoch and a lane assignment. They order the ledger rows that were written under one name.
 pub type Era = (i64, i64);
@@ -191,21 +190,12 @@ pub(super) fn nothing(destination: &str) -> Routing {
 
 /// Changes whenever a route does.
 pub fn routes_version(store: &dyn StoredState) -> Result<i64, StoreError> {
-    number(store, VERSION)
+    number(store, meta::ROUTES_VERSION)
 }
 
 /// Makes every decision stale that was based on the routes so far.
 pub(super) fn touch(store: &dyn StoredState) -> Result<(), StoreError> {
-    set(store, VERSION, &(routes_version(store)? + 1))
-}
-
-fn name(destination: &str, lane: u32) -> String {
-    format!("routes:{destination}:{lane}")
-}
-
-fn split_name(name: &str) -> Result<(&str, u32), StoreError> {
-    let (destination, lane) = name["routes:".len()..].rsplit_once(':').ok_or(BAD_SETTING)?;
-    Ok((destination, lane.parse().map_err(|_| BAD_SETTING)?))
+    set(store, meta::ROUTES_VERSION, &(routes_version(store)? + 1))
 }
 
 fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreError> {
@@ -215,17 +205,17 @@ fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreEr
 
 /// The routes of one lane, oldest first.
 fn of_lane(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
-    store.setting(&name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
+    store.setting(&meta::routes(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
 }
 
 /// Deletes the routes of a destination and returns them, each lane's in order.
 pub(super) fn take(store: &dyn StoredState, destination: &str) -> Result<Vec<Route>, StoreError> {
     let mut taken = Vec::new();
-    for (name, text) in store.route_settings()? {
-        let (owner, lane) = split_name(&name)?;
+    for (rest, text) in store.settings_under(meta::ROUTES)? {
+        let (owner, lane) = meta::lane_of_routes(&rest).ok_or(BAD_SETTING)?;
         if owner == destination {
             taken.extend(parse(owner, lane, &text)?);
-            store.delete_setting(&name)?;
+            store.delete_setting(&meta::routes(owner, lane))?;
         }
     }
     Ok(taken)
@@ -276,7 +266,7 @@ pub(super) fn update(
     let mut routes = of_lane(store, destination, lane)?;
     change(&mut routes);
     let stored: Vec<Stored> = routes.iter().map(Route::stored).collect();
-    set(store, &name(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
+    set(store, &meta::routes(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
     touch(store)
 }
 
@@ -301,8 +291,8 @@ pub(super) struct History {
 impl History {
     pub(super) fn load(store: &dyn StoredState) -> Result<Self, StoreError> {
         let (lanes, mut recorded) = (store.lane_positions()?, Vec::new());
-        for (name, text) in store.route_settings()? {
-            let (destination, lane) = split_name(&name)?;
+        for (rest, text) in store.settings_under(meta::ROUTES)? {
+            let (destination, lane) = meta::lane_of_routes(&rest).ok_or(BAD_SETTING)?;
             recorded.extend(parse(destination, lane, &text)?);
         }
         // A lane that is gone takes nothing more, even if its route was not closed.

@@ -11,6 +11,7 @@ use litepost_core::{Seq, SeqRanges};
 use super::ranges::{common, up_to};
 use super::{BAD_SETTING, StoredState};
 use crate::lineage::state_name;
+use crate::meta;
 use crate::{Store, StoreError};
 
 /// The positions that share one setting for purged events, which bounds its size.
@@ -32,9 +33,9 @@ impl Undelivered {
 
     fn setting(self, state_name: &str, seq: Seq) -> String {
         match self {
-            Self::Purged => format!("purged:{state_name}:{:016}", seq.0 / POSITIONS_PER_SETTING),
-            Self::FastForwarded => format!("fast_forwarded:{state_name}"),
-            Self::PossiblyLost => format!("possibly_lost:{state_name}"),
+            Self::Purged => meta::purged(state_name, seq.0 / POSITIONS_PER_SETTING),
+            Self::FastForwarded => meta::fast_forwarded(state_name),
+            Self::PossiblyLost => meta::possibly_lost(state_name),
         }
     }
 }
@@ -105,7 +106,7 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
 pub fn clear(store: &dyn StoredState, state_name: &str, first: Seq) -> Result<(), StoreError> {
     crate::left_out::clear(store, state_name, first)?;
     let later = Undelivered::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
-    let end = format!("purged:{state_name};");
+    let end = meta::after_purged(state_name);
     while store.has_settings(&later, &end)? {
         store.delete_settings(&later, &end)?;
     }

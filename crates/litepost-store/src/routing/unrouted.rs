@@ -15,12 +15,11 @@ use super::routes::{self, History};
 use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, Kinds, StoredState, each_event, number, set};
 use crate::StoreError;
 use crate::lanes::{Routing, Tended};
+use crate::meta;
 use crate::operations::Who;
 use crate::snapshot::TopicCount;
 
 const DOING: &str = "checking for unrouted events";
-const ROUTED_UPTO: &str = "routed_upto";
-const RETENTION: &str = "retain_unrouted_ms";
 
 /// Events read in one step, without the write lock.
 const READ_MAX: usize = 10_000;
@@ -44,7 +43,7 @@ pub struct Checked {
 
 /// How long unrouted events are kept, in milliseconds; `None` for ever.
 pub fn retention(store: &dyn StoredState) -> Result<Option<i64>, StoreError> {
-    match store.setting(RETENTION)?.as_deref() {
+    match store.setting(meta::RETAIN_UNROUTED_MS)?.as_deref() {
         None => Ok(Some(DEFAULT_RETAIN_UNROUTED_MS)),
         Some("never") => Ok(None),
         Some(number) => number.parse().map(Some).map_err(|_| BAD_SETTING),
@@ -56,17 +55,17 @@ pub fn set_retention(store: &dyn StoredState, keep_ms: Option<i64>) -> Result<()
     if retention(store)? == keep_ms {
         return Ok(());
     }
-    set(store, RETENTION, &keep_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string()))
+    set(store, meta::RETAIN_UNROUTED_MS, &keep_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string()))
 }
 
 /// How far the check has got.
 pub(super) fn checked_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
-    number(store, ROUTED_UPTO).map(Seq)
+    number(store, meta::ROUTED_UPTO).map(Seq)
 }
 
 /// Has the events after `after` checked again.
 pub(super) fn check_again(store: &dyn StoredState, after: Seq) -> Result<(), StoreError> {
-    if number(store, ROUTED_UPTO)? > after.0 { set(store, ROUTED_UPTO, &after.0) } else { Ok(()) }
+    if number(store, meta::ROUTED_UPTO)? > after.0 { set(store, meta::ROUTED_UPTO, &after.0) } else { Ok(()) }
 }
 
 /// Tells routed events from unrouted ones.
@@ -167,11 +166,11 @@ fn check(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<(Checked, 
     snapshot.commit()?;
     let Some(findings) = findings.filter(|_| checked.upto > from) else { return Ok((checked, is_changing)) };
     let tx = store.begin_write(DOING)?;
-    if (number(store, ROUTED_UPTO)?, routes::routes_version(store)?) != (from.0, checked.version) {
+    if (number(store, meta::ROUTED_UPTO)?, routes::routes_version(store)?) != (from.0, checked.version) {
         return Ok((Checked { upto: Seq::ZERO, more: true, ..checked }, is_changing));
     }
     store.record_unrouted(&findings, now)?;
-    set(store, ROUTED_UPTO, &checked.upto.0)?;
+    set(store, meta::ROUTED_UPTO, &checked.upto.0)?;
     tx.commit()?;
     Ok((checked, is_changing))
 }

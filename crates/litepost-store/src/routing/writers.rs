@@ -19,6 +19,7 @@ use super::{BAD_SETTING, Configured, LanePosition, StoredState, detached_at, eac
 use crate::StoreError;
 use crate::lanes::{HolderInfo, Routing, Start, holder_is_gone};
 use crate::lineage::state_name;
+use crate::meta;
 use crate::out_of_order::Record;
 
 /// A route that takes tables which its destination is no longer given.
@@ -67,7 +68,7 @@ pub fn check_ledger_change(store: &dyn StoredState, destination: &str, has_ledge
         (changes && route.routing.statements_only && at.acked < upto).then_some(at.acked)
     });
     let Some(cursor) = interrupted_at.max() else { return Ok(()) };
-    let name = format!("interrupted_without_ledger:{}", state_name(store, destination)?);
+    let name = meta::interrupted_without_ledger(&state_name(store, destination)?);
     if has_ledger {
         let tx = store.begin_write("registering a destination")?;
         return set(store, &name, &cursor).and_then(|()| tx.commit());

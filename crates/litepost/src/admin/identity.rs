@@ -3,14 +3,15 @@
 use std::path::Path;
 
 use litepost_core::Seq;
+use litepost_store::StoredState as _;
 use litepost_store::admin::{IdentityAdmin, RENAMING};
+use litepost_store::meta;
 use litepost_store::{Snapshot as _, lineage, routing};
 
 use super::SqliteTx;
 use crate::aside;
 use crate::error::StoreError;
 use crate::incarnation::{self, Marked, mark_of};
-use crate::statements::DELETE_SETTING;
 
 const NEW_EPOCH: &str = "starting a new epoch";
 
@@ -39,12 +40,6 @@ impl IdentityAdmin for SqliteTx<'_> {
         Ok(rows)
     }
 
-    fn set_meta(&self, doing: &'static str, name: &str, value: Option<&str>) -> Result<(), StoreError> {
-        let Some(value) = value else { return self.run(doing, DELETE_SETTING, [name]) };
-        let sql = "INSERT INTO main.litepost_meta (name, value) VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET value = excluded.value";
-        self.run(doing, sql, [name, value])
-    }
-
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
         let settled = aside::is_available(self.connection)?.then_some("settled");
         ["cursor", "blocked", "tally", "receipt", "pause", "wanted"].into_iter().chain(settled).try_for_each(|table| {
@@ -63,14 +58,14 @@ impl IdentityAdmin for SqliteTx<'_> {
         {
             incarnation::derive_origin(self.connection)?;
         }
-        self.set_meta(NEW_EPOCH, "epoch", Some(&epoch.to_string()))?;
+        self.stored.save_setting(meta::EPOCH, &epoch.to_string())?;
         self.run(
             NEW_EPOCH,
             "UPDATE main.litepost_meta SET value = lower(hex(randomblob(8))) WHERE name = 'incarnation'",
             [],
         )?;
         if let Some(mark) = self.connection.path().and_then(|path| mark_of(Path::new(path))) {
-            self.set_meta(NEW_EPOCH, "file_mark", Some(&mark))?;
+            self.stored.save_setting(meta::FILE_MARK, &mark)?;
         }
         lineage::record_adoption(&self.stored, self, was_copy)?;
         let splits = "DELETE FROM main.litepost_split AS s WHERE counts = 0 OR NOT (\

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use litepost_store::StoredState as _;
-use litepost_store::routing::ASIDE_UPTO;
+use litepost_store::meta;
 use rusqlite::{Connection, params};
 
 use super::released::Released;
@@ -68,7 +68,7 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
             copy.execute([seq]).doing(DOING)?;
         }
     }
-    SqliteState(tx).save_setting(ASIDE_UPTO, &last.to_string())
+    SqliteState(tx).save_setting(meta::ASIDE_UPTO, &last.to_string())
 }
 
 /// For at most `most` events of `first..=last` that are set aside: the position, and whether the event is still needed.

@@ -2,7 +2,8 @@
 
 use litepost_core::pipeline::Settlement;
 use litepost_store::StoredState as _;
-use litepost_store::retention::{self, CURRENT_GENERATION};
+use litepost_store::meta;
+use litepost_store::retention::{self};
 use rusqlite::{Connection, params};
 
 use super::{DOING, SqliteState};
@@ -14,7 +15,7 @@ pub(crate) fn record(tx: &Connection, lease: &Lease, settlement: &Settlement) ->
     if settlement.blocked.is_empty() && settlement.released.is_empty() {
         return Ok(());
     }
-    let Some(prefix) = SqliteState(tx).setting(CURRENT_GENERATION)? else { return Ok(()) };
+    let Some(prefix) = SqliteState(tx).setting(meta::RETAIN_CURRENT)? else { return Ok(()) };
     let sql = "INSERT INTO main.litepost_meta (name, value) SELECT ?1 || line_kind || ':' || line, printf('%020d', first_seq) \
         FROM main.litepost_blocked WHERE destination = ?2 AND lane = ?3 AND line_kind = ?4 AND line = ?5 AND first_seq < ?6 \
         ON CONFLICT (name) DO UPDATE SET value = min(value, excluded.value)";

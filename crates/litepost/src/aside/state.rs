@@ -89,11 +89,11 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     }
 
     fn save_setting(&self, name: &str, value: &str) -> Result<(), StoreError> {
-        self.execute(crate::statements::SAVE_SETTING, [name, value]).map(drop)
+        self.connection().run("saving a setting", crate::statements::SAVE_SETTING, [name, value]).map(drop)
     }
 
     fn delete_setting(&self, name: &str) -> Result<(), StoreError> {
-        self.execute(crate::statements::DELETE_SETTING, [name]).map(drop)
+        self.connection().run("deleting a setting", crate::statements::DELETE_SETTING, [name]).map(drop)
     }
 
     fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError> {
@@ -112,10 +112,8 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         Ok(self.rows(sql, [self.can_set_aside()?], |row| row.get(0).map(Seq))?.pop().unwrap_or_default())
     }
 
-    fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let sql =
-            "SELECT name, value FROM main.litepost_meta WHERE name > 'routes:' AND name < 'routes;' ORDER BY name";
-        self.rows(sql, [], |row| row.try_into())
+    fn settings_under(&self, prefix: &str) -> Result<Vec<(String, String)>, StoreError> {
+        self.rows(crate::statements::LIST_SETTINGS, [prefix], |row| row.try_into())
     }
 
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use litepost_core::{Millis, Seq, Split};
 use litepost_store::lanes::Routing;
+use litepost_store::meta;
 use litepost_store::routing::{self, LanePosition};
 use rusqlite::params;
 
 use super::{Demand, LaneStore};
-use crate::aside::SqliteState;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::log;
@@ -129,7 +129,7 @@ impl LaneStore {
 
     /// The outbox's random id. It changes when the tables are dropped and created again.
     pub fn origin(&self) -> Result<String, StoreError> {
-        log::meta(&self.connection, "origin")
+        log::meta(&self.connection, meta::ORIGIN)
     }
 }
 

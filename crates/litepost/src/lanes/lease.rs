@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 pub(super) use litepost_store::lease::Shown;
 use litepost_store::lease::{Asks, Holding, LeaseRow, may_request};
-use litepost_store::lineage::IDLE_BEFORE_UPGRADE;
+use litepost_store::meta;
 use rusqlite::{Connection, params};
 
 use super::register::split_of;
@@ -30,13 +30,13 @@ use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 
-/// Stores [`IDLE_BEFORE_UPGRADE`] before this version first changes a lease. One that was not released may have been used until it
+/// Stores [`meta::IDLE_BEFORE_UPGRADE`] before this version first changes a lease. One that was not released may have been used until it
 /// expired, or until a command of an earlier version took it.
 pub(crate) fn record_idle(tx: &Connection) -> Result<(), StoreError> {
     let sql = "INSERT OR IGNORE INTO main.litepost_meta (name, value) SELECT ?1, printf('[%d,%d]', 1 + max(\
         coalesce(max(renewed_at + iif(owner IS NULL, 0, lease_ms)), 0), \
         coalesce((SELECT at FROM main.litepost_audit ORDER BY audit_id DESC LIMIT 1), 0)), ?2) FROM main.litepost_cursor";
-    tx.run("recording the end of the last lease", sql, params![IDLE_BEFORE_UPGRADE, clock::wall().0]).map(drop)
+    tx.run("recording the end of the last lease", sql, params![meta::IDLE_BEFORE_UPGRADE, clock::wall().0]).map(drop)
 }
 
 impl LaneStore {

@@ -112,7 +112,7 @@ impl LaneStore {
         if !differs {
             return Ok(());
         }
-        check_ledger_change(&crate::aside::self.connection, destination, ledger)?;
+        check_ledger_change(&self.connection, destination, ledger)?;
         let tx = self.write(doing)?;
         tx.execute(
             "UPDATE main.litepost_cursor SET ledger = ?2, reached = 0 WHERE destination = ?1",

@@ -84,7 +84,7 @@ impl LaneStore {
             None => Sweeper::open(self)?,
         };
         let (version, ours) = sweeper.look()?;
-        let (bare, main) = (&mut self.sweeper.insert(sweeper).bare, &mut self.connection);
+        let (bare, main) = (&mut self.sweeper.insert(sweeper).bare, &mut *self.connection);
         let (connection, other) = if ours { (bare, main) } else { (main, bare) };
         Ok((Pruner { connection, version, pace: &mut self.pace }, other))
     }

@@ -6,11 +6,6 @@
 /// The objects that a producer requires in a newer schema. The others may have been replaced.
 pub const PRODUCER_OBJECTS: [&str; 2] = ["litepost_outbox", "litepost_outbox_insert"];
 
-/// The name of the row in `litepost_meta` for schema version `found`.
-pub fn min_producer_setting(found: u32) -> String {
-    format!("min_producer_version_{found}")
-}
-
 /// Whether that row's value admits a producer of schema version `own`.
 pub fn admits_producer(value: Option<&str>, own: u32) -> bool {
     value.and_then(|value| value.parse::<u32>().ok()).is_some_and(|oldest| oldest <= own)

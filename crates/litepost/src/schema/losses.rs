@@ -3,6 +3,7 @@
 //! Invariants: no cursor or ledger from before a repair passes over a later event. A stored event whose state is unknown
 //! is delivered again or becomes a dead letter. A second repair finds nothing.
 
+use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::repair::{DOING, Loss};
@@ -381,7 +382,7 @@ fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
         SELECT ?1, json_array(coalesce(max(seq), 0), ?2, json(coalesce((SELECT value -> 2 FROM litepost_meta WHERE name = ?1), \
         (SELECT json_group_object(destination, acked) \
         FROM (SELECT destination, min(acked) AS acked FROM litepost_cursor GROUP BY destination))))) FROM litepost_outbox";
-    tx.execute(sql, (litepost_store::lineage::REPAIR, clock::wall().0)).map(drop).doing(DOING)
+    tx.execute(sql, (meta::REPAIR, clock::wall().0)).map(drop).doing(DOING)
 }
 
 /// Gives the file a new origin, also when only the epoch was lost: a guessed epoch could select an old ledger.

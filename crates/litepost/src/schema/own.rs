@@ -1,28 +1,23 @@
 //! Tells litepost's schema changes from the application's, which can interrupt change capture and replication.
 
+use litepost_store::meta;
 use rusqlite::Connection;
 
-/// The setting with the `schema_version` up to which capture has examined the application's schema changes.
-pub const SEEN_VERSION: &str = "schema_seen";
-
-/// The setting that exists if events were pruned after a schema change that capture has yet to examine.
-pub const PRUNED_UNSEEN: &str = "schema_unseen_pruned";
-
-/// Sets [`PRUNED_UNSEEN`] if capture has not examined `version`. Needs the transaction that prunes.
+/// Sets [`meta::SCHEMA_UNSEEN_PRUNED`] if capture has not examined `version`. Needs the transaction that prunes.
 pub(crate) fn record_pruning(tx: &Connection, version: i64) -> rusqlite::Result<()> {
     let sql = "INSERT OR IGNORE INTO main.litepost_meta (name, value) \
         SELECT ?1, '' FROM main.litepost_meta WHERE name = ?2 AND CAST(value AS INTEGER) <> ?3";
-    tx.prepare_cached(sql)?.execute((PRUNED_UNSEEN, SEEN_VERSION, version)).map(drop)
+    tx.prepare_cached(sql)?.execute((meta::SCHEMA_UNSEEN_PRUNED, meta::SCHEMA_SEEN, version)).map(drop)
 }
 
-/// Runs statements that change only litepost's objects, and moves [`SEEN_VERSION`] past them. Needs a write transaction.
+/// Runs statements that change only litepost's objects, and moves [`meta::SCHEMA_SEEN`] past them. Needs a write transaction.
 pub(crate) fn change_own(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
     let version = || tx.pragma_query_value(Some("main"), "schema_version", |row| row.get::<_, i64>(0));
     let before = version()?;
     tx.execute_batch(sql)?;
     if tx.table_exists(Some("main"), "litepost_meta")? {
         let advance = "UPDATE main.litepost_meta SET value = value + ?2 WHERE name = ?1";
-        tx.execute(advance, (SEEN_VERSION, version()? - before))?;
+        tx.execute(advance, (meta::SCHEMA_SEEN, version()? - before))?;
     }
     Ok(())
 }

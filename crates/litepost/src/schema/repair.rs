@@ -2,6 +2,7 @@
 //!
 //! Invariants: a repair is one transaction and is recorded in the audit trail; a sound file is only read.
 
+use litepost_store::meta;
 use rusqlite::{Connection, TransactionBehavior};
 use serde::Serialize;
 use serde_json::json;
@@ -128,7 +129,7 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
 }
 
 fn missing_settings(connection: &Connection) -> Result<Vec<&'static str>, StoreError> {
-    state::missing_settings(connection, &["origin", "epoch", "incarnation", "dedup_window_ms"])
+    state::missing_settings(connection, &[meta::ORIGIN, meta::EPOCH, meta::INCARNATION, meta::DEDUP_WINDOW_MS])
 }
 
 /// Records the version, and gives missing settings their defaults.
@@ -140,7 +141,7 @@ fn restore_settings(tx: &Connection, from: Option<u32>, repair: &mut Repair) -> 
     }
     repair.recreated.extend(from.is_none().then(|| "litepost_schema.version".to_owned()));
     repair.recreated.extend(missing.iter().map(|name| format!("litepost_meta.{name}")));
-    if missing.contains(&"origin") || missing.contains(&"epoch") {
+    if missing.contains(&meta::ORIGIN) || missing.contains(&meta::EPOCH) {
         repair.lost.push(losses::replace_identity(tx)?);
     }
     Ok(())

@@ -1,8 +1,9 @@
 //! Looks at a file's schema and changes it: the half of [`crate::schema`] that needs a connection.
 
+use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use super::compatibility::{PRODUCER_OBJECTS, admits_producer, min_producer_setting};
+use super::compatibility::{PRODUCER_OBJECTS, admits_producer};
 use super::objects::{self, Comparison};
 use super::{MIGRATIONS, VERSION, definitions, record, text};
 use crate::error::{Doing as _, StoreError};
@@ -13,10 +14,7 @@ pub(super) const APPLIED_BY: &str = concat!("litepost ", env!("CARGO_PKG_VERSION
 /// The trigger that [`set_max_pending`] creates.
 pub(crate) const MAX_PENDING_TRIGGER: &str = "litepost_outbox_max_pending";
 
-/// The setting that makes `max_pending` count blocked events too.
-const COUNT_BLOCKED: &str = "max_pending_counts_blocked";
-
-/// What a file has.
+/// The state of litepost's schema in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SchemaState {
@@ -130,8 +128,11 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
         (None, None) => "litepost_schema.version".to_owned(),
         (Some(number), None) => {
             // The trigger of format 1 has no default for the deduplication window.
-            let required: &[&str] =
-                if number == 1 { &["origin", "epoch", "dedup_window_ms"] } else { &["origin", "epoch"] };
+            let required: &[&str] = if number == 1 {
+                &[meta::ORIGIN, meta::EPOCH, meta::DEDUP_WINDOW_MS]
+            } else {
+                &[meta::ORIGIN, meta::EPOCH]
+            };
             match missing_settings(connection, required)?.first() {
                 Some(setting) => format!("litepost_meta.{setting}"),
                 None if !has(MAX_PENDING_TRIGGER) && stored_limit(connection)?.is_some() => MAX_PENDING_TRIGGER.into(),
@@ -205,7 +206,7 @@ fn require_contract(connection: &Connection, found: u32) -> Result<(), StoreErro
     let admits = || {
         let statement = connection.prepare(crate::statements::READ_SETTING);
         let oldest = statement.and_then(|mut statement| {
-            statement.query_row([min_producer_setting(found)], |row| row.get::<_, String>(0)).optional()
+            statement.query_row([meta::min_producer_version(found)], |row| row.get::<_, String>(0)).optional()
         });
         oldest.doing(doing).map(|oldest| admits_producer(oldest.as_deref(), VERSION))
     };
@@ -351,7 +352,7 @@ pub fn set_max_pending(connection: &mut Connection, limit: Option<i64>) -> Resul
 pub(crate) fn count_blocked_as_pending(connection: &mut Connection) -> Result<(), StoreError> {
     if !counts_blocked(connection)? {
         let sql = "INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?1, '1')";
-        connection.execute(sql, [COUNT_BLOCKED]).doing("setting max_pending")?;
+        connection.execute(sql, [meta::MAX_PENDING_COUNTS_BLOCKED]).doing("setting max_pending")?;
     }
     if stored_limit(connection)?.is_none() || is_limited_to(connection, stored_limit(connection)?)? {
         return Ok(());
@@ -362,7 +363,7 @@ pub(crate) fn count_blocked_as_pending(connection: &mut Connection) -> Result<()
 }
 
 fn counts_blocked(connection: &Connection) -> Result<bool, StoreError> {
-    Ok(missing_settings(connection, &[COUNT_BLOCKED])?.is_empty())
+    Ok(missing_settings(connection, &[meta::MAX_PENDING_COUNTS_BLOCKED])?.is_empty())
 }
 
 pub(super) fn write_max_pending(tx: &Connection, limit: Option<i64>) -> Result<(), StoreError> {

@@ -198,23 +198,6 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         })
     }
 
-    fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let sql = "SELECT substr(name, 10), value FROM main.litepost_meta WHERE name GLOB 'renaming:*'";
-        self.connection.rows(STATE, sql, [], |row| row.try_into())
-    }
-
-    fn relays(&self) -> Result<Vec<(String, String)>, StoreError> {
-        let sql = "SELECT substr(name, 7), value FROM main.litepost_meta WHERE name > 'relay:' AND name < 'relay;' ORDER BY name";
-        self.connection.rows(STATE, sql, [], |row| row.try_into())
-    }
-
-    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
-        let sql = "SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || ?1";
-        let name =
-            self.connection.row("reading a destination's original name", sql, [destination], |row| row.get(0))?;
-        Ok(name.unwrap_or_else(|| destination.to_owned()))
-    }
-
     fn count_state(&self, destination: &str) -> Result<usize, StoreError> {
         let count = |table| {
             self.connection.value::<i64>(

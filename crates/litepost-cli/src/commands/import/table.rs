@@ -20,6 +20,7 @@ use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
 use litepost_core::pipeline::OnDead;
 use litepost_relay::config::{Config, OutboxFile, Purpose};
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
 
@@ -77,7 +78,7 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
     let (path, destinations) = choose_outbox(command)?;
     let mut other = None;
     if real(&path) != real(&command.from) {
-        let journal = format!("import:{}:{}", real(&command.from).display(), mapping.table);
+        let journal = meta::import_journal(&real(&command.from).display().to_string(), &mapping.table);
         other = Some(OtherFile { connection: open(&path)?, journal, source: real(&command.from) });
     }
     let was_forwarding = triggers::is_forwarding(&source, &mapping)?;

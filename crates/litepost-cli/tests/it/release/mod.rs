@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
+use litepost_store::meta::{FAMILIES, Family};
 use litepost_testkit::release::path;
 use rusqlite::Connection;
 use serde_json::Value;
@@ -55,6 +56,9 @@ fn restore(from: &Path, to: &Path) {
 fn mark(database: &Path) {
     let connection = Connection::open(database).unwrap();
     if connection.table_exists(None, "litepost_meta").unwrap() {
+        let patterns = serde_json::json!(FAMILIES.iter().map(Family::pattern).collect::<Vec<_>>()).to_string();
+        let sql = "SELECT group_concat(name) FROM litepost_meta WHERE NOT EXISTS (SELECT 1 FROM json_each(?1) p WHERE name GLOB p.value)";
+        assert_eq!(connection.query_row(sql, [patterns], |row| row.get(0)), Ok(None::<String>), "undeclared rows");
         let file = std::fs::metadata(database).unwrap();
         let created = file.created().map_or(0, |at| at.duration_since(UNIX_EPOCH).unwrap().as_nanos());
         let mark = format!("{}:{created}", file.ino());
@@ -102,4 +106,10 @@ fn scenarios(name: &str) -> Vec<Scenario> {
         Scenario { fixture, steps: lines.map(str::to_owned).collect() }
     };
     text.split("\n\n").map(scenario).filter(|scenario| !scenario.steps.is_empty()).collect()
+}
+
+#[test]
+fn the_names_in_litepost_meta_keep_their_spellings() {
+    let pinned = std::fs::read_to_string(path("tests/release/interfaces/meta.txt")).unwrap();
+    assert_eq!(FAMILIES.iter().map(|family| family.name).collect::<BTreeSet<_>>(), pinned.lines().collect());
 }

@@ -4,15 +4,13 @@
 //! listed beside the table until they are copied, so an interrupted import keeps the same ids.
 
 use litepost::statements::READ_SETTING;
+use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::mapping::{Field, Mapping};
 use super::plan::Locator;
 use super::sql::identifier;
 use super::triggers;
-
-/// The setting that names the first table imported into an outbox.
-const FIRST_TABLE: &str = "import:first";
 
 /// A field of the event. Unless the SQL condition `keeps` holds, an integer id gets a random suffix and is copied to a header.
 pub(super) fn event_value(mapping: &Mapping, row: &str, field: Field, keeps: &str) -> String {
@@ -45,7 +43,7 @@ fn list(mapping: &Mapping) -> String {
 
 /// Lists the rows that keep their ids, if nothing was imported into the outbox yet. An insert that reuses one unlists it.
 pub(super) fn list_rows(tx: &Connection, outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
-    if outbox.prepare(READ_SETTING)?.exists([FIRST_TABLE])? {
+    if outbox.prepare(READ_SETTING)?.exists([meta::IMPORT_FIRST])? {
         return Ok(());
     }
     drop_list(tx, mapping)?;
@@ -63,8 +61,8 @@ pub(super) fn list_rows(tx: &Connection, outbox: &Connection, mapping: &Mapping)
 /// Records `table` as the outbox's first one. False if another table came before it.
 pub(super) fn claim(outbox: &Connection, table: &str) -> rusqlite::Result<bool> {
     let tx = litepost::write_lock::begin(outbox)?;
-    tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?1, ?2)", [FIRST_TABLE, table])?;
-    let first: String = tx.query_row(READ_SETTING, [FIRST_TABLE], |row| row.get(0))?;
+    tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?1, ?2)", [meta::IMPORT_FIRST, table])?;
+    let first: String = tx.query_row(READ_SETTING, [meta::IMPORT_FIRST], |row| row.get(0))?;
     tx.commit()?;
     Ok(first == table)
 }

@@ -2,6 +2,7 @@
 
 use litepost::limits::{DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost::schema;
+use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::REPEAT;
@@ -10,7 +11,7 @@ use crate::failure::Failure;
 
 /// The settings that limit the payload and the headers of one event, with their defaults.
 const OF_EVENT: [(&str, i64); 2] =
-    [("max_payload_bytes", DEFAULT_MAX_PAYLOAD_BYTES), ("max_header_bytes", DEFAULT_MAX_HEADER_BYTES)];
+    [(meta::MAX_PAYLOAD_BYTES, DEFAULT_MAX_PAYLOAD_BYTES), (meta::MAX_HEADER_BYTES, DEFAULT_MAX_HEADER_BYTES)];
 
 /// An SQL condition: a payload and its headers are within their limits.
 pub(super) fn event_fits([payload, headers]: [&str; 2]) -> String {

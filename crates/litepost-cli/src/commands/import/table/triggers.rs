@@ -7,6 +7,7 @@
 //! Invariant: no trigger raises an error. A row that the outbox would refuse stays pending, where `unimported` finds it.
 
 use litepost::statements::{DELETE_SETTING, READ_SETTING};
+use litepost_store::meta;
 use rusqlite::Connection;
 
 use super::mapping::{Field, Mapping};
@@ -46,7 +47,7 @@ pub(super) fn is_forwarding(source: &Connection, mapping: &Mapping) -> rusqlite:
 
 /// The setting that a full outbox leaves. While it exists no row is forwarded, so that none overtakes those that found no room.
 fn full_setting(mapping: &Mapping) -> String {
-    format!("import:full:{}", mapping.table)
+    meta::import_full(&mapping.table)
 }
 
 pub(super) fn was_full(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, Access};
 use litepost::statements::{READ_SETTING, SAVE_SETTING};
+use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,6 @@ use crate::failure::Failure;
 use crate::hints::{complete, quoted};
 use crate::output::{self, harmless};
 use crate::store::ReadOnly;
-
-/// Begins the name of the setting for a table in another file.
-const ELSEWHERE: &str = "import:from:";
 
 /// A taken-over table that needs another import.
 #[derive(Default, Serialize)]
@@ -76,23 +74,19 @@ struct Source {
     args: MappingArgs,
 }
 
-/// The setting that has the flags of an import into the table's own file.
-fn setting(mapping: &Mapping) -> String {
-    format!("import:{}", triggers::name(mapping, "fence"))
-}
-
 pub(super) fn remember(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
-    tx.execute(SAVE_SETTING, [setting(mapping), serde_json::json!(mapping.args).to_string()]).map(drop)
+    tx.execute(SAVE_SETTING, [meta::import_flags(&mapping.table), serde_json::json!(mapping.args).to_string()])
+        .map(drop)
 }
 
 pub(super) fn is_remembered(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
-    outbox.prepare(READ_SETTING)?.exists([setting(mapping)])
+    outbox.prepare(READ_SETTING)?.exists([meta::import_flags(&mapping.table)])
 }
 
 /// Stores the flags of an import from another file.
 pub(super) fn remember_file(outbox: &Connection, file: &Path, mapping: &Mapping) -> rusqlite::Result<()> {
     let file = file.display().to_string();
-    let name = format!("{ELSEWHERE}{file}:{}", mapping.table);
+    let name = meta::import_from(&file, &mapping.table);
     let source = Source { file: Some(file.into()), table: mapping.table.clone(), args: mapping.args.clone() };
     outbox.execute(SAVE_SETTING, [name, serde_json::json!(source).to_string()]).map(drop)
 }
@@ -126,14 +120,14 @@ pub(crate) fn find(file: &ReadOnly) -> Vec<Unimported> {
 }
 
 fn sources(outbox: &Connection) -> rusqlite::Result<Vec<Source>> {
-    let sql = "SELECT name, value FROM main.litepost_meta WHERE name GLOB 'import:*' ORDER BY name";
+    let sql = "SELECT name, value FROM main.litepost_meta WHERE name GLOB ?1 || '*' ORDER BY name";
     let settings: Vec<(String, String)> =
-        outbox.prepare(sql)?.query_map([], |row| row.try_into())?.collect::<Result<_, _>>()?;
+        outbox.prepare(sql)?.query_map([meta::IMPORTS], |row| row.try_into())?.collect::<Result<_, _>>()?;
     let source = |(name, value): (String, String)| {
-        if name.starts_with(ELSEWHERE) {
+        if meta::is_import_from(&name) {
             return serde_json::from_str(&value).ok();
         }
-        let table = name.strip_prefix("import:litepost_import_")?.strip_suffix("_fence")?.to_owned();
+        let table = meta::table_of_import_flags(&name)?.to_owned();
         Some(Source { file: None, table, args: serde_json::from_str(&value).unwrap_or_default() })
     };
     Ok(settings.into_iter().filter_map(source).collect())
