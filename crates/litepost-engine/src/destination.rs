@@ -55,10 +55,11 @@ impl DestinationConfig {
     pub fn is_same(&self, other: &Self) -> bool {
         let same_factory =
             Arc::ptr_eq(&self.factory, &other.factory) || (self.settings.is_some() && self.settings == other.settings);
-        let rest =
-            |d: &Self| format!("{:?}", (&d.name, &d.pipeline, d.lanes, d.deadline, d.lease_ms, d.pace, d.rate_limit));
+        let limits = |d: &Self| (d.lanes, d.deadline, d.lease_ms, d.pace, d.rate_limit);
         let receiver = |d: &Self| d.factory.extra_settings().receiver;
-        same_factory && rest(self) == rest(other) && receiver(self) == receiver(other)
+        same_factory
+            && (&self.name, &self.pipeline, limits(self)) == (&other.name, &other.pipeline, limits(other))
+            && receiver(self) == receiver(other)
     }
 }
 

@@ -50,6 +50,8 @@ pub struct Settings {
     pub until_idle: bool,
     /// The timeout of the drain that ends `run -- COMMAND`, if this is one. It skips the lanes that another relay serves.
     pub final_drain: Option<Duration>,
+    /// The outbox's `on_copy`.
+    pub on_copy: crate::extra::OnCopy,
     /// The outbox's limit on pending events.
     pub max_pending: Option<i64>,
     /// Whether the outbox is the file of one table in a `db_dir`.
@@ -332,6 +334,7 @@ impl<'a> Dispatcher<'a> {
             stop,
             until_idle: self.settings.until_idle,
             final_drain: self.settings.final_drain,
+            on_copy: self.settings.on_copy,
             meter: Meter::new(&destination.name, lane),
             beat: self.settings.pulse.lane(&destination.name),
             turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.orders.sleeps),

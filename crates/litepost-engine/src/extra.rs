@@ -69,9 +69,7 @@ pub struct ExtraSettings {
     pub transform: Option<Arc<dyn Transform>>,
     /// Whether a delivery is one call of a handler, which limits its own time, and defers a batch that fails.
     pub calls_with_batches: bool,
-    /// The outbox's `on_copy`.
-    pub on_copy: OnCopy,
-    /// Settings of the whole outbox. Their type belongs to the relay.
+    /// Carries the settings of the whole outbox from the configuration to the relay, which alone knows their type.
     pub outbox: Option<Arc<dyn Any + Send + Sync>>,
 }
 

@@ -139,6 +139,7 @@ pub(crate) struct LaneTask {
     pub(crate) until_idle: bool,
     /// See [`crate::Settings::final_drain`].
     pub(crate) final_drain: Option<Duration>,
+    pub(crate) on_copy: crate::extra::OnCopy,
     pub(crate) meter: Meter,
     pub(crate) beat: Beat,
     pub(crate) turns: LaneTurns,

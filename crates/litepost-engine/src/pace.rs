@@ -11,7 +11,7 @@ use crate::clock;
 use crate::reader::{ReadError, ReaderHandle};
 
 /// How often the log is looked at, and whether an event waits for company.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
     /// From one look at the log to the next, unless there is much behind what was read: what is committed meanwhile shares a
     /// delivery, and producers have the file to themselves.

@@ -13,7 +13,7 @@ pub use litepost_replicate::{Error, Options, Progress, Replication, is_fenced};
 #[doc(hidden)]
 pub use litepost_replicate::{Summary, summaries as summaries_of};
 
-use crate::relay::SourceConfig;
+use crate::relay::{DestinationConfig, OutboxConfig, SourceConfig};
 
 /// The progress of every replica that has triggers in `database`. Only reads.
 pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
@@ -44,22 +44,23 @@ pub fn default_name(target: &Address) -> String {
 /// Whether a relay creates the outbox tables of `source`, as it does for a database that is replicated.
 #[must_use]
 pub fn creates_outbox(source: &SourceConfig) -> bool {
-    source.destinations.iter().any(|destination| destination.pipeline.topics.is_internal())
+    source.destinations.iter().any(is_replica)
+}
+
+pub(crate) fn is_replica(destination: &DestinationConfig) -> bool {
+    destination.pipeline.topics.is_internal()
 }
 
 /// Creates the outbox tables of a replicated database that has none. Never creates the file.
-pub(crate) fn create_outbox(source: &SourceConfig) -> Result<(), StoreError> {
+pub(crate) fn create_outbox(source: &OutboxConfig) -> Result<(), StoreError> {
     static WARNED: Once = Once::new();
-    if !creates_outbox(source) {
-        return Ok(());
-    }
     let mut connection = connection::open(&source.path, Access::ReadWrite)?;
     if schema::version(&connection)? != SchemaState::Absent {
         return Ok(());
     }
     WARNED.call_once(|| tracing::warn!(database = %source.path.display(), "{}", litepost_replicate::OLD_SQLITE));
     // No command prepares the files of a pattern. If this is not recorded, `--remove` only needs `--purge`.
-    if schema::migrate(&mut connection)?.from.is_none() && source.tenant().is_some() {
+    if schema::migrate(&mut connection)?.from.is_none() && source.tenant.is_some() {
         let _ = litepost_replicate::claim_outbox(&connection);
     }
     Ok(())

@@ -237,7 +237,7 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<Problem>) {
                 let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
-            let (state, journal_mode) = look(&file, &key, &mut problems);
+            let (state, journal_mode) = look(&file, obstacles::on_copy(config, &file), &key, &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
         })
@@ -276,7 +276,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
     }
 }
 
-fn look(file: &OutboxFile, key: &str, problems: &mut Vec<Problem>) -> (String, Option<String>) {
+fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Problem>) -> (String, Option<String>) {
     let (outbox, own_file) = (&file.location(), file.table.is_some());
     let Some(path) = outbox.file() else { return (server_state(outbox).into(), None) };
     let name = path.display();
@@ -305,7 +305,7 @@ fn look(file: &OutboxFile, key: &str, problems: &mut Vec<Problem>) -> (String, O
     let word = match state {
         SchemaState::Current(_) | SchemaState::Older(_) if is_copy(outbox) => {
             let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
-            if obstacles::on_copy(file) == OnCopy::Stop {
+            if on_copy == OnCopy::Stop {
                 problems.push(Problem::error(key, error.to_string()).hint(error.hint()));
             }
             "copied".into()

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Everything a destination's configuration says about delivery.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct PipelineConfig {
     /// The destination's full name: what an event's `only_for` is compared with.
     pub destination: Arc<str>,

@@ -29,7 +29,7 @@ impl LaneTask {
         });
         let is_wanted = match reason {
             StopReason::EpochInUse => true,
-            StopReason::OutboxBehind => is_first_lease || self.factory.extra_settings().on_copy == OnCopy::Continue,
+            StopReason::OutboxBehind => is_first_lease || self.on_copy == OnCopy::Continue,
             _ => false,
         };
         is_wanted && self.adoptions.load(Ordering::Relaxed) < ADOPTIONS_MAX

@@ -13,7 +13,6 @@ mod changes;
 mod checks;
 mod conceal;
 mod connection;
-mod copies;
 mod doppler;
 mod dotenv;
 mod events_table;

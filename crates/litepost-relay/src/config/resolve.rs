@@ -40,6 +40,9 @@ pub struct App {
     pub(crate) unrouted: super::keys::UnroutedKeys,
     pub(crate) limits: super::keys::LimitKeys,
     pub(crate) replicas: Vec<Replica>,
+    /// Its `on_copy`.
+    #[doc(hidden)]
+    pub on_copy: super::OnCopy,
     /// Its recurring events.
     #[doc(hidden)]
     pub recurring: Vec<crate::recurring::Recurring>,
@@ -195,11 +198,11 @@ fn app(
     };
     let minutes = spec.keys.db_dir.is_some();
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
-    let (mut destinations, replicas) = destinations(spec, minutes, context, problems);
-    super::copies::attach(spec, &mut destinations);
+    let (destinations, replicas) = destinations(spec, minutes, context, problems);
     let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
     super::recurring::check(spec, pattern.is_some(), problems);
     Some(App {
+        on_copy: spec.copy.on_copy.as_ref().map(|given| given.value).unwrap_or_default(),
         recurring: spec.recurring.clone(),
         name: spec.name.clone(),
         changes: spec.changes.clone(),

@@ -1,11 +1,15 @@
 //! What a relay delivers.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use litepost::lanes::{Retention, Start};
 use litepost_engine::DestinationConfig;
+use litepost_engine::extra::{ExtraSettings, OnCopy};
+use litepost_replicate::changes::Declaration;
 
-use super::OutboxSettings;
+use super::Stored;
+use crate::recurring::Recurring;
 use crate::stores::Location;
 
 /// What a relay delivers.
@@ -56,15 +60,13 @@ impl SourceConfig {
     /// The filters of its destinations, as the relay gives them to the outbox.
     #[doc(hidden)]
     #[must_use]
-    pub fn filters(&self) -> std::sync::Arc<[litepost_store::routing::Configured]> {
+    pub fn filters(&self) -> Arc<[litepost_store::routing::Configured]> {
         litepost_engine::filters_of(&self.destinations, self.may_be_missing)
     }
 
-    /// For a file that came while the relay was running: "from now on" is meant of the moment when that was started.
+    /// For an outbox that was created while the relay ran: `start = "now"` then means its first event.
     pub fn begins_now(&mut self) {
-        for destination in self.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
-            destination.start = Start::Earliest;
-        }
+        start_from_earliest(&mut self.destinations);
     }
 
     /// Whether it may be closed while it is idle. The files of a `db_dir` hold sqloutbox's lock and share their `writer_class`
@@ -73,29 +75,102 @@ impl SourceConfig {
         !self.may_be_missing && self.location().file().is_some()
     }
 
-    /// Set if the file is closed while it is idle, however few files there are.
-    pub(super) fn sleep_ms(&self) -> Option<i64> {
-        OutboxSettings::of(&self.destinations)?.sleep_ms.filter(|_| self.may_be_closed())
-    }
-
-    pub(super) fn recurring(&self) -> Vec<crate::recurring::Recurring> {
-        OutboxSettings::of(&self.destinations).map(|settings| settings.recurring).unwrap_or_default()
-    }
-
-    /// The file's name among those of its pattern.
-    pub(crate) fn tenant(&self) -> Option<std::sync::Arc<str>> {
-        self.destinations.first()?.factory.extra_settings().tenant
-    }
-
-    /// Whether the file itself is treated the same way, whatever its destinations.
-    pub(super) fn is_same_file(&self, other: &Self) -> bool {
-        let all = |s: &Self| {
-            format!(
-                "{:?}",
-                (&s.path, s.may_be_missing, s.durable_reads, s.max_pending, s.unlimited, s.retention, s.cleanup_every)
-            )
+    /// Separates the settings of the outbox from its destinations. Nothing else reads [`Carried`].
+    pub(super) fn unpack(self) -> Unpacked {
+        let extras = || self.destinations.iter().map(|destination| destination.factory.extra_settings());
+        let carried = extras().find_map(|extra| extra.outbox?.downcast_ref().cloned());
+        let Carried { on_copy, sleep_ms, live } = carried.unwrap_or_default();
+        let (tenant, may_be_closed) = (extras().next().and_then(|extra| extra.tenant), self.may_be_closed());
+        let Self {
+            path,
+            may_be_missing,
+            durable_reads,
+            max_pending,
+            unlimited,
+            retention,
+            cleanup_every,
+            destinations,
+        } = self;
+        let outbox = OutboxConfig {
+            path,
+            may_be_missing,
+            may_be_closed,
+            durable_reads,
+            max_pending,
+            unlimited,
+            retention,
+            cleanup_every,
+            tenant,
+            on_copy,
+            sleep_ms: sleep_ms.filter(|_| may_be_closed),
         };
-        let hidden = |s: &Self| (s.on_copy(), s.sleep_ms());
-        self.tenant() == other.tenant() && hidden(self) == hidden(other) && all(self) == all(other)
+        Unpacked { outbox, live, destinations }
     }
+}
+
+pub(super) fn start_from_earliest(destinations: &mut [DestinationConfig]) {
+    for destination in destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
+        destination.start = Start::Earliest;
+    }
+}
+
+/// The settings of an outbox for which the released [`SourceConfig`] has no field. Its destinations carry them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Carried {
+    pub(crate) on_copy: OnCopy,
+    pub(crate) sleep_ms: Option<i64>,
+    pub(crate) live: LiveSettings,
+}
+
+impl Carried {
+    pub(crate) fn attach(self, destinations: &mut [DestinationConfig]) {
+        if self == Self::default() {
+            return;
+        }
+        let settings = Arc::new(self);
+        for DestinationConfig { factory, .. } in destinations {
+            *factory = ExtraSettings::attach(Arc::clone(factory), |extra| extra.outbox = Some(settings.clone()));
+        }
+    }
+}
+
+/// A [`SourceConfig`] as a running relay uses it.
+#[derive(Clone)]
+pub(super) struct Unpacked {
+    pub(super) outbox: OutboxConfig,
+    pub(super) live: LiveSettings,
+    pub(super) destinations: Vec<DestinationConfig>,
+}
+
+/// The settings with which an outbox is opened. A reload that changes one opens it again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent settings")]
+pub(crate) struct OutboxConfig {
+    pub(crate) path: PathBuf,
+    pub(super) may_be_missing: bool,
+    pub(super) may_be_closed: bool,
+    pub(super) durable_reads: bool,
+    pub(super) max_pending: Option<i64>,
+    pub(super) unlimited: bool,
+    pub(super) retention: Retention,
+    pub(super) cleanup_every: i64,
+    /// The file's name among those of its pattern.
+    pub(crate) tenant: Option<Arc<str>>,
+    pub(super) on_copy: OnCopy,
+    /// Set if the file is closed while it is idle, however few files there are.
+    pub(super) sleep_ms: Option<i64>,
+}
+
+impl OutboxConfig {
+    pub(super) fn location(&self) -> Location {
+        Location::of(&self.path)
+    }
+}
+
+/// The settings that a reload changes while the outbox stays open.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct LiveSettings {
+    pub(crate) stored: Stored,
+    pub(crate) changes: Option<Declaration>,
+    pub(crate) recurring: Vec<Recurring>,
 }

@@ -4,19 +4,25 @@ use litepost::StoreError;
 use litepost_engine::extra::OnCopy;
 use litepost_store::operations::{Operator, Who};
 
-use super::SourceConfig;
+use super::{OutboxConfig, SourceConfig};
 
 impl SourceConfig {
-    /// Its `on_copy`.
+    /// Makes a copy with `on_copy = "new"` independent, after calling `before`. Blocks.
     #[doc(hidden)]
-    #[must_use]
-    pub fn on_copy(&self) -> OnCopy {
-        self.destinations.first().map(|destination| destination.factory.extra_settings().on_copy).unwrap_or_default()
+    pub fn detach_copy(&self, before: impl FnOnce()) -> Result<(), StoreError> {
+        let outbox = self.clone().unpack().outbox;
+        let is_copy = || outbox.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
+        if outbox.on_copy != OnCopy::New || !is_copy() {
+            return Ok(());
+        }
+        before();
+        outbox.settle_copy()
     }
+}
 
+impl OutboxConfig {
     /// Adopts a copy, or makes it independent. Blocks.
-    #[doc(hidden)]
-    pub fn settle_copy(&self) -> Result<(), StoreError> {
+    fn settle_copy(&self) -> Result<(), StoreError> {
         let location = self.location();
         let operator = |word: &str| {
             Operator::open(
@@ -24,7 +30,7 @@ impl SourceConfig {
                 Who { actor: "relay".into(), reason: Some(format!("on_copy = {word:?}")) },
             )
         };
-        match self.on_copy() {
+        match self.on_copy {
             OnCopy::Continue => {
                 if let Some(done) = operator("continue")?.adopt_if(|state| Ok(state.is_copy()))? {
                     tracing::warn!(database = %location, epoch = done.epoch, "adopted a restored or moved outbox");
@@ -43,7 +49,7 @@ impl SourceConfig {
     /// Runs `claim`, and again once a copy is settled.
     pub(super) fn claim(&self, mut claim: impl FnMut() -> Result<(), StoreError>) -> Result<(), StoreError> {
         match claim() {
-            Err(StoreError::CopiedFile { .. }) if self.on_copy() != OnCopy::Stop => {
+            Err(StoreError::CopiedFile { .. }) if self.on_copy != OnCopy::Stop => {
                 self.settle_copy().and_then(|()| claim())
             }
             claimed => claimed,

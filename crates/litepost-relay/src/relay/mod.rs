@@ -32,11 +32,12 @@ pub use litepost_engine::{DestinationConfig, Drained, LaneReport, Pace, Pulse, R
 use tokio_util::sync::CancellationToken;
 
 pub use commits::Commits;
+pub(crate) use config::{Carried, LiveSettings, OutboxConfig};
 pub use config::{RelayConfig, SourceConfig};
 use reload::{Fleet, Inbox};
 pub use reload::{Reloaded, Reloader};
+pub(crate) use unrouted::Stored;
 pub use unrouted::UnroutedRetention;
-pub(crate) use unrouted::{OutboxSettings, Stored};
 
 /// A relay that is ready to run.
 pub struct Relay {

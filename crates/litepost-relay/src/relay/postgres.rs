@@ -8,14 +8,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use litepost_core::Seq;
 use litepost_engine::{
-    Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Writer, explain,
+    Coverage, DestinationConfig, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription,
+    Writer, explain,
 };
 use litepost_postgres::{Backlog, Limit, PostgresStore, Sequencer};
 use litepost_store::lanes::Start;
 use litepost_store::{LaneWrite, Store, StoreError};
 use tokio_util::sync::CancellationToken;
 
-use super::config::SourceConfig;
+use super::config::OutboxConfig;
 use super::unrouted::{Stored, UnroutedRetention};
 use crate::stores::{self, Location};
 
@@ -34,7 +35,8 @@ pub(super) struct Opened {
 /// Connects, and starts the threads. Blocks.
 pub(super) fn open(
     store: &PostgresStore,
-    config: &SourceConfig,
+    config: &OutboxConfig,
+    destinations: &[DestinationConfig],
     share: Share,
     unrouted: UnroutedRetention,
     stop: CancellationToken,
@@ -51,7 +53,7 @@ pub(super) fn open(
     lanes.before_housekeeping()?;
 
     // A new destination may start at the head, so it must include every committed event.
-    if config.destinations.iter().any(|destination| destination.start != Start::Earliest) {
+    if destinations.iter().any(|destination| destination.start != Start::Earliest) {
         store.sequence_all()?;
     }
     let log = store.log()?;
@@ -62,7 +64,7 @@ pub(super) fn open(
     let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox), config.location()))?;
 
     let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, Coverage::default());
-    coverage.set(&config.destinations);
+    coverage.set(destinations);
     let house =
         Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle).covering(coverage.clone());
     let no_thread =

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::config::{RelayConfig, SourceConfig};
+use super::config::{RelayConfig, SourceConfig, Unpacked};
 use super::notifier::Notifier;
 use super::source::{Awakened, Between, Scheduler, Source, Turns};
 use super::starts;
@@ -74,7 +74,7 @@ pub(super) async fn next(inbox: &mut Option<Inbox>) -> Option<Request> {
 /// A file that is worked on.
 struct Running {
     id: usize,
-    config: SourceConfig,
+    config: Unpacked,
     stop: CancellationToken,
     orders: Option<mpsc::UnboundedSender<Order>>,
     scheduler: Scheduler,
@@ -105,7 +105,7 @@ pub(super) struct Fleet {
     tasks: JoinSet<(usize, Vec<Counted>)>,
     running: Vec<Running>,
     /// Files that begin when the tasks that still work on them have ended.
-    waiting: Vec<(SourceConfig, oneshot::Sender<()>)>,
+    waiting: Vec<(Unpacked, oneshot::Sender<()>)>,
     next_id: usize,
     reports: Vec<(usize, Vec<Counted>)>,
     /// One for each destination.
@@ -144,6 +144,7 @@ impl Fleet {
     /// Starts all; the future ends when they are under way.
     pub(super) fn start(&mut self, mut sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
         starts::backdate(&mut sources, |_| false);
+        let sources: Vec<_> = sources.into_iter().map(SourceConfig::unpack).collect();
         self.configure(&sources);
         let mut started = Vec::with_capacity(sources.len());
         for source in sources {
@@ -157,7 +158,7 @@ impl Fleet {
         }
     }
 
-    fn configure(&mut self, sources: &[SourceConfig]) {
+    fn configure(&mut self, sources: &[Unpacked]) {
         self.turns.count(sources);
         self.unrouted.configure(sources);
         let destinations = sources.iter().flat_map(|source| &source.destinations);
@@ -166,17 +167,18 @@ impl Fleet {
         self.factories = by_name.into_values().cloned().collect();
     }
 
-    fn spawn(&mut self, config: SourceConfig, waiting: Vec<oneshot::Sender<()>>) {
+    fn spawn(&mut self, config: Unpacked, waiting: Vec<oneshot::Sender<()>>) {
         let id = self.next_id;
         self.next_id += 1;
         let stop = self.stop.child_token();
         let (sender, receiver) = mpsc::unbounded_channel();
         let scheduler = Scheduler::new();
         if self.enqueues_recurring {
-            scheduler.configure(&config.recurring());
+            scheduler.configure(&config.live.recurring);
         }
         let source = Source {
-            config: config.clone(),
+            config: config.outbox.clone(),
+            destinations: config.destinations.clone(),
             owner: self.owner.clone(),
             notifier: Arc::clone(&self.notifier),
             share: self.shares.one_more(),
@@ -190,11 +192,11 @@ impl Fleet {
             orders: Orders {
                 inbox: self.reloads.then_some(receiver),
                 waiting,
-                intermittent: self.turns.limited_for(&config),
-                sleeps: config.sleep_ms().is_some(),
+                intermittent: self.turns.limited_for(&config.outbox),
+                sleeps: config.outbox.sleep_ms.is_some(),
             },
             woken: Awakened::default(),
-            memory: LaneMemory::new(self.turns.limited_for(&config)),
+            memory: LaneMemory::new(self.turns.limited_for(&config.outbox)),
             between: Between::default(),
             scheduler: scheduler.clone(),
         };
@@ -225,12 +227,12 @@ impl Fleet {
         if self.waiting.is_empty() {
             return;
         }
-        let busy: HashSet<PathBuf> = self.running.iter().map(|running| running.config.path.clone()).collect();
+        let busy: HashSet<PathBuf> = self.running.iter().map(|running| running.config.outbox.path.clone()).collect();
         for (config, done) in std::mem::take(&mut self.waiting) {
             if self.stop.is_cancelled() {
                 continue;
             }
-            if busy.contains(&config.path) {
+            if busy.contains(&config.outbox.path) {
                 self.waiting.push((config, done));
             } else {
                 self.spawn(config, vec![done]);
@@ -242,9 +244,10 @@ impl Fleet {
     pub(super) fn apply(&mut self, mut config: RelayConfig, answer: oneshot::Sender<Reloaded>) {
         // A task that broke down takes no more orders: its file begins anew.
         self.running.retain(Running::works);
-        let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.path).collect();
+        let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.outbox.path).collect();
         starts::backdate(&mut config.sources, |path| paths.contains(path));
-        let mut reloaded = self.compare(&config);
+        let sources: Vec<_> = config.sources.into_iter().map(SourceConfig::unpack).collect();
+        let mut reloaded = self.compare(&sources);
         let mut done = Vec::new();
         let mut wait = || {
             let (sender, receiver) = oneshot::channel();
@@ -253,15 +256,18 @@ impl Fleet {
         };
         // What waited for its turn waits in vain: the new configuration decides.
         self.waiting.clear();
-        self.configure(&config.sources);
-        let wanted = by_path(config.sources.iter());
+        self.configure(&sources);
+        let wanted = by_path(sources.iter());
         for running in &mut self.running {
-            let kept = wanted.get(&*running.config.path).copied().filter(|source| source.is_same_file(&running.config));
+            let kept = wanted
+                .get(&*running.config.outbox.path)
+                .copied()
+                .filter(|source| source.outbox == running.config.outbox);
             match (kept, &running.orders) {
                 (Some(source), Some(orders)) if !running.stop.is_cancelled() => {
                     running.config = source.clone();
                     if self.enqueues_recurring {
-                        running.scheduler.configure(&source.recurring());
+                        running.scheduler.configure(&source.live.recurring);
                     }
                     let _ = orders.send(Order { destinations: source.destinations.clone(), done: wait() });
                 }
@@ -271,10 +277,13 @@ impl Fleet {
                 }
             }
         }
-        let stopping: HashMap<PathBuf, bool> =
-            self.running.iter().map(|running| (running.config.path.clone(), running.stop.is_cancelled())).collect();
-        for source in config.sources {
-            match stopping.get(&source.path) {
+        let stopping: HashMap<PathBuf, bool> = self
+            .running
+            .iter()
+            .map(|running| (running.config.outbox.path.clone(), running.stop.is_cancelled()))
+            .collect();
+        for source in sources {
+            match stopping.get(&source.outbox.path) {
                 Some(false) => {}
                 Some(true) => self.waiting.push((source, wait())),
                 None => self.spawn(source, vec![wait()]),
@@ -288,26 +297,26 @@ impl Fleet {
         });
     }
 
-    fn compare(&self, config: &RelayConfig) -> Reloaded {
+    fn compare(&self, sources: &[Unpacked]) -> Reloaded {
         let mut reloaded = Reloaded::default();
         let before = || self.running.iter().filter(|running| !running.stop.is_cancelled()).map(|r| &r.config);
-        let (old, new) = (by_path(before()), by_path(config.sources.iter()));
+        let (old, new) = (by_path(before()), by_path(sources.iter()));
         for source in before() {
             for destination in &source.destinations {
                 let name = destination.name.to_string();
-                let after = new.get(&*source.path);
+                let after = new.get(&*source.outbox.path);
                 let found = after.and_then(|after| after.destinations.iter().find(|d| d.name == destination.name));
                 match found {
                     None => reloaded.stopped.push(name),
-                    Some(same) if same.is_same(destination) && after.is_some_and(|a| a.is_same_file(source)) => {
+                    Some(same) if same.is_same(destination) && after.is_some_and(|a| a.outbox == source.outbox) => {
                         reloaded.kept.push(name);
                     }
                     Some(_) => reloaded.restarted.push(name),
                 }
             }
         }
-        for source in &config.sources {
-            let known = old.get(&*source.path);
+        for source in sources {
+            let known = old.get(&*source.outbox.path);
             let is_new =
                 |d: &&DestinationConfig| !known.is_some_and(|k| k.destinations.iter().any(|o| o.name == d.name));
             reloaded.started.extend(source.destinations.iter().filter(is_new).map(|d| d.name.to_string()));
@@ -327,6 +336,6 @@ impl Fleet {
 /// The number of events that a lane has left out, and its report.
 type Counted = (usize, LaneReport);
 
-fn by_path<'a>(sources: impl Iterator<Item = &'a SourceConfig>) -> HashMap<&'a Path, &'a SourceConfig> {
-    sources.map(|source| (&*source.path, source)).collect()
+fn by_path<'a>(sources: impl Iterator<Item = &'a Unpacked>) -> HashMap<&'a Path, &'a Unpacked> {
+    sources.map(|source| (&*source.outbox.path, source)).collect()
 }

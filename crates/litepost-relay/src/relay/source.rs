@@ -19,7 +19,8 @@ use std::sync::Arc;
 
 use litepost::connection::{self, Access};
 use litepost_engine::{
-    Dispatcher, Drained, LaneMemory, LaneReport, OpenOutbox, Order, Orders, Pulse, Settings, Share, failed_lanes,
+    DestinationConfig, Dispatcher, Drained, LaneMemory, LaneReport, OpenOutbox, Order, Orders, Pulse, Settings, Share,
+    failed_lanes,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -28,14 +29,15 @@ pub(super) use self::scheduler::Scheduler;
 pub(super) use self::session::Between;
 pub(super) use self::turns::Turns;
 use super::bridge::Bridging;
-use super::config::SourceConfig;
+use super::config::OutboxConfig;
 use super::notifier::Notifier;
 use super::snapshots::Snapshots;
 use super::unrouted::UnroutedRetention;
 
 /// The task of one file.
 pub(super) struct Source {
-    pub(super) config: SourceConfig,
+    pub(super) config: OutboxConfig,
+    pub(super) destinations: Vec<DestinationConfig>,
     pub(super) owner: String,
     pub(super) notifier: Arc<Notifier>,
     /// What the file may keep in memory.
@@ -63,14 +65,14 @@ impl Source {
     }
 
     fn names(&self) -> Vec<String> {
-        self.config.destinations.iter().map(|destination| destination.name.to_string()).collect()
+        self.destinations.iter().map(|destination| destination.name.to_string()).collect()
     }
 
     /// True if the destinations have changed. Otherwise the order is answered at once.
     fn take_while_closed(&mut self, order: Order) -> bool {
-        let (old, new) = (&self.config.destinations, &order.destinations);
+        let (old, new) = (&self.destinations, &order.destinations);
         let changed = old.len() != new.len() || old.iter().zip(new).any(|(old, new)| !old.is_same(new));
-        self.orders.apply(order, &mut self.config.destinations);
+        self.orders.apply(order, &mut self.destinations);
         if !changed {
             self.orders.waiting.pop();
         }
@@ -84,6 +86,7 @@ impl Source {
             stop: self.stop.clone(),
             until_idle: self.until_idle,
             final_drain: self.final_drain,
+            on_copy: self.config.on_copy,
             max_pending: self.config.max_pending,
             is_table_file: self.config.may_be_missing,
             memory: self.memory.clone(),
@@ -93,7 +96,7 @@ impl Source {
 
     async fn deliver(&mut self, open: &OpenOutbox, is_brief: bool) -> Vec<LaneReport> {
         let settings = Settings { is_brief, ..self.settings() };
-        let registered = Dispatcher::register(open, &mut self.config.destinations, &mut self.orders, settings).await;
+        let registered = Dispatcher::register(open, &mut self.destinations, &mut self.orders, settings).await;
         let mut lanes = match registered {
             Ok(lanes) => lanes,
             Err(error) => return self.failed(&error),
@@ -117,7 +120,7 @@ impl Source {
     }
 
     fn failed(&self, error: &str) -> Vec<LaneReport> {
-        self.config.destinations.iter().flat_map(|destination| failed_lanes(destination, error)).collect()
+        self.destinations.iter().flat_map(|destination| failed_lanes(destination, error)).collect()
     }
 }
 

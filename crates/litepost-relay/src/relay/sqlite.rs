@@ -12,8 +12,8 @@ use litepost::sqloutbox::Step;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::Seq;
 use litepost_engine::{
-    Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Unpruned, Writer,
-    explain,
+    Coverage, DestinationConfig, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription,
+    Unpruned, Writer, explain,
 };
 use litepost_replicate::changes::snapshot;
 use litepost_store::{LaneWrite, Store};
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::bridge::OldQueue;
 use super::capture::ReplicaCapture;
 use super::changes::{AppliedChanges, ChangeCapture};
-use super::config::SourceConfig;
+use super::config::OutboxConfig;
 use super::connection::FileConnection;
 use super::disk::Disk;
 use super::notifier::Notifier;
@@ -62,7 +62,8 @@ impl Opened {
 
 /// What is needed to open a file.
 pub(super) struct Opening {
-    pub(super) config: SourceConfig,
+    pub(super) config: OutboxConfig,
+    pub(super) destinations: Vec<DestinationConfig>,
     /// The connection that has found work, if there was one.
     pub(super) connection: Option<FileConnection>,
     pub(super) applied: AppliedChanges,
@@ -80,10 +81,12 @@ pub(super) struct Opening {
 impl Opening {
     /// Opens the file and starts its threads. Blocks.
     pub(super) fn open(self) -> Result<Opened, StoreError> {
-        let Self { config, connection, applied, unpruned, notifier, share, unrouted, stop, session, until_idle } = self;
+        let Self {
+            config, destinations, connection, applied, unpruned, notifier, share, unrouted, stop, session, ..
+        } = self;
         let (path, coverage) = (&config.path, Coverage::default());
-        coverage.set(&config.destinations);
-        if connection.is_none() {
+        coverage.set(&destinations);
+        if connection.is_none() && destinations.iter().any(crate::replica::is_replica) {
             crate::replica::create_outbox(&config)?;
         }
         let (queue, mut opened) = OldQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
@@ -97,7 +100,7 @@ impl Opening {
         let (captures, origin) = (changes.poll(&opened), opened.store.origin().ok());
         let mut log = LogReader::open(path)?;
         log.keep_pages(READER_PAGES_KIB)?;
-        log.set_default_source(config.tenant().as_deref());
+        log.set_default_source(config.tenant.as_deref());
 
         let outbox: Arc<dyn Outbox> =
             Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
@@ -112,7 +115,7 @@ impl Opening {
             capture: ReplicaCapture::default(),
             opened,
         };
-        let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle)
+        let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, self.until_idle)
             .covering(coverage.clone());
         let house = if is_disk_low { house } else { house.after(unpruned) };
         let no_thread =
@@ -125,7 +128,7 @@ impl Opening {
 }
 
 /// Stores the limit on pending events, and marks the file as the one that is delivered from.
-fn claim(config: &SourceConfig, store: &mut LaneStore) -> Result<(), StoreError> {
+fn claim(config: &OutboxConfig, store: &mut LaneStore) -> Result<(), StoreError> {
     if config.may_be_missing {
         store.count_blocked_as_pending()?;
     }
@@ -133,8 +136,8 @@ fn claim(config: &SourceConfig, store: &mut LaneStore) -> Result<(), StoreError>
         store.set_max_pending(config.max_pending)?;
     }
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
-    config.claim(|| match config.tenant() {
-        Some(tenant) => store.claim_tenant_file(&config.path, &tenant),
+    config.claim(|| match &config.tenant {
+        Some(tenant) => store.claim_tenant_file(&config.path, tenant),
         None => store.claim_file(&config.path),
     })
 }

@@ -10,10 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
-use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::Declaration;
 
-use super::{DestinationConfig, SourceConfig};
+use super::config::{LiveSettings, Unpacked};
 
 /// The retention of unrouted events by file. Clones share their values, so a running relay follows changes.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +21,7 @@ pub struct UnroutedRetention(Arc<Mutex<Values>>);
 /// Once a setter has been called, its field replaces that part of `configured`.
 #[derive(Debug, Default)]
 struct Values {
-    configured: HashMap<PathBuf, OutboxSettings>,
+    configured: HashMap<PathBuf, LiveSettings>,
     keep_ms: Option<HashMap<PathBuf, Option<i64>>>,
     limits: Option<Vec<(PathBuf, ByteLimit, Option<i64>)>>,
     changes: Option<HashMap<PathBuf, Declaration>>,
@@ -52,9 +51,9 @@ impl UnroutedRetention {
     }
 
     /// Takes the settings that come with `sources`.
-    pub(super) fn configure(&self, sources: &[SourceConfig]) {
-        let entry = |source: &SourceConfig| Some((source.path.clone(), OutboxSettings::of(&source.destinations)?));
-        self.values().configured = sources.iter().filter_map(entry).collect();
+    pub(super) fn configure(&self, sources: &[Unpacked]) {
+        self.values().configured =
+            sources.iter().map(|source| (source.outbox.path.clone(), source.live.clone())).collect();
     }
 
     pub(super) fn changes(&self, path: &Path) -> Option<Declaration> {
@@ -100,30 +99,4 @@ pub(crate) struct Stored {
     #[allow(clippy::option_option, reason = "absent, unlimited or a time")]
     pub(crate) keep_ms: Option<Option<i64>>,
     pub(crate) limits: Vec<(ByteLimit, Option<i64>)>,
-}
-
-/// What a configuration sets for an outbox. The released [`SourceConfig`] has no field for it, so its destinations carry it.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct OutboxSettings {
-    pub(crate) stored: Stored,
-    pub(crate) changes: Option<Declaration>,
-    /// The `sleep` of an outbox in SQLite.
-    pub(crate) sleep_ms: Option<i64>,
-    pub(crate) recurring: Vec<crate::recurring::Recurring>,
-}
-
-impl OutboxSettings {
-    pub(crate) fn attach(self, destinations: &mut [DestinationConfig]) {
-        if self == Self::default() {
-            return;
-        }
-        let settings = Arc::new(self);
-        for DestinationConfig { factory, .. } in destinations {
-            *factory = ExtraSettings::attach(Arc::clone(factory), |extra| extra.outbox = Some(settings.clone()));
-        }
-    }
-
-    pub(super) fn of(destinations: &[DestinationConfig]) -> Option<Self> {
-        destinations.iter().find_map(|destination| destination.factory.extra_settings().outbox?.downcast_ref().cloned())
-    }
 }

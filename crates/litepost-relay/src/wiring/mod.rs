@@ -15,7 +15,7 @@ use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::Declaration;
 
 use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
-use crate::relay::{self, DestinationConfig, OutboxSettings, RelayConfig, SourceConfig, Stored};
+use crate::relay::{self, Carried, DestinationConfig, LiveSettings, RelayConfig, SourceConfig, Stored};
 use crate::rename::Detector;
 use crate::sink::SinkFactory;
 use crate::sql_checks::Checked;
@@ -111,13 +111,13 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<Declaration>) -> S
         }
     }
     let app = config.apps.iter().find(|app| app.name == file.app);
-    let settings = OutboxSettings {
+    let live = LiveSettings {
         stored: app.map(stored).unwrap_or_default(),
-        sleep_ms: app.and_then(|app| app.file_sleep_ms),
         recurring: app.map(|app| app.recurring.clone()).unwrap_or_default(),
         changes: changes.filter(|declared| !declared.tables.is_empty()),
     };
-    settings.attach(&mut destinations);
+    let (on_copy, sleep_ms) = app.map(|app| (app.on_copy, app.file_sleep_ms)).unwrap_or_default();
+    Carried { on_copy, sleep_ms, live }.attach(&mut destinations);
     SourceConfig {
         path: file.path.clone(),
         may_be_missing: file.table.is_some(),

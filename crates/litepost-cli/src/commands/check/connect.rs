@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
+use litepost_relay::config::OnCopy;
 use litepost_relay::stores::Location;
 
 use litepost::schema::SchemaState;
@@ -51,7 +52,8 @@ impl Looked {
 /// Looks at everything that the configuration names: the files first, then the destinations side by side.
 pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>, Failure> {
     let files: Arc<[OutboxFile]> = config.files().into();
-    let mut looked: Vec<Looked> = files.iter().map(|file| source(file, any_file_system)).collect();
+    let mut looked: Vec<Looked> =
+        files.iter().map(|file| source(file, obstacles::on_copy(config, file), any_file_system)).collect();
     if config.apps.iter().all(|app| app.destinations.is_empty()) {
         looked.push(Looked {
             place: config.source.name(),
@@ -65,12 +67,13 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
     let runtime = crate::hands::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
     let found = runtime.block_on(async {
         let mut looks = JoinSet::new();
-        for (at, destination) in config.apps.iter().flat_map(|app| &app.destinations).enumerate() {
+        let destinations = config.apps.iter().flat_map(|app| app.destinations.iter().map(|one| (one, app.on_copy)));
+        for (at, (destination, on_copy)) in destinations.enumerate() {
             let (destination, context) = (destination.clone(), context(destination, &files));
             let renamed = litepost_relay::rename::findings(config, &destination);
             let files = Arc::clone(&files);
             looks.spawn(async move {
-                let (mut looked, renamed) = tokio::join!(target(&destination, &context, &files), renamed);
+                let (mut looked, renamed) = tokio::join!(target(&destination, &context, &files, on_copy), renamed);
                 looked.findings.extend(renamed);
                 (at, looked)
             });
@@ -126,14 +129,14 @@ pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkCo
     .with_state_name(state_name)
 }
 
-async fn target(destination: &Destination, context: &SinkContext, files: &[OutboxFile]) -> Looked {
+async fn target(destination: &Destination, context: &SinkContext, files: &[OutboxFile], on_copy: OnCopy) -> Looked {
     let patience = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     let found = tokio::time::timeout(patience, destination.factory.inspect(context)).await;
     let (reachable, findings) = match found {
         Ok(Ok(mut findings)) => {
             // A ledger that cannot be used has been reported already.
             if findings.iter().all(|finding| finding.kind != FindingKind::Broken) {
-                findings.extend(obstacles::of_ledger(destination, files, patience).await);
+                findings.extend(obstacles::of_ledger(destination, files, on_copy, patience).await);
             }
             (true, findings)
         }
@@ -158,9 +161,9 @@ fn status(location: &Location) -> Option<FileStatus> {
 }
 
 /// What a relay would do to the outbox file, and what would stop it.
-fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
+fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Looked {
     let outbox = file.location();
-    let mut findings = obstacles::of_file(file, any_file_system);
+    let mut findings = obstacles::of_file(file, on_copy, any_file_system);
     if let Some(status) = status(&file.location()) {
         cursors(file, &status, &mut findings);
         if file.policy.max_pending.is_some() && file.policy.max_pending != status.max_pending {

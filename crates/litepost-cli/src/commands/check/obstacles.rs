@@ -10,7 +10,7 @@ use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
-use litepost_relay::config::OnCopy;
+use litepost_relay::config::{Config, OnCopy};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
@@ -27,13 +27,13 @@ fn broken(error: &StoreError) -> Finding {
 }
 
 /// What is wrong with the file itself, or with its destinations' state in it.
-pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> {
+pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Vec<Finding> {
     // A table's file is created by its first event.
     if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
         return Vec::new();
     }
     if file.location().file().is_none() {
-        return of_state(file).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), error.hint())]);
+        return of_state(file, on_copy).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), error.hint())]);
     }
     let mut findings = Vec::new();
     if !any_file_system && let Err(Failure::User { message, hint }) = filesystem::refuse_broken(&file.path) {
@@ -44,14 +44,14 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
     if opened.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
         findings.push(Finding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
     }
-    match stored(file) {
+    match stored(file, on_copy) {
         Ok(obstacles) => findings.extend(obstacles),
         Err(error) => findings.push(broken(&error)),
     }
     findings
 }
 
-fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
+fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreError> {
     let connection = connection::open(&file.path, Access::ReadOnly)?;
     if sqloutbox::is_present(&connection)? {
         let folder = directory(&file.path);
@@ -67,18 +67,19 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     if has_replica && schema::version(&connection)? == SchemaState::Absent {
         return Ok(vec![Finding::creates("litepost's tables")]);
     }
-    of_state(file)
+    of_state(file, on_copy)
 }
 
-pub(super) fn on_copy(file: &OutboxFile) -> OnCopy {
-    file.routes.first().map(|(destination, _)| destination.factory.extra_settings().on_copy).unwrap_or_default()
+/// The `on_copy` of the app that has `file`.
+pub(super) fn on_copy(config: &Config, file: &OutboxFile) -> OnCopy {
+    config.apps.iter().find(|app| app.name == file.app).map(|app| app.on_copy).unwrap_or_default()
 }
 
 /// The obstacles that any store can have.
-fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
+fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreError> {
     let mut obstacles = Vec::new();
     if file.location().store().read(|snapshot| Ok(snapshot.is_copy()))? {
-        obstacles.push(match on_copy(file) {
+        obstacles.push(match on_copy {
             OnCopy::Continue => Finding::changes("this copy of the outbox, which is adopted"),
             OnCopy::New => {
                 Finding::changes("this copy of the outbox, which becomes independent and skips its pending events")
@@ -138,7 +139,12 @@ fn unwritable(database: &Path) -> Option<Finding> {
 }
 
 /// Where a destination's ledger disagrees with the files that are delivered to it.
-pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], timeout: Duration) -> Vec<Finding> {
+pub(super) async fn of_ledger(
+    destination: &Destination,
+    files: &[OutboxFile],
+    on_copy: OnCopy,
+    timeout: Duration,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in files {
         let routes = file.routes.iter().filter(|(routed, _)| routed.name == destination.name).cloned().collect();
@@ -146,7 +152,7 @@ pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], t
             OutboxFile { routes, path: file.path.clone(), app: file.app.clone(), table: None, policy: file.policy };
         // The relay settles a copy first, and its ledger is judged afterwards.
         let is_copy = || file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false);
-        if file.routes.is_empty() || (on_copy(&file) != OnCopy::Stop && is_copy()) {
+        if file.routes.is_empty() || (on_copy != OnCopy::Stop && is_copy()) {
             continue;
         }
         let problems = match tokio::time::timeout(timeout, remote::compare(&file)).await {

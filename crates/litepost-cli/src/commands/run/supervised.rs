@@ -7,7 +7,6 @@ use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_relay::config::OnCopy;
 use litepost_relay::relay::RelayConfig;
 use signal_hook::consts;
 
@@ -33,12 +32,8 @@ pub(super) fn ready() {
 
 /// Makes the copies with `on_copy = "new"` independent. That skips all pending events, so the application must not write any before.
 pub(super) fn settle_copies(relay: &RelayConfig) -> Result<(), Failure> {
-    for source in relay.sources.iter().filter(|source| source.on_copy() == OnCopy::New) {
-        let location = source.location();
-        if location.store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false) {
-            send(WAIT);
-            source.settle_copy().map_err(|error| Failure::from(error).about(&location))?;
-        }
+    for source in &relay.sources {
+        source.detach_copy(|| send(WAIT)).map_err(|error| Failure::from(error).about(&source.location()))?;
     }
     Ok(())
 }

@@ -130,12 +130,12 @@ impl Source {
 
     async fn wait_for_demand(&mut self, settings: &FileSettings) -> Call {
         let closed = clock::mono();
-        let idle_ms = self.config.sleep_ms().map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
+        let idle_ms = self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let (unpruned, again_at) = (self.between.unpruned, closed.plus(OBSTRUCTED_MS));
         // A later turn prunes what the last one has left, unless there is none.
         let idle_at = closed.plus(if unpruned.events > 0 { super::warm::WARM_MS } else { idle_ms });
         let (mut recheck_ms, mut queued) = (RECHECK_MS, self.between.queued.take());
-        self.memory.follow(&self.config.destinations);
+        self.memory.follow(&self.destinations);
         while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {
             let seen = Stamps::of(&self.config.path);
             let Some(work) = self.probe(&seen).await else { break };
@@ -191,7 +191,7 @@ impl Source {
             checks_replicas: self.replicas().next().is_some() && !self.woken.has_failed,
             turns: Arc::clone(&self.turns),
         };
-        probe.coverage.set(&self.config.destinations);
+        probe.coverage.set(&self.destinations);
         let warm = self.between.warm.as_ref().map(super::warm::Warm::slot);
         read_closed(move || probe.run(warm.map(tokio::sync::Mutex::blocking_lock_owned))).await?
     }

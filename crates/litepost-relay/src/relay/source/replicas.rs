@@ -29,13 +29,13 @@ pub(in crate::relay) struct Awakened {
 
 impl Source {
     pub(super) fn replicas(&self) -> impl Iterator<Item = &DestinationConfig> {
-        self.config.destinations.iter().filter(|destination| destination.pipeline.topics.is_internal())
+        self.destinations.iter().filter(|destination| destination.pipeline.topics.is_internal())
     }
 
     /// Lets the creation or migration of a replicated file finish before the relay opens it. The relay's writes would fail a
     /// migration whose transactions read first.
     pub(super) async fn wait_for_migration(&self) {
-        if self.until_idle || self.replicas().next().is_none() || self.config.tenant().is_none() {
+        if self.until_idle || self.replicas().next().is_none() || self.config.tenant.is_none() {
             return;
         }
         let (path, mut seen) = (self.config.path.clone(), Stamps::of(&self.config.path));

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::session::merge;
 use super::{Source, sleep};
+use crate::relay::config::start_from_earliest;
 use crate::relay::postgres::{self, Opened};
 use crate::stores::PostgresOutbox;
 
@@ -33,7 +34,7 @@ enum Closed {
 impl Source {
     pub(super) async fn run_on_server(mut self, outbox: &PostgresOutbox) -> Vec<LaneReport> {
         let (mut reports, mut pause, mut logged) = (Vec::new(), OPEN_AGAIN.0, String::new());
-        self.orders.fix_start(&mut self.config.destinations);
+        self.orders.fix_start(&mut self.destinations);
         loop {
             self.stop = self.end.child_token();
             let store = &outbox.store();
@@ -51,7 +52,7 @@ impl Source {
                     if self.end.is_cancelled() {
                         return reports;
                     }
-                    self.config.begins_now();
+                    start_from_earliest(&mut self.destinations);
                 }
                 None if self.until_idle => return self.failed("stopped before delivery began"),
                 None => return reports,
@@ -73,9 +74,11 @@ impl Source {
     /// `None` if the relay stops first.
     async fn connect(&self, store: &PostgresStore) -> Option<Result<Opened, StoreError>> {
         let (store, config, unrouted) = (store.clone(), self.config.clone(), self.unrouted.clone());
-        let (share, end, until_idle) = (self.share.clone(), self.end.clone(), self.until_idle);
-        let opening =
-            tokio::task::spawn_blocking(move || postgres::open(&store, &config, share, unrouted, end, until_idle));
+        let (destinations, share, end, until_idle) =
+            (self.destinations.clone(), self.share.clone(), self.end.clone(), self.until_idle);
+        let opening = tokio::task::spawn_blocking(move || {
+            postgres::open(&store, &config, &destinations, share, unrouted, end, until_idle)
+        });
         let panicked = |error: tokio::task::JoinError| StoreError::Server {
             doing: "opening the outbox",
             message: error.to_string(),
@@ -117,11 +120,10 @@ impl Source {
 
     async fn dispatch(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {
         let settings = self.settings();
-        let mut lanes =
-            match Dispatcher::register(open, &mut self.config.destinations, &mut self.orders, settings).await {
-                Ok(lanes) => lanes,
-                Err(error) => return self.failed(&error),
-            };
+        let mut lanes = match Dispatcher::register(open, &mut self.destinations, &mut self.orders, settings).await {
+            Ok(lanes) => lanes,
+            Err(error) => return self.failed(&error),
+        };
         if self.until_idle {
             self.scheduler.drain(&open.outbox, &mut lanes).await;
         } else {

@@ -20,6 +20,7 @@ use super::turns::Queued;
 use super::warm::{Kept, WARM_MS, Warm};
 use crate::clock;
 use crate::relay::changes::AppliedChanges;
+use crate::relay::config::start_from_earliest;
 use crate::relay::connection::FileConnection;
 use crate::relay::replaced::OpenFile;
 use crate::relay::sqlite::{Opened, Opening, SqliteLanes};
@@ -60,7 +61,7 @@ impl Source {
     async fn run_on_file(&mut self) -> Vec<LaneReport> {
         let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
         let (mut pause_ms, mut told, mut next) = (OPEN_AGAIN_MS.0, String::new(), Call::default());
-        self.orders.fix_start(&mut self.config.destinations);
+        self.orders.fix_start(&mut self.destinations);
         loop {
             let clear_leftover = || previous.iter().for_each(|(file, leftover)| file.clear_leftover(*leftover));
             clear_leftover();
@@ -91,7 +92,7 @@ impl Source {
                     if replaced {
                         let database = self.config.path.display();
                         tracing::warn!(%database, "the database was deleted or replaced; opening it again");
-                        self.config.begins_now();
+                        start_from_earliest(&mut self.destinations);
                     } else {
                         next = self.wait_while_closed(&settings).await;
                     }
@@ -117,7 +118,7 @@ impl Source {
         let (now, sleeps) = (clock::mono(), self.orders.sleeps);
         let is_busy = self.between.active_at.is_some_and(|at| now.since(at) < LINGER_MS);
         let is_brief = demand.is_some() && self.orders.is_intermittent() && !sleeps && !is_busy;
-        self.memory.follow(&self.config.destinations);
+        self.memory.follow(&self.destinations);
         let retry = retry.or_else(|| self.try_retry());
         self.memory.begin_turn(retry.is_some() || !self.orders.is_intermittent());
         if retry.is_some() {
@@ -146,7 +147,7 @@ impl Source {
         const WAITING: &str = "waiting for the database and its litepost tables to be created";
         let is_awaited = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
         if is_awaited {
-            self.config.begins_now();
+            start_from_earliest(&mut self.destinations);
         }
         let reason = if is_awaited { WAITING.to_owned() } else { explain(error) };
         if *told == reason || (self.config.may_be_missing && matches!(error, StoreError::Missing { .. })) {
@@ -179,7 +180,7 @@ impl Source {
             captures: opened.captures,
             turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
             turn,
-            settles_copies: self.config.on_copy() != OnCopy::Stop,
+            settles_copies: self.config.on_copy != OnCopy::Stop,
             session: self.stop.clone(),
         };
         // The monitor is returned, so that its turn keeps its place until the deliveries in flight have ended.
@@ -235,6 +236,7 @@ impl Source {
         };
         let mut opening = Opening {
             config: self.config.clone(),
+            destinations: self.destinations.clone(),
             connection,
             applied: self.between.applied.clone(),
             unpruned: self.between.unpruned,

@@ -11,7 +11,7 @@ use litepost::platform::descriptor_limit;
 use litepost_store::failpoint::closes_idle_files;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::relay::config::SourceConfig;
+use crate::relay::config::{OutboxConfig, SourceConfig, Unpacked};
 
 const OPEN_FILES_MAX: usize = 16;
 /// Those of the open files that only retry an unavailable destination.
@@ -98,8 +98,8 @@ impl Turns {
     }
 
     /// Decides whether `sources` have to take turns.
-    pub(in crate::relay) fn count(&self, sources: &[SourceConfig]) {
-        let databases = sources.iter().filter(|source| source.may_be_closed()).count();
+    pub(in crate::relay) fn count(&self, sources: &[Unpacked]) {
+        let databases = sources.iter().filter(|source| source.outbox.may_be_closed).count();
         self.files.store(databases, Ordering::Relaxed);
         self.limited.store(databases > OPEN_FILES_MAX || closes_idle_files(), Ordering::Relaxed);
     }
@@ -116,8 +116,8 @@ impl Turns {
     }
 
     /// Set while `source` has to take turns.
-    pub(in crate::relay) fn limited_for(&self, source: &SourceConfig) -> Arc<AtomicBool> {
-        if source.may_be_closed() { Arc::clone(&self.limited) } else { Arc::default() }
+    pub(in crate::relay) fn limited_for(&self, outbox: &OutboxConfig) -> Arc<AtomicBool> {
+        if outbox.may_be_closed { Arc::clone(&self.limited) } else { Arc::default() }
     }
 
     /// Whether there are more files than may be open.
