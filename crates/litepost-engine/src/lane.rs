@@ -51,7 +51,7 @@ use crate::pulse::Beat;
 use crate::rate::RateLimit;
 use crate::reader::{Identity, ReaderHandle};
 use crate::report::{Drained, LaneReport};
-use crate::sink::{LogPeek, SinkContext, SinkFactory};
+use crate::sink::{ExtraContext, LogPeek, SinkContext, SinkFactory};
 use crate::writer::WriterHandle;
 use crate::{clock, slot};
 
@@ -402,22 +402,30 @@ impl LaneTask {
             topics: Vec::new(),
             acked: standing.settled.0,
             confirmed: standing.reached.0,
-            log: LogPeek::new(move |seq| {
-                let reader = reader.clone();
-                async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
-            })
-            .with_tenant(self.factory.extra_settings().tenant)
-            .with_sharing(self.turns.sharing(standing))
-            .with_restarts(standing.restarts)
-            .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
-            .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed), standing.unrecorded.clone())
-            .with_writer(writer, lease.clone())
-            .with_head(move || {
-                let reader = heads.clone();
-                async move { reader.head().await }.boxed()
-            }),
+            log: LogPeek {
+                read: Some(Arc::new(move |seq| {
+                    let reader = reader.clone();
+                    async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
+                })),
+                head: Some(Arc::new(move || {
+                    let reader = heads.clone();
+                    async move { reader.head().await }.boxed()
+                })),
+                saved: Some(Arc::new(slot::saved(lease, &self.writer, self.reader.of(identity)))),
+                context: ExtraContext {
+                    writer: Some(writer),
+                    lease: Some(lease.clone()),
+                    state_name: Some(Arc::clone(&standing.state_name)),
+                    tenant: self.factory.extra_settings().tenant,
+                    sharing: self.turns.sharing(standing),
+                    restarts: standing.restarts,
+                    lineage: Arc::clone(&standing.lineage),
+                    passed: Arc::clone(&standing.passed),
+                    unrecorded: standing.unrecorded.clone(),
+                    uncertain: Arc::default(),
+                },
+            },
         }
-        .with_state_name(Arc::clone(&standing.state_name))
     }
 }
 

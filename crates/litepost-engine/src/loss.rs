@@ -7,7 +7,7 @@ use crate::sink::SinkContext;
 
 /// Does not wait. The next attempt to connect repeats a report that could not be written.
 pub(crate) fn report(context: &SinkContext, report: LossReport) {
-    if let (Some(writer), Some(lease)) = (&context.log.writer, &context.log.lease) {
+    if let (Some(writer), Some(lease)) = (&context.log.context.writer, &context.log.context.lease) {
         drop(writer.report_loss(lease.clone(), context.generation, report));
     }
 }
@@ -25,7 +25,7 @@ pub async fn record_settled(context: &SinkContext) -> Result<(), Unavailable> {
 }
 
 pub(crate) async fn write(context: &SinkContext, report: LossReport) -> Result<(), Unavailable> {
-    let (Some(writer), Some(lease)) = (&context.log.writer, &context.log.lease) else { return Ok(()) };
+    let (Some(writer), Some(lease)) = (&context.log.context.writer, &context.log.context.lease) else { return Ok(()) };
     let written = writer.report_loss(lease.clone(), context.generation, report).await;
     written.unwrap_or_else(|gone| Err(gone.to_string())).map_err(|error| {
         Unavailable::new(UnavailableKind::Busy, format!("the destination's loss of data cannot be recorded: {error}"))

@@ -27,7 +27,7 @@ impl Unrecorded {
     /// Those of the lane that `context` belongs to.
     #[must_use]
     pub fn of(context: &SinkContext) -> Self {
-        context.log.unrecorded.clone()
+        context.log.context.unrecorded.clone()
     }
 
     /// Adds a transaction, which is recorded with the lane's next settlement.
@@ -61,7 +61,7 @@ impl Unrecorded {
 
 /// Brings the outbox's record up to date, and reads it.
 pub(crate) async fn read(context: &SinkContext) -> Result<Record, Unavailable> {
-    let (Some(writer), Some(lease)) = (&context.log.writer, context.log.lease.clone()) else {
+    let (Some(writer), Some(lease)) = (&context.log.context.writer, context.log.context.lease.clone()) else {
         return Ok(Record::default());
     };
     let unrecorded = Unrecorded::of(context);
@@ -87,7 +87,7 @@ pub(crate) async fn catch_up(
     if applied.is_empty() {
         return Ok(record.due_stamp());
     }
-    context.log.unrecorded.lock().applied.extend(applied);
+    context.log.context.unrecorded.lock().applied.extend(applied);
     read(context).await.map(|record| record.due_stamp())
 }
 

@@ -15,6 +15,7 @@ use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Rejection
 use litepost_store::lanes::FormerSplit;
 use litepost_store::lineage::Lineage;
 
+pub(crate) use self::peek::ExtraContext;
 pub use self::peek::LogPeek;
 pub(crate) use self::peek::Passed;
 #[doc(hidden)]
@@ -394,67 +395,67 @@ impl SinkContext {
     /// The name for state that the destination keeps: [`SinkContext::destination`] as it was before any rename.
     #[must_use]
     pub fn state_name(&self) -> &Arc<str> {
-        self.log.state_name.as_ref().unwrap_or(&self.destination)
+        self.log.context.state_name.as_ref().unwrap_or(&self.destination)
     }
 
     /// The name of the outbox file, if a `database` pattern has matched it.
     #[doc(hidden)]
     #[must_use]
     pub fn tenant(&self) -> Option<&Arc<str>> {
-        self.log.tenant.as_ref()
+        self.log.context.tenant.as_ref()
     }
 
     /// Set if the outbox is a file of a pattern, or takes turns with others.
     #[doc(hidden)]
     #[must_use]
     pub fn sharing(&self) -> Option<Sharing> {
-        self.log.sharing
+        self.log.context.sharing
     }
 
     /// Changes when the destination is rewound or forgotten, and so is meant to get events again.
     #[doc(hidden)]
     #[must_use]
     pub fn restarts(&self) -> i64 {
-        self.log.restarts
+        self.log.context.restarts
     }
 
     /// The outbox's adoptions and failovers.
     #[doc(hidden)]
     #[must_use]
     pub fn lineage(&self) -> &Lineage {
-        &self.log.lineage
+        &self.log.context.lineage
     }
 
     /// For a command that asks a destination outside a relay.
     #[doc(hidden)]
     pub fn set_lineage(&mut self, lineage: Lineage) {
-        self.log.lineage = lineage.into();
+        self.log.context.lineage = lineage.into();
     }
 
     /// Includes the lane's events that a watermark passes without applying them: dead letters, and blocked or scheduled events.
     #[doc(hidden)]
     #[must_use]
     pub fn passed(&self) -> Arc<SeqRanges> {
-        Arc::clone(&self.log.passed.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.log.context.passed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// What a connection has last given to [`SinkContext::set_uncertain`].
     #[doc(hidden)]
     #[must_use]
     pub fn uncertain(&self) -> Option<Arc<dyn Uncertain>> {
-        self.log.uncertain.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.log.context.uncertain.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Reports the result of comparing a ledger's earlier epochs with the log.
     #[doc(hidden)]
     pub fn set_uncertain(&self, uncertain: Option<Arc<dyn Uncertain>>) {
-        *self.log.uncertain.lock().unwrap_or_else(PoisonError::into_inner) = uncertain;
+        *self.log.context.uncertain.lock().unwrap_or_else(PoisonError::into_inner) = uncertain;
     }
 
     /// Sets [`SinkContext::state_name`] to what `litepost::operate::state_name` returned.
     #[must_use]
     pub fn with_state_name(mut self, name: Arc<str>) -> Self {
-        self.log.state_name = Some(name);
+        self.log.context.state_name = Some(name);
         self
     }
 }

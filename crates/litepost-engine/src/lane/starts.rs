@@ -11,7 +11,7 @@ use litepost_store::lease::{holder_that_cannot_start, may_request};
 
 use super::LaneTask;
 use crate::extra::Program;
-use crate::sink::{LogPeek, SinkContext};
+use crate::sink::{ExtraContext, LogPeek, SinkContext};
 use crate::writer::WriteError;
 use crate::{clock, rng, slot};
 
@@ -121,7 +121,10 @@ impl LaneTask {
             topics: Vec::new(),
             acked: 0,
             confirmed: 0,
-            log: LogPeek::default().with_sharing(self.turns.trial_sharing()),
+            log: LogPeek {
+                context: ExtraContext { sharing: self.turns.trial_sharing(), ..ExtraContext::default() },
+                ..LogPeek::default()
+            },
         };
         async move {
             let connected = slot::connect(None, &*factory, &context, context.deadline).await;

@@ -75,7 +75,7 @@ pub async fn admit(
 
 /// False if the outbox cannot be written. The lane then delivers without deleting anything.
 async fn save_horizon(context: &SinkContext, horizon: Horizon) -> bool {
-    let Some(writer) = &context.log.writer else { return false };
+    let Some(writer) = &context.log.context.writer else { return false };
     let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
     writer.call(move |store| store.save_horizon(&destination, lane, &horizon)).await.is_ok()
 }

@@ -93,7 +93,7 @@ pub(super) async fn peek_log(context: &SinkContext, outbox: &Outbox<'_>, ledger:
 
 /// The horizon of the lane's present row.
 pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<Horizon>, Unavailable> {
-    let Some(writer) = &context.log.writer else { return Ok(None) };
+    let Some(writer) = &context.log.context.writer else { return Ok(None) };
     let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
     let stored = writer.call(move |store| store.horizon(&destination, lane)).await;
     let stored = stored

@@ -13,24 +13,29 @@ use crate::out_of_order::Unrecorded;
 use crate::saved::Saved;
 use crate::writer::WriterHandle;
 
-/// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
+/// Reads single events of the log. The default value has no log, and finds nothing to compare.
 #[derive(Clone, Default)]
 pub struct LogPeek {
-    read: Option<Arc<PeekFn>>,
-    head: Option<Arc<HeadFn>>,
-    saved: Option<Arc<SavedFn>>,
+    pub(crate) read: Option<Arc<PeekFn>>,
+    pub(crate) head: Option<Arc<HeadFn>>,
+    pub(crate) saved: Option<Arc<SavedFn>>,
+    pub(crate) context: ExtraContext,
+}
+
+/// The rest of a [`super::SinkContext`]. Programs build that struct with literals, so it cannot get another field.
+#[derive(Clone, Default)]
+pub(crate) struct ExtraContext {
     /// Receives what the destination reports to the outbox.
     pub(crate) writer: Option<WriterHandle>,
     pub(crate) lease: Option<Lease>,
-    /// These belong to [`super::SinkContext`], which cannot get another field without breaking its literals.
-    pub(super) state_name: Option<Arc<str>>,
-    pub(super) tenant: Option<Arc<str>>,
-    pub(super) sharing: Option<Sharing>,
-    pub(super) restarts: i64,
-    pub(super) lineage: Arc<Lineage>,
-    pub(super) passed: Passed,
+    pub(crate) state_name: Option<Arc<str>>,
+    pub(crate) tenant: Option<Arc<str>>,
+    pub(crate) sharing: Option<Sharing>,
+    pub(crate) restarts: i64,
+    pub(crate) lineage: Arc<Lineage>,
+    pub(crate) passed: Passed,
     pub(crate) unrecorded: Unrecorded,
-    pub(super) uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
+    pub(crate) uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
 }
 
 /// How a destination keeps processes and clients that outlive its connections, and serve all of its files.
@@ -54,34 +59,11 @@ type SavedFn = dyn Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync;
 type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
 
 impl LogPeek {
-    /// Looks through `read`.
+    /// Reads events with `read`.
     pub fn new(
         read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
     ) -> Self {
         Self { read: Some(Arc::new(read)), ..Self::default() }
-    }
-
-    pub(crate) fn with_tenant(self, tenant: Option<Arc<str>>) -> Self {
-        Self { tenant, ..self }
-    }
-
-    pub(crate) fn with_sharing(self, sharing: Option<Sharing>) -> Self {
-        Self { sharing, ..self }
-    }
-
-    /// Adds a way to read the newest position.
-    pub(crate) fn with_head(
-        self,
-        head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { head: Some(Arc::new(head)), ..self }
-    }
-
-    pub(crate) fn with_saved(
-        self,
-        saved: impl Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync + 'static,
-    ) -> Self {
-        Self { saved: Some(Arc::new(saved)), ..self }
     }
 
     /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
@@ -90,22 +72,10 @@ impl LogPeek {
         self.saved.as_ref()?().await
     }
 
-    pub(crate) fn with_restarts(self, restarts: i64) -> Self {
-        Self { restarts, ..self }
-    }
-
-    pub(crate) fn with_history(self, lineage: Arc<Lineage>, passed: Passed, unrecorded: Unrecorded) -> Self {
-        Self { lineage, passed, unrecorded, ..self }
-    }
-
-    pub(crate) fn with_writer(self, writer: WriterHandle, lease: Lease) -> Self {
-        Self { writer: Some(writer), lease: Some(lease), ..self }
-    }
-
     /// Reports to the outbox that the destination's records of `epoch` contradict it.
     #[doc(hidden)]
     pub fn record_dispute(&self, epoch: i64) {
-        if let Some(writer) = &self.writer {
+        if let Some(writer) = &self.context.writer {
             writer.record_dispute(epoch);
         }
     }
@@ -113,12 +83,12 @@ impl LogPeek {
     /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
     #[doc(hidden)]
     pub fn record_base(&self, table: &str, base: i64) {
-        if let Some(writer) = &self.writer {
+        if let Some(writer) = &self.context.writer {
             writer.record_base(table, base);
         }
     }
 
-    /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.
+    /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one is pending.
     #[doc(hidden)]
     pub async fn continues_after(&self, seq: Seq) -> bool {
         self.head().await.is_some_and(|head| head.is_ok_and(|head| head > seq))
@@ -129,13 +99,13 @@ impl LogPeek {
         Some(self.head.as_ref()?().await)
     }
 
-    /// Whether there is a log to look at.
+    /// Whether there is a log.
     #[must_use]
     pub fn is_available(&self) -> bool {
         self.read.is_some()
     }
 
-    /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log to look at).
+    /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log).
     pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, String> {
         match &self.read {
             Some(read) => read(seq).await,
