@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use litepost_core::{Seq, Stop, Unavailable};
+use litepost_core::{Seq, Unavailable};
 use litepost_store::clock;
 use litepost_store::horizon::Horizon;
 use litepost_store::lineage::FormerName;
@@ -121,8 +121,7 @@ pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) ->
         if ledger.former_name.is_some() {
             return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
         }
-        let loss = decide(&outbox, &ledger, None).conflicts().into_iter().find(Conflict::is_loss);
-        return Ok(loss.and_then(|loss| Stop::read(&loss.error(context).message).map(|stop| stop.cause.to_owned())));
+        return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(Conflict::loss));
     }
     if !has_confirmed && !factory.is_exclusive() {
         return Ok(None);

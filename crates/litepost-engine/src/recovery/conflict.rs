@@ -51,6 +51,22 @@ impl Conflict {
         matches!(self, Self::ForeignRows | Self::LostWatermark { .. } | Self::LostRetries { .. })
     }
 
+    /// Describes what the destination lacks, if it [lacks something](Self::is_loss).
+    pub(super) fn loss(&self) -> Option<String> {
+        let loss = match *self {
+            Self::ForeignRows => return Some(FOREIGN_ROWS.to_owned()),
+            Self::LostWatermark { lane, confirmed } => {
+                let recorded = lane.remembered.map_or("no position".into(), |seq| format!("position {seq}"));
+                format!(
+                    "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records {recorded}"
+                )
+            }
+            Self::LostRetries { .. } => LOST_RETRIES.to_owned(),
+            _ => return None,
+        };
+        Some(format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica"))
+    }
+
     /// The epoch that the next adoption must pass, for an outbox in `epoch`.
     pub(super) const fn disputed_epoch(&self, epoch: i64) -> Option<i64> {
         match self {
@@ -99,13 +115,11 @@ impl Conflict {
             Self::ForeignRows => {
                 Unavailable::stopped(StopReason::ForeignLedger, FOREIGN_ROWS, &after_foreign_rows(&context.destination))
             }
-            Self::LostWatermark { lane, confirmed } => {
-                let remembers = lane.remembered.map_or("no position".into(), |seq| format!("position {seq}"));
-                let loss =
-                    format!("it acknowledged events up to position {confirmed}, but its ledger records {remembers}");
-                destination_behind(context, &format!("the destination has lost data: {loss}"))
-            }
-            Self::LostRetries { .. } => destination_behind(context, LOST_RETRIES),
+            Self::LostWatermark { .. } | Self::LostRetries { .. } => Unavailable::stopped(
+                StopReason::DestinationBehind,
+                &self.loss().unwrap_or_default(),
+                &after_loss(&context.destination),
+            ),
             Self::UnknownAdoption { epoch, reason, .. } => unknown_adoption(context, epoch, reason),
             Self::OtherLanes { lanes } => other_lanes(context, lanes),
             Self::NewerLanes { generation } => newer_lanes(context, generation),
@@ -156,11 +170,6 @@ pub(super) fn identity(context: &SinkContext, epoch: i64) -> String {
 
 fn outbox_behind(cause: &str, remedy: &str) -> Unavailable {
     Unavailable::stopped(StopReason::OutboxBehind, cause, remedy)
-}
-
-fn destination_behind(context: &SinkContext, loss: &str) -> Unavailable {
-    let cause = format!("{loss}. It may have been restored, replaced, or failed over to a lagging replica");
-    Unavailable::stopped(StopReason::DestinationBehind, &cause, &after_loss(&context.destination))
 }
 
 fn after_loss(destination: &str) -> String {
