@@ -35,6 +35,7 @@ mod standing;
 mod static_glibc;
 mod stop;
 mod store;
+mod table_import;
 mod telemetry;
 mod unrouted;
 mod workdir;

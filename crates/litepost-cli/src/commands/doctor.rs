@@ -22,12 +22,12 @@ use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
 use serde::Serialize;
 
-use super::import::unimported;
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::filesystem::{self, Trust};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
+use crate::table_import::unimported;
 use crate::{clock, platform, standing};
 
 const EXAMPLES: &str = "\

@@ -16,11 +16,11 @@ use litepost_core::TopicFilter;
 use litepost_relay::config::{self, OutboxFile, Purpose};
 use serde::Serialize;
 
-pub(super) use self::table::unimported;
 use crate::clock;
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
 use crate::places;
+use crate::table_import::mapping::MappingArgs;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -69,7 +69,7 @@ pub(crate) struct Import {
     #[arg(long, value_name = "FILE", value_parser = crate::args::DatabaseName)]
     database: Option<PathBuf>,
     #[command(flatten)]
-    mapping: table::MappingArgs,
+    mapping: MappingArgs,
 }
 
 #[derive(Serialize)]
@@ -139,7 +139,7 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
 /// Whether the flags describe a table, or name a database without a sqloutbox queue.
 fn is_for_table(command: &Import) -> Result<bool, Failure> {
     let for_sqloutbox = command.all_namespaces || command.accept_missing || !command.namespace.is_empty();
-    let for_table = command.database.is_some() || command.mapping != table::MappingArgs::default();
+    let for_table = command.database.is_some() || command.mapping != MappingArgs::default();
     if for_sqloutbox && for_table {
         return Err(Failure::user(
             "--namespace, --all-namespaces and --accept-missing apply only to sqloutbox",

@@ -18,7 +18,6 @@ use litepost_store::status::{Condition, Growth};
 
 use self::patterns::Patterns;
 use self::stuck::StuckRow;
-use super::import::unimported::{self, Unimported};
 use crate::args::{Secret, Where, accept_pattern};
 use crate::capture::{self, Incomplete};
 use crate::failure::Failure;
@@ -26,6 +25,7 @@ use crate::output::{self, Out};
 use crate::report;
 use crate::standing::{self, OutboxRow, Row, Survey, Unserved};
 use crate::store::ReadOnly;
+use crate::table_import::unimported::{self, Unimported};
 use crate::unrouted::{self, SetAside};
 
 const EXAMPLES: &str = "\

@@ -14,7 +14,6 @@ use litepost_relay::stores::Location;
 use litepost_store::verify::verify;
 use serde::Serialize;
 
-use super::import::unimported::{self, Unimported};
 use super::lost::{self, Rechecked};
 use crate::args::Where;
 use crate::failure::Failure;
@@ -22,6 +21,7 @@ use crate::hands;
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
 use crate::report;
+use crate::table_import::unimported::{self, Unimported};
 
 const EXAMPLES: &str = "\
 Examples:

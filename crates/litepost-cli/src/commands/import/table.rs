@@ -2,53 +2,23 @@
 //!
 //! Invariant: nothing is changed until every unpublished row has been checked, and no row is deleted.
 
-mod ids;
-mod json;
-mod limits;
-mod mapping;
-mod markable;
-mod plan;
-mod sql;
-mod transfer;
-mod triggers;
-pub(crate) mod unimported;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
-use litepost_core::pipeline::OnDead;
 use litepost_relay::config::{Config, OutboxFile, Purpose};
 use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
 
-pub(super) use self::mapping::MappingArgs;
-use self::mapping::{Field, Mapping};
-use self::transfer::{OtherFile, Transfer};
 use super::Import;
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
 use crate::places;
-
-/// Ends the hint of a failure.
-const REPEAT: &str = "then repeat the import";
-
-/// The configuration of the outbox that receives the rows.
-struct Destinations(Vec<OutboxFile>);
-
-impl Destinations {
-    /// The destinations of an event, and whether each holds a key after a dead letter.
-    fn taking<'a>(&'a self, topic: &'a str, headers: Option<&'a str>) -> impl Iterator<Item = (&'a str, bool)> {
-        let routes = self.0.iter().flat_map(|outbox| &outbox.routes);
-        routes
-            .filter(move |(destination, _)| {
-                destination.filter().matches(topic) && destination.header_filter().matches(headers)
-            })
-            .map(|(destination, policy)| (&*destination.name, policy.on_dead == OnDead::Hold))
-    }
-}
+use crate::table_import::mapping::{Field, Mapping};
+use crate::table_import::transfer::{OtherFile, Transfer};
+use crate::table_import::{Destinations, limits, plan, triggers};
 
 #[derive(Serialize)]
 struct Report {
@@ -89,7 +59,7 @@ pub(super) fn run(command: &Import) -> Result<(), Failure> {
     let mut plan = read_plan(&source, other.as_ref(), &mapping, &destinations)?;
     let outbox = other.as_ref().map_or(&source, |other| &other.connection);
     if schema::version(outbox)? != SchemaState::Absent {
-        limits::require_room(outbox, &plan)?;
+        limits::require_room(outbox, plan.pending, plan.pending_bytes)?;
     }
     let (pending, failed, published) = (plan.pending, plan.failed, plan.published);
     let (mut imported, mut dead) = (0, 0);

@@ -13,8 +13,9 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, TransactionBehavior, params, params_from_iter};
 use serde::{Deserialize, Serialize};
 
+use super::locator::Locator;
 use super::mapping::{Field, Mapping};
-use super::plan::{Aggregate, Locator, lossy, refusal};
+use super::plan::{Aggregate, lossy, refusal};
 use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier};
 use super::{Destinations, REPEAT, ids, markable, triggers, unimported};
 use crate::clock;
@@ -26,35 +27,35 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// The columns of [`Transfer::select`]. The first nine are [`EVENT_FIELDS`], and the next three complete a dead letter.
 mod column {
-    pub(super) const ID: usize = 0;
-    pub(super) const TOPIC: usize = 1;
-    pub(super) const KEY: usize = 2;
-    pub(super) const PAYLOAD: usize = 4;
-    pub(super) const HEADERS: usize = 5;
-    pub(super) const VERSION: usize = 6;
-    pub(super) const STATE: usize = 12;
-    pub(super) const DEFECT: usize = 13;
-    pub(super) const FINGERPRINT: usize = 14;
+    pub(crate) const ID: usize = 0;
+    pub(crate) const TOPIC: usize = 1;
+    pub(crate) const KEY: usize = 2;
+    pub(crate) const PAYLOAD: usize = 4;
+    pub(crate) const HEADERS: usize = 5;
+    pub(crate) const VERSION: usize = 6;
+    pub(crate) const STATE: usize = 12;
+    pub(crate) const DEFECT: usize = 13;
+    pub(crate) const FINGERPRINT: usize = 14;
 }
 
 /// A row in the journal. The fingerprint tells it from a later row that reuses its rowid.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Copied {
-    pub(super) locator: Locator,
+pub(crate) struct Copied {
+    pub(crate) locator: Locator,
     fingerprint: String,
 }
 
 /// An outbox in another file than the table.
-pub(super) struct OtherFile {
-    pub(super) connection: Connection,
+pub(crate) struct OtherFile {
+    pub(crate) connection: Connection,
     /// The name of the journal in `litepost_meta`.
-    pub(super) journal: String,
+    pub(crate) journal: String,
     /// The file that has the table.
-    pub(super) source: PathBuf,
+    pub(crate) source: PathBuf,
 }
 
 impl OtherFile {
-    pub(super) fn read_journal(&self) -> Result<Vec<Copied>, Failure> {
+    pub(crate) fn read_journal(&self) -> Result<Vec<Copied>, Failure> {
         let text: Option<String> =
             self.connection.query_row(READ_SETTING, [&self.journal], |row| row.get(0)).optional()?;
         text.map_or(Ok(Vec::new()), |text| serde_json::from_str(&text)).map_err(|error| {
@@ -63,7 +64,7 @@ impl OtherFile {
     }
 }
 
-pub(super) struct Transfer<'a> {
+pub(crate) struct Transfer<'a> {
     source: &'a Connection,
     other: Option<&'a OtherFile>,
     mapping: &'a Mapping,
@@ -71,19 +72,19 @@ pub(super) struct Transfer<'a> {
     /// Reads the row with the locator `?1`, unless it is published. `?2` says whether it keeps an integer id.
     select: String,
     mark: String,
-    pub(super) events: u64,
-    pub(super) dead: u64,
+    pub(crate) events: u64,
+    pub(crate) dead: u64,
 }
 
 impl<'a> Transfer<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         source: &'a Connection,
         other: Option<&'a OtherFile>,
         mapping: &'a Mapping,
         destinations: &'a Destinations,
     ) -> Self {
         let fields = EVENT_FIELDS.into_iter().chain([Field::Attempts, Field::Error, Field::FailedAt]);
-        let values: Vec<String> = fields.map(|field| ids::event_value(mapping, "", field, "?2")).collect();
+        let values: Vec<String> = fields.map(|field| super::sql::event_value(mapping, "", field, "?2")).collect();
         let fingerprint = [Field::Id, Field::Key, Field::Version, Field::CreatedAt]
             .map(|field| format!("quote({})", mapping.stored("", field)));
         let select = format!(
@@ -100,7 +101,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Stops the old publisher, and starts to keep track of new rows.
-    pub(super) fn prepare(&self) -> Result<(), Failure> {
+    pub(crate) fn prepare(&self) -> Result<(), Failure> {
         let outbox = self.other.map_or(self.source, |other| &other.connection);
         let tx = self.lock_source()?;
         triggers::drop_renamed(&tx, self.mapping)?;
@@ -123,14 +124,14 @@ impl<'a> Transfer<'a> {
     }
 
     /// Gives every later integer id a suffix.
-    pub(super) fn stop_keeping_ids(&self) -> Result<(), Failure> {
+    pub(crate) fn stop_keeping_ids(&self) -> Result<(), Failure> {
         let tx = self.lock_source()?;
         ids::drop_list(&tx, self.mapping)?;
         Ok(tx.commit()?)
     }
 
     /// Completes an interrupted batch, and imports the rows in order.
-    pub(super) fn copy(&mut self, mut rows: &[Locator]) -> Result<(), Failure> {
+    pub(crate) fn copy(&mut self, mut rows: &[Locator]) -> Result<(), Failure> {
         // The last batch is empty, and deletes the journal.
         yielding(|| {
             let tx = self.lock_source()?;
@@ -146,7 +147,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Makes each aggregate's next version follow the table's highest. Pending rows may have lower ones, so they come first.
-    pub(super) fn raise_versions(&self, versions: HashMap<Aggregate, i64>) -> Result<(), Failure> {
+    pub(crate) fn raise_versions(&self, versions: HashMap<Aggregate, i64>) -> Result<(), Failure> {
         let outbox = self.other.map_or(self.source, |other| &other.connection);
         let mut versions: Vec<_> = versions.into_iter().collect();
         versions.sort_unstable();
@@ -163,7 +164,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Imports the rows that were inserted meanwhile. The transaction that takes the last one starts the forwarding.
-    pub(super) fn catch_up(&mut self) -> Result<(), Failure> {
+    pub(crate) fn catch_up(&mut self) -> Result<(), Failure> {
         let queue = triggers::queue(self.mapping);
         yielding(|| {
             let (tx, mut more) = (self.lock_source()?, false);

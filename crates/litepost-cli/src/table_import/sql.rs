@@ -4,14 +4,14 @@
 //! JSON function.
 
 use litepost_core::INTERNAL_TOPIC_PREFIX;
-pub(super) use litepost_store::quote::{identifier, literal};
+pub(crate) use litepost_store::quote::{identifier, literal};
 
 use super::mapping::{Field, Mapping};
 
 /// The columns of `litepost_outbox` that a row fills.
-pub(super) const EVENT_COLUMNS: &str = "id, topic, key, type, payload, headers, version, created_at, deliver_after";
+pub(crate) const EVENT_COLUMNS: &str = "id, topic, key, type, payload, headers, version, created_at, deliver_after";
 /// The fields of [`EVENT_COLUMNS`], in the same order.
-pub(super) const EVENT_FIELDS: [Field; 9] = [
+pub(crate) const EVENT_FIELDS: [Field; 9] = [
     Field::Id,
     Field::Topic,
     Field::Key,
@@ -29,14 +29,39 @@ const NOW_MS: &str = "CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS 
 const ATTEMPTED: &str = "'publishing', 'processing', 'sending', 'retry', 'retrying', 'failed'";
 
 /// `version`, or the key's next one if that is higher. Old code cannot see the versions of new code.
-pub(super) fn free_version(version: &str, topic: &str, key: &str) -> String {
+pub(crate) fn free_version(version: &str, topic: &str, key: &str) -> String {
     format!(
         "max({version}, 1 + coalesce((SELECT version FROM litepost_version WHERE topic = {topic} AND key = {key}), 0))"
     )
 }
 
+/// A field of the event. Unless the SQL condition `keeps` holds, an integer id gets a random suffix and is copied to a header.
+pub(crate) fn event_value(mapping: &Mapping, row: &str, field: Field, keeps: &str) -> String {
+    let (id, value) = (mapping.value(row, Field::Id), mapping.value(row, field));
+    let changed = match field {
+        Field::Id => format!("{id} || '-' || lower(hex(randomblob(16)))"),
+        Field::Headers => {
+            let space = "char(32, 9, 10, 13)";
+            format!(
+                "'{{\"imported-id\":\"' || {id} || '\"' || CASE WHEN {value} IS NULL \
+                   OR ltrim(substr(trim({value}, {space}), 2), {space}) = '}}' THEN '}}' \
+                 ELSE ',' || substr(ltrim({value}, {space}), 2) END"
+            )
+        }
+        _ => return value,
+    };
+    format!("CASE WHEN {} AND NOT {keeps} THEN {changed} ELSE {value} END", is_integer(mapping, row))
+}
+
+pub(crate) fn is_integer(mapping: &Mapping, row: &str) -> String {
+    let id = mapping.stored(row, Field::Id);
+    format!(
+        "typeof({id}) <> 'blob' AND CAST({id} AS TEXT) NOT GLOB '*[^0-9.-]*' AND CAST({id} AS TEXT) NOT GLOB '?*-*'"
+    )
+}
+
 /// A status as the table stores it.
-pub(super) fn status_literal(status: &str) -> String {
+pub(crate) fn status_literal(status: &str) -> String {
     let is_integer = status.parse::<i64>().is_ok_and(|number| number.to_string() == status);
     if is_integer { status.to_owned() } else { literal(status) }
 }
@@ -74,12 +99,12 @@ fn millis(value: &str) -> String {
 
 impl Mapping {
     /// The stored value of a field.
-    pub(super) fn stored(&self, row: &str, field: Field) -> String {
+    pub(crate) fn stored(&self, row: &str, field: Field) -> String {
         self.columns.get(&field).map_or_else(|| "NULL".to_owned(), |name| format!("{row}{}", identifier(name)))
     }
 
     /// A field as litepost stores it.
-    pub(super) fn value(&self, row: &str, field: Field) -> String {
+    pub(crate) fn value(&self, row: &str, field: Field) -> String {
         let stored = self.stored(row, field);
         match field {
             Field::Topic if self.topic.is_some() => literal(self.topic.as_deref().unwrap_or_default()),
@@ -127,7 +152,7 @@ impl Mapping {
     }
 
     /// Whether the row has the status that imported rows get.
-    pub(super) fn is_marked(&self, row: &str) -> String {
+    pub(crate) fn is_marked(&self, row: &str) -> String {
         if !self.columns.contains_key(&Field::Status) {
             return format!("({})", self.is_set(row, Field::PublishedAt));
         }
@@ -135,7 +160,7 @@ impl Mapping {
     }
 
     /// `'pending'`, `'published'`, `'failed'`, or NULL for an unknown status.
-    pub(super) fn state(&self, row: &str) -> String {
+    pub(crate) fn state(&self, row: &str) -> String {
         if !self.columns.contains_key(&Field::Status) {
             let (published, failed) = (self.is_set(row, Field::PublishedAt), self.is_set(row, Field::FailedAt));
             return format!("CASE WHEN {published} THEN 'published' WHEN {failed} THEN 'failed' ELSE 'pending' END");
@@ -151,7 +176,7 @@ impl Mapping {
     }
 
     /// Why an unpublished row cannot become an event; NULL if it can.
-    pub(super) fn defect(&self, row: &str) -> String {
+    pub(crate) fn defect(&self, row: &str) -> String {
         let [id, topic, key, version] =
             [Field::Id, Field::Topic, Field::Key, Field::Version].map(|field| self.value(row, field));
         let [status, payload, stored_version, due] =
@@ -172,7 +197,7 @@ impl Mapping {
     }
 
     /// As [`Mapping::defect`], with the checks that a trigger leaves out.
-    pub(super) fn defect_on_import(&self) -> String {
+    pub(crate) fn defect_on_import(&self) -> String {
         let (created, headers) = (self.stored("", Field::CreatedAt), self.value("", Field::Headers));
         format!(
             "coalesce({}, CASE WHEN {created} IS NOT NULL AND {} IS NULL THEN 'has an unreadable created_at' \
@@ -203,7 +228,7 @@ impl Mapping {
     }
 
     /// The assignments that mark a row as published.
-    pub(super) fn marks(&self) -> String {
+    pub(crate) fn marks(&self) -> String {
         let mut assignments = Vec::new();
         if let (Some(column), Some(status)) = (self.columns.get(&Field::Status), self.published.first()) {
             assignments.push(format!("{} = {}", identifier(column), status_literal(status)));
@@ -222,7 +247,7 @@ impl Mapping {
     }
 
     /// The statement that changes the row with the given locator. `verb` is UPDATE, with or without a conflict clause.
-    pub(super) fn update(&self, verb: &str, assignments: &str, locator: &str) -> String {
+    pub(crate) fn update(&self, verb: &str, assignments: &str, locator: &str) -> String {
         format!("{verb} {} SET {assignments} WHERE {} = {locator}", identifier(&self.table), identifier(&self.locator))
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, ValueEnum};
+use litepost_store::quote::identifier;
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
-use super::sql::identifier;
 use crate::failure::Failure;
 use crate::hints::quoted;
 
@@ -35,12 +35,12 @@ pub(crate) struct MappingArgs {
 }
 
 impl MappingArgs {
-    pub(super) fn for_table(self, table: &str) -> Self {
+    pub(crate) fn for_table(self, table: &str) -> Self {
         Self { table: Some(table.to_owned()), ..self }
     }
 
     /// The flags as they are typed in a shell.
-    pub(super) fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         let columns: Vec<String> = self.column.iter().map(|(field, name)| format!("{}={name}", field.name())).collect();
         let flags = [
             ("table", self.table.as_slice()),
@@ -59,7 +59,7 @@ impl MappingArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[value(rename_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Field {
+pub(crate) enum Field {
     Id,
     Topic,
     Key,
@@ -77,7 +77,7 @@ pub(super) enum Field {
 }
 
 impl Field {
-    pub(super) fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
@@ -122,31 +122,31 @@ fn assignment(text: &str) -> Result<(Field, String), String> {
 }
 
 /// A table and how to read it.
-pub(super) struct Mapping {
-    pub(super) table: String,
-    pub(super) columns: BTreeMap<Field, String>,
+pub(crate) struct Mapping {
+    pub(crate) table: String,
+    pub(crate) columns: BTreeMap<Field, String>,
     /// The columns that are not imported.
-    pub(super) unused: Vec<String>,
-    pub(super) topic: Option<String>,
-    pub(super) pending: Vec<String>,
-    pub(super) published: Vec<String>,
-    pub(super) failed: Vec<String>,
+    pub(crate) unused: Vec<String>,
+    pub(crate) topic: Option<String>,
+    pub(crate) pending: Vec<String>,
+    pub(crate) published: Vec<String>,
+    pub(crate) failed: Vec<String>,
     /// The column that finds a row again.
-    pub(super) locator: String,
-    pub(super) has_rowid: bool,
+    pub(crate) locator: String,
+    pub(crate) has_rowid: bool,
     /// Whether an integer primary key gives the order of the rows.
-    pub(super) is_numbered: bool,
+    pub(crate) is_numbered: bool,
     /// The declared type of `published_at`, in upper case.
-    pub(super) published_type: String,
+    pub(crate) published_type: String,
     /// A value of `published_at`, as an SQL literal.
-    pub(super) published_example: Option<String>,
+    pub(crate) published_example: Option<String>,
     /// Whether the column of the due time was neither named by a flag nor is called `deliver_after`.
-    pub(super) is_due_guessed: bool,
-    pub(super) args: MappingArgs,
+    pub(crate) is_due_guessed: bool,
+    pub(crate) args: MappingArgs,
 }
 
 impl Mapping {
-    pub(super) fn resolve(source: &Connection, args: &MappingArgs) -> Result<Self, Failure> {
+    pub(crate) fn resolve(source: &Connection, args: &MappingArgs) -> Result<Self, Failure> {
         let (table, has_rowid) = find_table(source, args.table.as_deref())?;
         let declared: Vec<(String, String, bool)> = source
             .prepare("SELECT name, type, pk > 0 FROM pragma_table_xinfo(?1, 'main')")?
@@ -195,12 +195,12 @@ impl Mapping {
     }
 
     /// The columns of those fields that have one.
-    pub(super) fn columns_of<'a>(&'a self, fields: &'a [Field]) -> impl Iterator<Item = &'a String> {
+    pub(crate) fn columns_of<'a>(&'a self, fields: &'a [Field]) -> impl Iterator<Item = &'a String> {
         fields.iter().filter_map(|field| self.columns.get(field))
     }
 
     /// The default of the status column, unless the flags list it.
-    pub(super) fn unknown_default(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
+    pub(crate) fn unknown_default(&self, source: &Connection) -> rusqlite::Result<Option<String>> {
         let sql = "SELECT trim(dflt_value, char(34, 39)) FROM pragma_table_xinfo(?1, 'main') \
             WHERE name = ?2 AND upper(dflt_value) <> 'NULL'";
         let status = self.columns.get(&Field::Status);

@@ -3,8 +3,8 @@
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension as _};
 
+use super::locator::Locator;
 use super::mapping::{Field, Mapping};
-use super::plan::Locator;
 use super::sql::{identifier, literal, status_literal};
 use crate::failure::Failure;
 

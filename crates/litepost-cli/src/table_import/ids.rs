@@ -7,35 +7,10 @@ use litepost::statements::READ_SETTING;
 use litepost_store::meta;
 use rusqlite::Connection;
 
-use super::mapping::{Field, Mapping};
-use super::plan::Locator;
-use super::sql::identifier;
+use super::locator::Locator;
+use super::mapping::Mapping;
+use super::sql::{identifier, is_integer};
 use super::triggers;
-
-/// A field of the event. Unless the SQL condition `keeps` holds, an integer id gets a random suffix and is copied to a header.
-pub(super) fn event_value(mapping: &Mapping, row: &str, field: Field, keeps: &str) -> String {
-    let (id, value) = (mapping.value(row, Field::Id), mapping.value(row, field));
-    let changed = match field {
-        Field::Id => format!("{id} || '-' || lower(hex(randomblob(16)))"),
-        Field::Headers => {
-            let space = "char(32, 9, 10, 13)";
-            format!(
-                "'{{\"imported-id\":\"' || {id} || '\"' || CASE WHEN {value} IS NULL \
-                   OR ltrim(substr(trim({value}, {space}), 2), {space}) = '}}' THEN '}}' \
-                 ELSE ',' || substr(ltrim({value}, {space}), 2) END"
-            )
-        }
-        _ => return value,
-    };
-    format!("CASE WHEN {} AND NOT {keeps} THEN {changed} ELSE {value} END", is_integer(mapping, row))
-}
-
-fn is_integer(mapping: &Mapping, row: &str) -> String {
-    let id = mapping.stored(row, Field::Id);
-    format!(
-        "typeof({id}) <> 'blob' AND CAST({id} AS TEXT) NOT GLOB '*[^0-9.-]*' AND CAST({id} AS TEXT) NOT GLOB '?*-*'"
-    )
-}
 
 fn list(mapping: &Mapping) -> String {
     triggers::name(mapping, "ids")

@@ -2,51 +2,20 @@
 
 use std::collections::{HashMap, HashSet};
 
-use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSqlOutput, ValueRef};
-use rusqlite::{Connection, OptionalExtension as _, Row, ToSql};
-use serde::{Deserialize, Serialize};
+use rusqlite::{Connection, OptionalExtension as _, Row};
 
+use super::locator::Locator;
 use super::mapping::{Field, Mapping};
 use super::sql::identifier;
-use super::{Destinations, REPEAT, ids, limits, unimported};
+use super::{Destinations, REPEAT, limits, sql, unimported};
 use crate::failure::Failure;
 use crate::output::{self, harmless};
 
 /// Rows that an error lists.
 const LISTED: usize = 10;
 
-/// The value that finds a row again.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(untagged)]
-pub(super) enum Locator {
-    Integer(i64),
-    Text(String),
-    Blob(Vec<u8>),
-}
-
-impl FromSql for Locator {
-    fn column_result(value: ValueRef<'_>) -> FromSqlResult<Self> {
-        match value {
-            ValueRef::Integer(number) => Ok(Self::Integer(number)),
-            ValueRef::Text(_) => String::column_result(value).map(Self::Text),
-            ValueRef::Blob(bytes) => Ok(Self::Blob(bytes.to_vec())),
-            _ => Err(FromSqlError::InvalidType),
-        }
-    }
-}
-
-impl ToSql for Locator {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        match self {
-            Self::Integer(number) => number.to_sql(),
-            Self::Text(text) => text.to_sql(),
-            Self::Blob(bytes) => bytes.to_sql(),
-        }
-    }
-}
-
 /// A topic and a key.
-pub(super) type Aggregate = (String, String);
+pub(crate) type Aggregate = (String, String);
 
 /// A row that is pending or failed.
 struct Unpublished {
@@ -64,19 +33,19 @@ struct Unpublished {
 
 /// What an import has to do.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(crate) struct Plan {
     /// The unpublished rows, in the order in which they are imported.
-    pub(super) rows: Vec<Locator>,
+    pub(crate) rows: Vec<Locator>,
     /// The highest version of each aggregate.
-    pub(super) versions: HashMap<Aggregate, i64>,
-    pub(super) pending: u64,
-    pub(super) pending_bytes: i64,
-    pub(super) failed: u64,
-    pub(super) published: u64,
+    pub(crate) versions: HashMap<Aggregate, i64>,
+    pub(crate) pending: u64,
+    pub(crate) pending_bytes: i64,
+    pub(crate) failed: u64,
+    pub(crate) published: u64,
 }
 
 /// `outbox` is `None` before litepost's tables exist. `copied` names the rows that an interrupted import has yet to mark.
-pub(super) fn read(
+pub(crate) fn read(
     source: &Connection,
     outbox: Option<&Connection>,
     mapping: &Mapping,
@@ -132,7 +101,7 @@ pub(super) fn read(
     if problems.is_empty() { Ok(plan) } else { Err(refusal(mapping, &problems)) }
 }
 
-pub(super) fn refusal(mapping: &Mapping, problems: &[String]) -> Failure {
+pub(crate) fn refusal(mapping: &Mapping, problems: &[String]) -> Failure {
     let listed: Vec<String> = problems.iter().take(LISTED).map(|problem| harmless(problem)).collect();
     Failure::user(
         format!(
@@ -162,7 +131,7 @@ fn scan(
     let details = [value(Field::Id), mapping.defect_on_import(), locator, value(Field::Headers), order]
         .map(|detail| format!("CASE WHEN {state} IS NOT 'published' THEN {detail} END"));
     let sizes = [Field::Payload, Field::Headers].map(|field| {
-        let value = ids::event_value(mapping, "", field, "0");
+        let value = sql::event_value(mapping, "", field, "0");
         format!("CASE WHEN {state} = 'pending' THEN coalesce(length(CAST({value} AS BLOB)), 0) ELSE 0 END")
     });
     let sql = format!(
@@ -198,7 +167,7 @@ fn scan(
 }
 
 /// A text column; empty for NULL.
-pub(super) fn lossy(row: &Row<'_>, at: usize) -> rusqlite::Result<String> {
+pub(crate) fn lossy(row: &Row<'_>, at: usize) -> rusqlite::Result<String> {
     Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes().unwrap_or_default()).into_owned())
 }
 

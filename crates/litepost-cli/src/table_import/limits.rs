@@ -6,7 +6,6 @@ use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::REPEAT;
-use super::plan::Plan;
 use crate::failure::Failure;
 
 /// The settings that limit the payload and the headers of one event, with their defaults.
@@ -14,7 +13,7 @@ const OF_EVENT: [(&str, i64); 2] =
     [(meta::MAX_PAYLOAD_BYTES, DEFAULT_MAX_PAYLOAD_BYTES), (meta::MAX_HEADER_BYTES, DEFAULT_MAX_HEADER_BYTES)];
 
 /// An SQL condition: a payload and its headers are within their limits.
-pub(super) fn event_fits([payload, headers]: [&str; 2]) -> String {
+pub(crate) fn event_fits([payload, headers]: [&str; 2]) -> String {
     let fits = |(value, (name, default)): (&str, (&str, i64))| {
         format!(
             "coalesce(length(CAST({value} AS BLOB)), 0) <= \
@@ -25,7 +24,7 @@ pub(super) fn event_fits([payload, headers]: [&str; 2]) -> String {
 }
 
 /// The limits of one event, with their values.
-pub(super) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'static str, i64); 2]> {
+pub(crate) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'static str, i64); 2]> {
     let mut limits = OF_EVENT;
     let Some(outbox) = outbox else { return Ok(limits) };
     for (name, limit) in &mut limits {
@@ -36,14 +35,14 @@ pub(super) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'stat
 }
 
 /// Refuses a backlog that does not fit. Exempting it would fill the outbox, and enqueueing would fail.
-pub(super) fn require_room(outbox: &Connection, plan: &Plan) -> Result<(), Failure> {
-    if plan.pending == 0 {
+pub(crate) fn require_room(outbox: &Connection, pending: u64, pending_bytes: i64) -> Result<(), Failure> {
+    if pending == 0 {
         return Ok(());
     }
     let size = "length(CAST(payload AS BLOB)) + coalesce(length(CAST(headers AS BLOB)), 0)";
     for (name, limit, per_event, added) in [
-        ("max_pending", schema::max_pending(outbox)?, "1", i64::try_from(plan.pending).unwrap_or(i64::MAX)),
-        ("max_pending_bytes", max_pending_bytes(outbox)?, size, plan.pending_bytes),
+        ("max_pending", schema::max_pending(outbox)?, "1", i64::try_from(pending).unwrap_or(i64::MAX)),
+        ("max_pending_bytes", max_pending_bytes(outbox)?, size, pending_bytes),
     ] {
         let Some(limit) = limit else { continue };
         let sql = format!(

@@ -12,7 +12,7 @@ use rusqlite::Connection;
 
 use super::mapping::{Field, Mapping};
 use super::sql::{EVENT_COLUMNS, EVENT_FIELDS, free_version, identifier, literal};
-use super::{ids, json, limits};
+use super::{json, limits};
 
 /// The fields that only the application writes. The publisher's retries change the due time too.
 const CONTENT: [Field; 7] =
@@ -22,26 +22,26 @@ const CONTENT: [Field; 7] =
 const CLAIM_WORDS: [&str; 12] =
     ["lease", "lock", "claim", "reserv", "owner", "worker", "token", "until", "process", "attempt", "retr", "taken"];
 
-pub(super) fn name(mapping: &Mapping, role: &str) -> String {
+pub(crate) fn name(mapping: &Mapping, role: &str) -> String {
     name_for(&mapping.table, role)
 }
 
-pub(super) fn name_for(table: &str, role: &str) -> String {
+pub(crate) fn name_for(table: &str, role: &str) -> String {
     format!("litepost_import_{table}_{role}")
 }
 
 /// The queue's quoted name. Its column `locator` names the rows in the order of its rowid.
-pub(super) fn queue(mapping: &Mapping) -> String {
+pub(crate) fn queue(mapping: &Mapping) -> String {
     identifier(&name(mapping, "queue"))
 }
 
 /// Whether `table` has the trigger. A migration that renames a table takes its triggers along.
-pub(super) fn is_on(source: &Connection, trigger: &str, table: &str) -> rusqlite::Result<bool> {
+pub(crate) fn is_on(source: &Connection, trigger: &str, table: &str) -> rusqlite::Result<bool> {
     let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND name = ?1 AND tbl_name = ?2 COLLATE NOCASE";
     source.prepare_cached(sql)?.exists([trigger, table])
 }
 
-pub(super) fn is_forwarding(source: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+pub(crate) fn is_forwarding(source: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
     is_on(source, &name(mapping, "forward"), &mapping.table)
 }
 
@@ -50,17 +50,17 @@ fn full_setting(mapping: &Mapping) -> String {
     meta::import_full(&mapping.table)
 }
 
-pub(super) fn was_full(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
+pub(crate) fn was_full(outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<bool> {
     outbox.prepare(READ_SETTING)?.exists([full_setting(mapping)])
 }
 
-pub(super) fn replace(tx: &Connection, mapping: &Mapping, role: &str, event: &str, body: &str) -> rusqlite::Result<()> {
+pub(crate) fn replace(tx: &Connection, mapping: &Mapping, role: &str, event: &str, body: &str) -> rusqlite::Result<()> {
     let (trigger, table) = (identifier(&name(mapping, role)), identifier(&mapping.table));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; CREATE TRIGGER {trigger} {event} ON {table} {body}"))
 }
 
 /// Drops the triggers that the table has from an import under an earlier name. They follow that import's flags.
-pub(super) fn drop_renamed(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn drop_renamed(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
     let sql = "SELECT name FROM main.sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE \
         AND name GLOB 'litepost_import_*' AND rtrim(name, 'abcdefghijklmnopqrstuvwxyz') <> ?2";
     let names: Vec<String> = tx
@@ -81,7 +81,7 @@ fn changes<'a>(columns: impl IntoIterator<Item = &'a String>) -> String {
 ///
 /// An ORM that saves an imported row writes its stale status back, and fails if no row changes. So that UPDATE succeeds, and the
 /// row is marked again.
-pub(super) fn fence(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn fence(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
     let (old, new) = (mapping.state("OLD."), mapping.state("NEW."));
     let unpublishes = format!("{new} IS NOT 'published' AND NOT {}", changes(mapping.columns_of(&CONTENT)));
     let leases = mapping.unused.iter().filter(|name| CLAIM_WORDS.iter().any(|word| name.to_lowercase().contains(word)));
@@ -103,7 +103,7 @@ fn new_locator(mapping: &Mapping) -> String {
 }
 
 /// Queues new rows instead of forwarding them.
-pub(super) fn start_queue(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn start_queue(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
     let (queue, forward) = (queue(mapping), identifier(&name(mapping, "forward")));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {forward}; CREATE TABLE IF NOT EXISTS {queue} (locator)"))?;
     tx.execute(DELETE_SETTING, [full_setting(mapping)])?;
@@ -125,7 +125,7 @@ fn becomes_ready(mapping: &Mapping) -> String {
 }
 
 fn event_value(mapping: &Mapping, field: Field) -> String {
-    let value = |field| ids::event_value(mapping, "NEW.", field, "0");
+    let value = |field| super::sql::event_value(mapping, "NEW.", field, "0");
     match field {
         Field::Version => free_version(&value(field), &value(Field::Topic), &value(Field::Key)),
         _ => value(field),
@@ -151,7 +151,7 @@ fn is_acceptable(mapping: &Mapping) -> String {
 }
 
 /// Replaces the queue, which must be empty.
-pub(super) fn start_forwarding(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+pub(crate) fn start_forwarding(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
     let (queuing, queue) = (identifier(&name(mapping, "insert")), queue(mapping));
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {queuing}; DROP TABLE IF EXISTS {queue}"))?;
     let full = literal(&full_setting(mapping));
