@@ -3,7 +3,7 @@
 use litepost_core::Millis;
 pub use litepost_store::clock::{instant, mono, next_tick, now, wall};
 
-/// When [`mono`] reaches `at`.
+/// The timer instant at which [`mono`] reaches `at`.
 pub fn timer(at: Millis) -> tokio::time::Instant {
     litepost_store::clock::instant_of(at).into()
 }

@@ -9,7 +9,7 @@ use litepost_store::lanes::Routing;
 use crate::destination::{DestinationConfig, split_of};
 use crate::lane::filters_of;
 
-/// The destinations of a file and what they take; changes when the configuration is read again.
+/// The destinations of an outbox and the topics that they take. A reload changes it.
 #[derive(Clone, Default)]
 pub struct Coverage {
     known: Arc<Mutex<Known>>,
@@ -21,7 +21,7 @@ pub struct Coverage {
 struct Known {
     takers: Vec<Taker>,
     wanted: Vec<(Routing, Split)>,
-    /// What no destination takes, as far as somebody was told.
+    /// The unrouted topics that have already been logged.
     told: Vec<LeftToOthers>,
 }
 
@@ -36,7 +36,7 @@ struct Taker {
     topics: TopicFilter,
     /// Whether it executes statements.
     statements: bool,
-    /// Whether it asks for headers.
+    /// Whether it filters by headers.
     asks: bool,
 }
 
@@ -65,7 +65,7 @@ impl Coverage {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    /// The filter and the split of each destination.
+    /// The filter and the lane assignment of each destination.
     pub fn wanted(&self) -> Vec<(Routing, Split)> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
     }

@@ -15,24 +15,24 @@ use crate::sink::SinkFactory;
 pub struct DestinationConfig {
     /// Full name, `app.name`.
     pub name: Arc<str>,
-    /// Makes its connections. Replace it with [`Self::set_factory`].
+    /// Creates its connections. Replace it with [`Self::set_factory`].
     pub factory: Arc<dyn SinkFactory>,
     /// How delivery is planned. `lane` and `watermark` are filled in by the relay.
     pub pipeline: PipelineConfig,
-    /// How many lanes, that of the pipeline's priority topics included.
+    /// The number of lanes, including the lane for the pipeline's priority topics.
     pub lanes: u32,
-    /// Where it begins when it is new.
+    /// Where in the log a new destination starts.
     pub start: Start,
     /// How long one delivery may take.
     pub deadline: Duration,
-    /// How long a dead relay keeps its lanes, milliseconds.
+    /// The lease duration in milliseconds: how long a dead relay keeps its lanes.
     pub lease_ms: i64,
     /// The configured waits that fill a batch, if any.
     pub pace: Option<Pace>,
-    /// Most events per second this relay hands to the destination, all its lanes together; `None` for no limit.
+    /// The most events per second that this relay sends to the destination, over all its lanes; `None` for no limit.
     pub rate_limit: Option<u32>,
-    /// A number that differs when what `factory` was made of does; `None` when that is not known. By it a relay whose
-    /// configuration is read again knows which destinations may go on untouched.
+    /// A fingerprint of the settings that `factory` was built from; `None` if they are unknown. A reload compares it to find the
+    /// destinations that need no restart.
     pub settings: Option<u64>,
 }
 
@@ -63,20 +63,20 @@ impl DestinationConfig {
     }
 }
 
-/// How the configuration wants a destination split.
+/// The configured lane assignment of a destination.
 pub(crate) fn split_of(destination: &DestinationConfig) -> Split {
     let (ordering, priority) = (destination.pipeline.ordering, destination.pipeline.priority.clone());
     Split { lanes: destination.lanes.max(1), ordering, priority }
 }
 
-/// How a lane delivers: what the configuration says, within what the destination and the file allow.
+/// A lane's pipeline settings: the configured ones, limited by what the destination and the outbox allow.
 #[must_use]
 pub fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Option<i64>) -> PipelineConfig {
     let (configured, watermark) = (&destination.pipeline, destination.factory.needs_watermark());
-    // Where a second has its limit, or only so many may wait, deliveries stay as small as they are asked to be.
+    // With `rate_limit` or `max_pending`, send one batch at a time.
     let limited = destination.rate_limit.is_some() || max_pending.is_some();
     let batches = if limited { 1 } else { destination.factory.batches_at_once() };
-    // No delivery carries more than a second may: it would wait for longer than anybody expects.
+    // A delivery holds at most one second's worth of the rate limit; a larger one would wait unexpectedly long.
     let a_second = destination.rate_limit.map_or(usize::MAX, |rate| usize::try_from(rate.max(1)).unwrap_or(usize::MAX));
     let mut pipeline = PipelineConfig {
         destination: Arc::clone(&destination.name),
@@ -86,7 +86,7 @@ pub fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Opt
         concurrency: if watermark { 1 } else { configured.concurrency },
         ..configured.clone()
     };
-    // Events that are delivered and not saved count as waiting: they are to be a small part of what may wait.
+    // Delivered events count as pending until they are saved, so keep them to a small part of `max_pending`.
     if let Some(most) = max_pending {
         pipeline.save_after_events = pipeline.save_after_events.min((most / 8).max(1));
         pipeline.save_pause_ms = 0;

@@ -1,7 +1,7 @@
 //! Keeps the lanes of one open outbox running, and changes them on request.
 //!
-//! Invariant: a destination whose settings change settles what is in flight and releases its lanes before it starts again; one
-//! whose settings stay is not touched.
+//! Invariant: a destination whose settings change settles its in-flight events and releases its lanes before it restarts. Other
+//! destinations are not interrupted.
 
 mod renames;
 mod tasks;
@@ -31,18 +31,18 @@ use crate::pulse::Pulse;
 use crate::report::{Drained, LaneReport};
 use crate::writer::WriterHandle;
 
-/// Between two attempts to register a destination that the file does not know.
+/// The delay between attempts to register a destination that the outbox does not know.
 const REGISTER_AGAIN: Duration = Duration::from_millis(500);
-/// `run_until_idle` gives it so many.
+/// `run_until_idle` gives up after this many attempts to register.
 const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
 /// The longest wait to fill a batch while other files need a turn.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
-/// What holds for all lanes of an outbox.
+/// The settings that all lanes of an outbox share.
 pub struct Settings {
     /// The relay's random identity.
     pub owner: String,
-    /// For the watchdog.
+    /// The lanes' heartbeats, for the watchdog.
     pub pulse: Pulse,
     /// Stops all lanes gracefully.
     pub stop: CancellationToken,
@@ -79,8 +79,8 @@ pub struct Dispatcher<'a> {
 }
 
 impl<'a> Dispatcher<'a> {
-    /// Registers every destination before any starts; otherwise events could be pruned that an unregistered one needs. The error
-    /// says why it gave up.
+    /// Registers every destination before any starts; otherwise events could be pruned that an unregistered one needs. If it
+    /// gives up, it returns the registration error.
     pub async fn register(
         open: &'a OpenOutbox,
         destinations: &'a mut Vec<DestinationConfig>,
@@ -115,7 +115,7 @@ impl<'a> Dispatcher<'a> {
         }
     }
 
-    /// Delivers, and follows orders, until all lanes have ended.
+    /// Delivers, and applies configuration changes, until all lanes have ended.
     pub async fn run(&mut self) {
         let ready = std::mem::take(&mut self.ready);
         self.launch(ready);
@@ -215,13 +215,13 @@ impl<'a> Dispatcher<'a> {
         }
         if self.tasks.is_steady() {
             for done in self.orders.waiting.drain(..) {
-                // Nobody may be left who waits for the answer.
+                // The requester may have stopped waiting.
                 let _ = done.send(());
             }
         }
     }
 
-    /// Registers the destinations that are wanted and do not run.
+    /// Registers the configured destinations that are not running.
     async fn register_missing(&mut self) -> Vec<DestinationConfig> {
         let (mut ready, writer) = (Vec::new(), self.open.writer.handle());
         let before = std::mem::take(&mut self.tasks.unknown);
@@ -232,7 +232,7 @@ impl<'a> Dispatcher<'a> {
                 continue;
             }
             let registered = match &compared {
-                // It may be a renamed one.
+                // The destination may have been renamed, so it must not be registered as new.
                 Err(error) if !Self::is_known(&writer, destination).await => Err(error.clone()),
                 _ => Self::register_one(&writer, destination).await,
             };
@@ -289,7 +289,7 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
-    /// Creates the destination's lanes. False if it has other ones, or a change of them is unfinished.
+    /// Creates the destination's lanes. False if its stored lane assignment differs, or is still being changed.
     async fn register_one(writer: &WriterHandle, destination: &DestinationConfig) -> Result<bool, String> {
         let ledger = destination.factory.remembers();
         let (name, split, start) = (Arc::clone(&destination.name), split_of(destination), destination.start);
@@ -341,7 +341,7 @@ impl<'a> Dispatcher<'a> {
         }
     }
 
-    /// A drain does not wait to fill batches. With `max_pending`, a resting relay would block producers.
+    /// A drain does not wait to fill batches. With `max_pending`, a delay between reads would block producers.
     fn pace_of(&self, destination: &DestinationConfig) -> Option<Pace> {
         let mut pace = destination.pace.filter(|_| !self.settings.until_idle)?;
         if self.orders.is_intermittent() {

@@ -1,7 +1,7 @@
 //! Renews all leases of a file in one transaction.
 //!
-//! Kept by the writer. The first lane that asks renews the others too, and they then ask on the same schedule. Invariant: the
-//! lease of a lane that has stopped asking is left to expire.
+//! Owned by the writer. The first lane to request a renewal renews the other leases too, which puts all lanes on one schedule.
+//! Invariant: the lease of a lane that has stopped requesting renewals is left to expire.
 
 use litepost_core::Millis;
 use litepost_store::LaneWrite;
@@ -12,7 +12,7 @@ use crate::clock;
 
 struct Held {
     lease: Lease,
-    /// When the lane last asked.
+    /// When the lane last requested a renewal.
     asked: Millis,
     /// Just before the last renewal was written.
     renewed: Option<Millis>,
@@ -32,7 +32,7 @@ impl Heartbeats {
         self.0.retain(|held| held.lease.destination != lease.destination || held.lease.lane != lease.lane);
     }
 
-    /// The time from which the lease runs again; `None` if it is lost.
+    /// Returns the time from which the renewed lease counts; `None` if it is lost.
     pub(crate) fn renew(&mut self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<Option<Millis>, StoreError> {
         let now = clock::mono();
         let is_it = |other: &Lease| {

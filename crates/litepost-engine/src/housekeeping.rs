@@ -1,7 +1,7 @@
-//! Writes receipts of what was delivered, and deletes what nothing needs any more.
+//! Writes receipts for delivered events, and prunes the events that are no longer needed.
 //!
-//! The writer does this between settlements, in rounds. Invariants: while other programs write, they have the outbox to
-//! themselves for most of the time, unless pruning has been behind for a while.
+//! The writer does this between settlements, in rounds. Invariant: while other programs write, the write lock is free for them
+//! most of the time, unless pruning has had a backlog for a while.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -20,35 +20,35 @@ use crate::coverage::Coverage;
 use crate::explain;
 use crate::outbox::LaneConnection;
 
-/// Transactions of pruning in one round.
+/// The most pruning transactions in one round.
 const PRUNE_BATCHES: u32 = 20;
-/// Events that go into a lane's receipts at a time: as many as a round may prune.
+/// The most events that are added to a lane's receipts at a time: as many as a round may prune.
 const RECEIPT_ROWS: u32 = 500 * PRUNE_BATCHES;
 /// Receipts are written and events pruned at least this often, however few were settled.
 const EVERY_MS: i64 = 2_000;
-/// The same while nothing is settled and the last round found nothing to do: events grow old without it, too.
+/// The interval while nothing is settled and the last round had no work. Retention periods still expire then.
 const IDLE_EVERY_MS: i64 = 10_000;
-/// Between rounds that leave no backlog, on a connection that writes rarely.
+/// The interval after a round that leaves no backlog, on a connection that writes rarely.
 const RARELY_EVERY_MS: i64 = 10_000;
-/// What is left to do when the relay stops may take this long.
+/// The time allowed for the last rounds when the relay stops.
 const LAST_ROUNDS_MS: i64 = 300;
-/// Between two rounds, as a rule.
+/// The usual pause between rounds.
 const REST: Duration = Duration::from_millis(100);
-/// While pruning is behind.
+/// The pause while pruning has a lasting backlog.
 const REST_BEHIND: Duration = Duration::from_millis(20);
-/// While pruning is behind and no other program writes: only the lanes' requests need a turn.
+/// The pause while pruning has a backlog and no other program writes. It only lets the lanes' requests through.
 const REST_ALONE: Duration = Duration::from_millis(2);
 /// How long another program counts as writing after its last commit was seen.
 const SHARED_FOR_MS: i64 = 10_000;
-/// A round that ends with more to do has deleted this many events at least when pruning is behind.
+/// Pruning counts as behind if a round uses all its transactions and deletes at least this many events.
 const ROWS_BEHIND: u32 = RECEIPT_ROWS / 4;
-/// So many such rounds in a row are no burst any more: about two seconds.
+/// After this many such rounds in a row, about two seconds, the backlog is more than a burst.
 const PATIENCE: u32 = 12;
 
 /// A file that takes turns is pruned at most this often, unless it stays open or reaches `cleanup_every`.
 const TURNS_EVERY_MS: i64 = 60_000;
 
-/// What a turn leaves to the housekeeping of later ones.
+/// The housekeeping state that a turn passes on to the next one.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unpruned {
     /// The events that were settled since the last round.
@@ -64,14 +64,14 @@ pub struct Housekeeping {
     database: String,
     /// Without it, no destination counts as removed.
     coverage: Option<Coverage>,
-    /// Events settled that make a round due before its time.
+    /// A round is due early once this many events are settled.
     cleanup_every: i64,
     /// Events settled since the last round.
     settled: i64,
     due_at: Millis,
     /// See [`LaneConnection::idle_rounds_to_skip`].
     to_skip: u32,
-    /// Rounds follow one another no faster.
+    /// The earliest start of the next round.
     rests_until: Millis,
     /// No round is due before then, however many events are settled.
     postponed_until: Millis,
@@ -79,11 +79,11 @@ pub struct Housekeeping {
     behind: u32,
     /// Until when other programs count as writing.
     shared_until: Millis,
-    /// Whether the last rounds go on until everything is pruned.
+    /// Whether the last rounds continue until everything is pruned.
     until_idle: bool,
-    /// What kept rounds from being done last.
+    /// The last error that was logged as a warning.
     trouble: String,
-    /// The last rounds are left out before this time, unless another round has run.
+    /// The last rounds are skipped before this time, unless another round has run.
     deferred_until: Option<Millis>,
 }
 
@@ -109,7 +109,7 @@ impl Housekeeping {
         }
     }
 
-    /// Also tends the destinations that the outbox has, and `coverage` lacks.
+    /// Also maintains removed destinations: those that the outbox has and `coverage` lacks.
     #[must_use]
     pub fn covering(self, coverage: Coverage) -> Self {
         Self { coverage: Some(coverage), ..self }
@@ -135,13 +135,13 @@ impl Housekeeping {
         }
     }
 
-    /// A lane has settled so many events.
+    /// Counts the events that a lane has settled.
     pub(crate) fn settled(&mut self, events: i64) {
         (self.settled, self.to_skip) = (self.settled + events, 0);
         self.due_at = self.due_at.min(clock::mono().plus(EVERY_MS));
     }
 
-    /// Whether a round is due and the last one long enough ago.
+    /// Whether a round is due, and the pause after the last one is over.
     pub(crate) fn may_begin(&self) -> bool {
         self.is_due() && clock::mono() >= self.rests_until
     }
@@ -151,7 +151,7 @@ impl Housekeeping {
         now >= self.postponed_until && (self.settled >= self.cleanup_every || now >= self.due_at)
     }
 
-    /// How long to leave the file to others behind a round.
+    /// The pause after a round, in which other writers can use the outbox.
     pub(crate) fn rest(&self) -> Duration {
         match self.behind {
             1.. if self.is_alone() => REST_ALONE,
@@ -164,7 +164,7 @@ impl Housekeeping {
         clock::mono() >= self.shared_until
     }
 
-    /// A round, if one is due. True when there was something to do.
+    /// Runs a round if one is due. True if another should follow.
     pub(crate) fn keep_if_due(&mut self, connection: &mut dyn LaneConnection) -> bool {
         if !self.is_due() {
             return false;
@@ -194,8 +194,8 @@ impl Housekeeping {
         more
     }
 
-    /// A relay that runs now and then and drains must not leave its housekeeping to the next for ever. When it was told to stop
-    /// somebody waits for its end.
+    /// Runs the final rounds, so that a relay that only drains now and then still prunes. They are cut short after a stop
+    /// request, because the caller is waiting for the relay to exit.
     pub(crate) fn last_rounds(&mut self, connection: &mut dyn LaneConnection, stop: &CancellationToken) -> Unpruned {
         let begun = clock::mono();
         let may_defer = self.settled < self.cleanup_every && !stop.is_cancelled();
@@ -217,7 +217,7 @@ impl Housekeeping {
         Unpruned { events: 0, until: begun.plus(TURNS_EVERY_MS) }
     }
 
-    /// Receipts first, since only what has one is pruned. True when another round should follow.
+    /// Writes receipts and then prunes, because only events with a receipt are pruned. True if another round should follow.
     fn round(&mut self, connection: &mut dyn LaneConnection) -> bool {
         self.deferred_until = None;
         if connection.leaves_housekeeping() {
@@ -266,9 +266,9 @@ impl Housekeeping {
         }
     }
 
-    /// A round has deleted so many events in so many transactions.
+    /// Notes that a round has deleted `rows` events in `batches` transactions.
     fn deleted(&mut self, rows: u32, batches: u32) {
-        // Where a commit is slow few rows go in each: shorter rests would leave producers no time.
+        // With slow commits, each transaction deletes few rows, and shorter pauses would starve producers.
         self.behind = if batches == PRUNE_BATCHES && rows >= ROWS_BEHIND { self.behind.saturating_add(1) } else { 0 };
     }
 
@@ -281,9 +281,9 @@ impl Housekeeping {
         })
     }
 
-    /// Deletes what may go.
+    /// Prunes settled events, in at most `PRUNE_BATCHES` transactions.
     fn prune(&mut self, store: &mut dyn LaneWrite) -> PrunedBatches {
-        // One time for all transactions, or they would chase the events that grow old meanwhile.
+        // All transactions use one cutoff time, or they would keep finding events whose retention has just expired.
         let (mut done, now) = (PrunedBatches::default(), clock::wall());
         while done.batches < PRUNE_BATCHES {
             match store.prune_some(self.keep, now) {
@@ -302,7 +302,7 @@ impl Housekeeping {
         done
     }
 
-    /// What does not pass by itself needs an operator, who is told once.
+    /// Warns once about a permanent error, which needs an operator. Transient and repeated errors are logged at debug level.
     fn complain(&mut self, error: &StoreError, what: &str) {
         let text = explain(error);
         if error.is_transient() || self.trouble == text {

@@ -1,29 +1,29 @@
-//! What a look at a destination finds: what a relay would create or change there, what is missing, what is weaker than
-//! the promise.
+//! The findings of inspecting a destination: what a relay would create or change there, what is missing, and which guarantees are
+//! weaker than usual.
 //!
-//! Made by [`crate::sink::SinkFactory::inspect`], shown by `litepost check --connect`. Invariant: looking changes
+//! Returned by [`crate::sink::SinkFactory::inspect`], and shown by `litepost check --connect`. Invariant: an inspection changes
 //! nothing at the destination.
 
 use serde::Serialize;
 
-/// What kind of a finding it is.
+/// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum FindingKind {
-    /// It is there, and as it should be.
+    /// The object exists and is correct.
     Found,
     /// The relay would create it.
     Creates,
     /// The relay would change it.
     Changes,
-    /// Nothing could be delivered as it is: somebody has to put it right.
+    /// Nothing can be delivered until an operator fixes it.
     Broken,
-    /// It works, and promises less than litepost does.
+    /// Delivery works, but with weaker guarantees than litepost's usual ones.
     Weaker,
 }
 
-/// One thing that a look has found.
+/// One result of an inspection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// What kind it is.
@@ -35,7 +35,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// `what` is there.
+    /// `what` exists and is correct.
     pub fn found(what: impl Into<String>) -> Self {
         Self { kind: FindingKind::Found, message: what.into(), hint: String::new() }
     }
@@ -50,12 +50,12 @@ impl Finding {
         Self { kind: FindingKind::Changes, message: what.into(), hint: String::new() }
     }
 
-    /// Nothing could be delivered.
+    /// A problem that prevents delivery.
     pub fn broken(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { kind: FindingKind::Broken, message: message.into(), hint: hint.into() }
     }
 
-    /// Less is promised.
+    /// A guarantee that is weaker than usual.
     pub fn weaker(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { kind: FindingKind::Weaker, message: message.into(), hint: hint.into() }
     }

@@ -1,8 +1,7 @@
-//! One lane of one destination: takes its lease, drives its pipeline, carries out what the pipeline asks for.
+//! One lane of one destination: takes its lease, drives its pipeline, and executes the pipeline's actions.
 //!
-//! One tokio task per lane, made by the relay. Invariants: nothing is delivered or written outside a lease; nothing
-//! starts once this process's own monotonic clock says that another may have taken it; on a graceful stop what is
-//! in flight is settled and the lane is given back at once.
+//! Each lane is a tokio task. Invariants: nothing is delivered or written without a lease; nothing starts once the lease may have
+//! expired, by this process's monotonic clock; a graceful stop settles the in-flight events and releases the lane at once.
 
 mod adoption;
 mod cancellations;
@@ -55,10 +54,10 @@ use crate::sink::{ExtraContext, LogPeek, SinkContext, SinkFactory};
 use crate::writer::WriterHandle;
 use crate::{clock, slot};
 
-/// After an error of the file itself, before the lane is taken up again.
+/// The delay before the lane is acquired again after an outbox error or a lost lease.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// After the lane was left to another process that has the destination: time enough for a standby to take it.
+/// The delay after releasing the lane to another process that owns the destination: long enough for a standby to take it.
 const LEFT_TO_OTHERS: Duration = Duration::from_secs(2);
 
 /// Why a destination refuses a lease that nobody has taken over.
@@ -69,7 +68,7 @@ const FENCED_BY_A_COPY: &str = "the destination has seen a newer fencing token t
 const RESTORED_REMEDY: &str = "Put the original database back, run `litepost adopt` to deliver this copy's pending \
     events (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending them";
 
-/// Repairs that a busy lane may fall behind by. One that it misses only leaves its keys to their own timers.
+/// The capacity of the repair channel. If a busy lane misses a repair, its keys only wait for their own retry timers.
 const REPAIRS_KEPT: usize = 16;
 
 /// How long a stop waits: for the deliveries in flight, and then for their outcomes to be saved.
@@ -82,7 +81,7 @@ pub(crate) fn stop_within_ms(deadline: Duration) -> i64 {
 pub(crate) enum End {
     /// Asked to stop, or everything is delivered.
     Stopped(Drained),
-    /// An operator asks for the lane: everything is settled.
+    /// A handover was requested, by an operator or another relay.
     Wanted,
     /// The outbox names another holder.
     LeaseLost,
@@ -90,9 +89,9 @@ pub(crate) enum End {
     Expired(Option<String>),
     /// The destination has seen a newer fencing token.
     Fenced,
-    /// The destination knows more than the outbox, and the relay is to adopt that.
+    /// The outbox is behind the destination's ledger, and the relay must adopt it.
     Behind(String),
-    /// Another process has the destination for itself, or this one cannot ask it what it has applied: the lane is left to others.
+    /// Another process has exclusive use of the destination, or this one cannot read its ledger. The lane is left to other relays.
     Elsewhere(String),
     Failed(String),
 }
@@ -148,7 +147,7 @@ pub(crate) struct LaneTask {
 }
 
 impl LaneTask {
-    /// Runs until told to stop; with `until_idle`, until everything that is there is delivered.
+    /// Runs until it is stopped or, with `until_idle`, until all pending events are delivered.
     pub(crate) async fn run(self) -> LaneReport {
         let mut report = LaneReport::new(&self.destination, self.lane.index);
         let mut watch = Watch::default();
@@ -219,7 +218,7 @@ impl LaneTask {
         }
     }
 
-    /// Deliveries catch their own panics. After any other, the lane restarts from what the file says.
+    /// Deliveries catch their own panics. After any other panic, the lane restarts from its stored state.
     async fn hold_unwinding(
         &self,
         lease: &Lease,
@@ -237,7 +236,7 @@ impl LaneTask {
         })
     }
 
-    /// Asks the outbox itself, which the renewals of the writer do not always do.
+    /// Checks the lease in the outbox itself. The writer's `renew` may answer from a recent renewal.
     async fn is_still_held(&self, lease: &Lease) -> bool {
         let lease = lease.clone();
         self.writer.call(move |store| store.renew_all(&[&lease])).await.is_ok_and(|held| held == [true])
@@ -249,7 +248,7 @@ impl LaneTask {
         self.meter.takeover();
     }
 
-    /// Waits; true when told to stop.
+    /// Sleeps for `time`. True if the lane was stopped meanwhile.
     async fn pause(&self, time: Duration) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => true,
@@ -274,7 +273,7 @@ impl LaneTask {
                         tracing::info!(destination = %self.destination, lane = self.lane.index, holder = %by, "standing by: another relay holds the lane");
                         told = true;
                     }
-                    // A one-shot drain waits for a holder to die, not for a living one to stop.
+                    // A one-shot drain waits for a dead holder's lease to expire, but not for a live holder to stop.
                     let patience = Duration::from_millis(u64::try_from(self.claim.lease_ms).unwrap_or(0));
                     if self.until_idle && for_at_least < patience && watch.watched_for() > patience * 2 {
                         return Err(Drained::HeldElsewhere { by });
@@ -306,8 +305,8 @@ impl LaneTask {
         }
     }
 
-    /// Renews the lease while `work` runs, and moves `renewed` along. Loading many lanes from a distant server can take longer
-    /// than a lease, and lanes that then start over would keep each other from ever finishing.
+    /// Renews the lease while `work` runs, and updates `renewed`. Loading many lanes from a distant server can take longer than a
+    /// lease, and lanes that then start over would keep each other from ever finishing.
     async fn renewing<T>(&self, lease: &Lease, renewed: &mut Millis, work: impl Future<Output = T>) -> T {
         let renew = async {
             loop {
@@ -429,7 +428,7 @@ impl LaneTask {
     }
 }
 
-/// Awaits a future, or for ever if there is none.
+/// Awaits the future. Never returns if there is none.
 async fn pending<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
     match future {
         Some(future) => future.await,

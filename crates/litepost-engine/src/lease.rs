@@ -1,8 +1,7 @@
-//! Getting a lane: at once when it is free, within one lease time when its holder died.
+//! Acquires a lane's lease: at once if it is free, and within one lease time if its holder has died.
 //!
-//! Called by the lane loop before it delivers anything. Invariant: only this process's monotonic clock is asked. A
-//! lease is taken from its holder after its pulse stood still for its lease time while we watched (see [`Silence`]), or when the kernel
-//! says that the holder is gone.
+//! Invariant: only this process's monotonic clock is used. A lease is taken over once this process has seen no heartbeat for the
+//! lease time (see [`Silence`]), or when the kernel reports that the holder has exited.
 
 use std::time::{Duration, Instant};
 
@@ -13,34 +12,34 @@ use litepost_store::lease::Silence;
 use crate::clock;
 use crate::writer::{WriteError, WriterHandle};
 
-/// How often a standby looks: a lane that is given back is taken up this soon.
+/// How often a standby polls, and so how soon it takes a released lane.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The same while an operator works on the lane, or its holder is about to give it to us: that takes a moment.
+/// The polling interval during an operator's command or a handover, both of which are brief.
 pub(crate) const WISH_EVERY: Duration = Duration::from_millis(10);
 
-/// What a standby has seen of a holder's pulse.
+/// What a standby has seen of a holder's heartbeat.
 #[derive(Default)]
 pub(crate) struct Watch {
     seen: Option<(Beat, Silence)>,
     first_seen: Option<Instant>,
-    /// Somebody's wish, and since when it has been seen.
+    /// The current handover request, and when it was first seen.
     wish: Option<(Wish, Instant)>,
 }
 
-/// Whether the lane is ours.
+/// The result of trying to acquire a lane.
 pub(crate) enum Asked {
-    /// It is.
+    /// This relay holds the lease.
     Granted(Lease),
-    /// It is held by this process; look again after a while.
+    /// The process `by` holds the lease. Try again after `look_after`.
     Held { by: String, for_at_least: Duration, look_after: Duration },
-    /// An operator works on it, or it goes to another relay.
+    /// The lane is reserved for an operator or another relay.
     Wanted,
     /// An operator has paused the destination.
     Paused,
 }
 
 impl Watch {
-    /// How long the lane has been seen in another process's hands.
+    /// How long this relay has seen another process hold the lane.
     pub(crate) fn watched_for(&self) -> Duration {
         self.first_seen.map_or(Duration::ZERO, |first| clock::instant().duration_since(first))
     }
@@ -50,7 +49,7 @@ impl Watch {
         self.seen.as_ref().map(|(_, silence)| silence.since()) > self.first_seen
     }
 
-    /// Whether a final drain with this timeout leaves the lane to its holder: that is alive, or its lease outlasts the drain.
+    /// Whether a final drain with this timeout leaves the lane to its holder, because the holder is alive or its lease outlasts the drain.
     pub(crate) fn is_served(&self, final_drain: Option<Duration>) -> bool {
         let Some(((beat, _), timeout)) = self.seen.as_ref().zip(final_drain) else { return false };
         let holder = beat.holder.as_deref().unwrap_or_default();
@@ -59,7 +58,7 @@ impl Watch {
             && (outlasts || self.has_seen_renewal() || HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()))
     }
 
-    /// Asks for the lane once; requests it from a living holder if `may_ask` and the store allow that.
+    /// Tries once to acquire the lane. Requests a handover from a live holder if `may_ask` and the store allow that.
     pub(crate) async fn ask(
         &mut self,
         writer: &WriterHandle,
@@ -126,7 +125,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Whether whoever asks is gone, or has asked for longer than it said it would.
+    /// Whether a handover request has timed out, or its requester has exited.
     fn has_lapsed(&mut self, wish: &Wish, now: Instant) -> bool {
         let since = match &self.wish {
             Some((seen, since)) if seen == wish => *since,

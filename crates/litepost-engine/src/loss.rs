@@ -1,4 +1,4 @@
-//! Tells the outbox that a destination lacks what it has confirmed.
+//! Records in the outbox that a destination has lost events that it had confirmed.
 
 use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
 use litepost_store::loss::LossReport;
@@ -12,7 +12,7 @@ pub(crate) fn report(context: &SinkContext, report: LossReport) {
     }
 }
 
-/// Records for good that the events up to `last` may be lost. Delivery must not continue without them unless this succeeds.
+/// Permanently records that the events up to `last` may be lost. Delivery must not continue without them unless this succeeds.
 #[doc(hidden)]
 pub async fn record(context: &SinkContext, last: Seq) -> Result<(), Unavailable> {
     write(context, LossReport::Lost(last)).await

@@ -1,6 +1,6 @@
 //! What the lanes of a file that takes turns are doing, and the outages and counts that they remember between turns.
 //!
-//! Invariant: it only delays attempts. It is never stored, and an operator's command or a changed setting ends a pause.
+//! Invariant: this state only delays attempts. It is never stored, and an operator's command or a changed setting ends a pause.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,7 +44,7 @@ pub(crate) struct Outage {
     pub(crate) times: Times,
     /// The newest event that the lane knew of.
     pub(crate) head: Seq,
-    /// When a newer one was noticed that may be sent during the pause.
+    /// When a newer event was noticed that may be sent during the pause.
     pub(crate) woken_at: Option<Millis>,
 }
 
@@ -106,7 +106,7 @@ impl LaneMemory {
         *self.state().left_out.entry(lane.clone()).or_default() += events;
     }
 
-    /// Ends the pauses of the destinations that have other settings now.
+    /// Ends the pauses of the destinations whose settings have changed.
     pub fn follow(&self, destinations: &[DestinationConfig]) {
         for (_, outage) in &mut self.state().outages {
             if !destinations.iter().any(|destination| destination.is_same(&outage.settings)) {
@@ -115,7 +115,7 @@ impl LaneMemory {
         }
     }
 
-    /// Ends the pauses that a command has ended, and notes a new event that may be sent during one. Blocks.
+    /// Ends a destination's pause after an operator's command, and notes new events that may be sent during a pause. Blocks.
     pub fn refresh(&self, store: &dyn LaneWrite, head: Seq) -> Result<(), StoreError> {
         for ((destination, _), outage) in &mut self.state().outages {
             if store.last_operation(destination)? != outage.operation {

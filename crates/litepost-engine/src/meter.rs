@@ -1,7 +1,7 @@
-//! What a lane counts while it delivers, through the `metrics` facade.
+//! A lane's delivery metrics, recorded through the `metrics` facade.
 //!
-//! Called by the lane loop. Invariant: without a recorder (no admin listener) every call here is a branch and nothing
-//! more; what can be read from the outbox file (waiting, oldest, dead, leases) is not counted here but read there.
+//! Invariant: without a recorder (no admin listener), each call costs only a branch. Values that can be read from the outbox
+//! (pending events, the oldest one's age, dead letters, leases) are read there, and not counted here.
 //!
 //! Names: `litepost_*` for the relay's own; `messaging_*` follow OpenTelemetry's semantic conventions for messaging
 //! clients (messaging.client.sent.messages, messaging.client.operation.duration), in Prometheus' spelling.
@@ -18,7 +18,7 @@ pub const BUCKETS_SECONDS: [f64; 18] = [
     3600.0,
 ];
 
-/// Tells a recorder what the names mean. Called once, after it was installed.
+/// Registers the metrics' descriptions. Call it once, after the recorder is installed.
 pub fn describe() {
     describe_counter!("messaging_client_sent_messages_total", Unit::Count, "Events acknowledged by a destination");
     describe_counter!("litepost_delivery_attempts_total", Unit::Count, "Events sent to a destination, by outcome");
@@ -47,11 +47,11 @@ pub(crate) struct Meter {
     ack: Histogram,
 }
 
-/// A delivery under way.
+/// A delivery in flight.
 pub(crate) struct Underway {
     began: Instant,
     pub(crate) created: Vec<Millis>,
-    /// Its last event, when the row can be known again by its id.
+    /// Its last event, if that row is well-formed and so can be recognised by its id.
     pub(crate) witness: Option<Witness>,
 }
 
@@ -75,7 +75,7 @@ impl Meter {
         self.takeovers.increment(1);
     }
 
-    /// A delivery leaves.
+    /// Starts to measure a delivery that is being sent.
     pub(crate) fn leaves(delivery: &Delivery, now: Instant) -> Underway {
         let sound = delivery.events.last().filter(|event| event.defect.is_none());
         Underway {
@@ -85,7 +85,7 @@ impl Meter {
         }
     }
 
-    /// Its outcomes are known, at `now` by the wall clock that producers write.
+    /// Records a delivery's outcomes. `now` is wall time, like the `created_at` that producers write.
     pub(crate) fn answered(&self, underway: &Underway, outcomes: &[Outcome], mono: Instant, now: Millis) {
         if outcomes.is_empty() {
             return;
@@ -97,7 +97,7 @@ impl Meter {
             match outcome {
                 Outcome::Delivered => {
                     counts[0] += 1;
-                    // Events of one transaction share their time: one entry for all of them.
+                    // The events of one transaction share their `created_at`, so record them in one call.
                     if same.0 == *created {
                         same.1 += 1;
                     } else {
@@ -127,12 +127,12 @@ impl Meter {
     }
 }
 
-/// One sync of the WAL took this long.
+/// Records the duration of one WAL sync.
 pub(crate) fn synced(took: Duration) {
     histogram!("litepost_fsync_seconds").record(took.as_secs_f64());
 }
 
-/// Clocks may jump: a negative time is none.
+/// Clocks may jump, so a negative duration counts as zero.
 #[allow(clippy::cast_precision_loss, reason = "milliseconds of a delivery are far below 2^53")]
 fn seconds(ms: i64) -> f64 {
     ms.max(0) as f64 / 1_000.0

@@ -13,24 +13,24 @@ use crate::destination::DestinationConfig;
 pub struct Order {
     /// All destinations of the outbox.
     pub destinations: Vec<DestinationConfig>,
-    /// Sent, or dropped, when they run and the others have stopped.
+    /// Sent, or dropped, once these destinations run and the others have stopped.
     pub done: oneshot::Sender<()>,
 }
 
-/// The orders of one outbox, and their senders who await an answer.
+/// The configuration changes for one outbox, and the requesters that await an answer.
 pub struct Orders {
-    /// `None` if none can come.
+    /// `None` if no orders can arrive.
     pub inbox: Option<mpsc::UnboundedReceiver<Order>>,
     /// Answered when the lanes run.
     pub waiting: Vec<oneshot::Sender<()>>,
     /// Set while the outbox is closed whenever it is idle, to make room for others.
     pub intermittent: Arc<AtomicBool>,
-    /// Whether it is also closed without that need, because of `sleep`.
+    /// Whether it is closed when idle even if no other outbox needs room, because of `sleep`.
     pub sleeps: bool,
 }
 
 impl Orders {
-    /// The next order; pending for ever when none can come.
+    /// The next order. Never returns if none can arrive.
     pub async fn next(&mut self) -> Order {
         let order = match &mut self.inbox {
             Some(inbox) => inbox.recv().await,

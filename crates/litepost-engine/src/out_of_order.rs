@@ -24,7 +24,7 @@ struct Pending {
 }
 
 impl Unrecorded {
-    /// Those of the lane that `context` belongs to.
+    /// The unrecorded state of the lane that `context` belongs to.
     #[must_use]
     pub fn of(context: &SinkContext) -> Self {
         context.log.context.unrecorded.clone()
@@ -39,7 +39,7 @@ impl Unrecorded {
         change(&mut self.lock().left_out)
     }
 
-    /// Writes them to the outbox. Only the writer's thread calls this.
+    /// Writes the pending transactions and verdicts to the outbox. Only the writer's thread calls this.
     pub(crate) fn record(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
         let Pending { applied, left_out } = self.lock().clone();
         if !applied.is_empty() {

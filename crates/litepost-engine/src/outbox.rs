@@ -48,7 +48,7 @@ pub trait Outbox: Send + Sync {
     /// recording them in its ledger. May block.
     fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String>;
 
-    /// Gives a registered destination another split, once its holders have released it or are known to be dead. Returns the
+    /// Changes a registered destination's lane assignment, once its holders have released it or are known to be dead. Returns the
     /// old and new number of lanes if anything changed. May block.
     fn change_lanes(
         &self,

@@ -1,6 +1,6 @@
 //! The waits that a destination's configuration asks for: `flush_interval`, `table_flush_threshold` and `table_max_wait`.
 //!
-//! Invariant: neither a backlog nor an event after a quiet period is held by [`Pace::rest`].
+//! Invariant: [`Pace::rest`] delays neither a backlog nor an event after a quiet period.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,23 +10,23 @@ use litepost_core::{Chunk, Event, Seq};
 use crate::clock;
 use crate::reader::{ReadError, ReaderHandle};
 
-/// How often the log is looked at, and whether an event waits for company.
+/// How often a lane reads the log, and how long it waits to fill a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// From one look at the log to the next, unless there is much behind what was read: what is committed meanwhile shares a
-    /// delivery, and producers have the file to themselves.
+    /// The least time between two reads, unless there is a backlog. Events that are committed meanwhile share a delivery, and
+    /// producers have the file to themselves.
     pub rest: Duration,
-    /// Events a second from which on the relay rests; 0 for always.
+    /// The rate, in events per second, from which `rest` applies; 0 for always.
     pub rest_from: i64,
-    /// Time between two looks for company.
+    /// The polling interval while waiting to fill a batch.
     pub interval: Duration,
-    /// Events that end the wait.
+    /// The number of events that ends that wait.
     pub threshold: usize,
     /// The longest wait.
     pub max_wait: Duration,
 }
 
-/// So much behind what was read last is a backlog. Less may have been committed while that was made durable.
+/// This many unread events, or bytes, are a backlog. Fewer may have been committed while the last read was synced.
 const BACKLOG_EVENTS: usize = 256;
 const BACKLOG_BYTES: usize = 256 << 10;
 
@@ -34,9 +34,9 @@ const BACKLOG_BYTES: usize = 256 << 10;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Looked {
     at: Instant,
-    /// Bytes of an event, about.
+    /// The approximate size of an event, in bytes.
     each: usize,
-    /// Events a second since the read before it.
+    /// Events per second since the previous read.
     per_second: u128,
 }
 
@@ -47,7 +47,7 @@ impl Looked {
         Self { at: now, each: chunk.events().last().map_or(0, Event::weight), per_second }
     }
 
-    /// How long to rest before the next look; `behind`: events that have not been read.
+    /// How long to wait before the next read. `behind` is the number of unread events.
     fn rests(&self, now: Instant, behind: usize, pace: Pace) -> Duration {
         let busy = self.per_second >= u128::try_from(pace.rest_from).unwrap_or(0);
         if !busy || behind >= BACKLOG_EVENTS || behind.saturating_mul(self.each) >= BACKLOG_BYTES {
@@ -57,12 +57,12 @@ impl Looked {
     }
 }
 
-/// How many events came together.
+/// The number of events in `chunk` after `after`.
 fn company(chunk: &Chunk, after: Seq) -> usize {
     chunk.events().iter().filter(|event| event.seq > after).count()
 }
 
-/// Reads, and waits for company when asked to.
+/// Reads the next chunk, with the waits that `pace` asks for.
 pub(crate) async fn read(
     reader: &ReaderHandle,
     after: Seq,
@@ -79,7 +79,7 @@ pub(crate) async fn read(
     let mut chunk = reader.read(after, false).await?;
     let give_up = clock::instant() + pace.max_wait;
     while company(&chunk, after) < pace.threshold {
-        // A chunk has an end by its bytes, too: what stands behind it has come as well.
+        // A chunk is also limited in bytes, so count the events after it too.
         if usize::try_from(reader.head().await?.0 - after.0).unwrap_or(0) >= pace.threshold {
             break;
         }

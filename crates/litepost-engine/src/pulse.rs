@@ -1,8 +1,8 @@
-//! Whether the lanes still turn: what a watchdog may believe in.
+//! The lanes' heartbeats, from which a watchdog learns whether a lane is stuck.
 //!
-//! Each lane says by when it will be heard of again, whatever it waits for (an answer, a timer, its lease); who asks
-//! compares that with the clock. Invariant: a destination that is down is no silence. Only a lane that is stuck, on a
-//! disk that does not answer for example, is.
+//! Before a lane waits (for an answer, a timer or its lease), it sets a deadline for its next heartbeat. The watchdog compares
+//! that with the clock. Invariant: an unavailable destination does not make a lane miss its deadline. Only a stuck lane does, for
+//! example on an unresponsive disk.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use litepost_core::Millis;
 
 use crate::clock;
 
-/// How much later than it has said a lane may be: a machine under load is no reason to end a relay.
+/// How late a heartbeat may be, so that a relay is not killed only because its machine is under load.
 const GRACE_MS: i64 = 10_000;
 
-/// The pulse of all lanes of a relay.
+/// The heartbeats of all lanes of a relay.
 #[derive(Clone, Debug, Default)]
 pub struct Pulse(Arc<Mutex<Lanes>>);
 
@@ -25,7 +25,7 @@ struct Lanes {
 }
 
 impl Pulse {
-    /// The destinations with a lane that should have been heard of and was not.
+    /// The destinations with a lane that has not reported in time.
     #[must_use]
     pub fn silent(&self) -> Vec<Arc<str>> {
         self.silent_at(clock::mono())
@@ -40,7 +40,7 @@ impl Pulse {
         names
     }
 
-    /// One more lane.
+    /// Registers a lane.
     pub(crate) fn lane(&self, destination: &Arc<str>) -> Beat {
         let mut lanes = self.lanes();
         let id = lanes.next;
@@ -54,21 +54,21 @@ impl Pulse {
     }
 }
 
-/// One lane's part of it; ends with the lane.
+/// One lane's heartbeat. Dropping it unregisters the lane.
 pub(crate) struct Beat {
     id: u64,
     pulse: Pulse,
 }
 
 impl Beat {
-    /// The lane turns, and will be heard of again by `due` (monotonic).
+    /// Reports that the lane is alive, and will report again by `due` on the monotonic clock.
     pub(crate) fn until(&self, due: Millis) {
         if let Some((_, known)) = self.pulse.lanes().due.get_mut(&self.id) {
             *known = due;
         }
     }
 
-    /// The same, for a time from now on.
+    /// As `until`, with a deadline `ms` from now.
     pub(crate) fn within(&self, ms: i64) {
         self.until(clock::mono().plus(ms));
     }

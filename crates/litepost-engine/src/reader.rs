@@ -1,8 +1,7 @@
-//! Reads the log of one file for all its lanes: once, in memory from then on.
+//! Reads the log of one outbox once for all its lanes, and caches recent chunks.
 //!
-//! One thread per outbox file owns the [`LogRead`]; lanes ask through a [`ReaderHandle`]. Invariant: what is handed
-//! out has been made durable before (unless `durable_reads` is off): nothing leaves this machine that a power cut could
-//! undo.
+//! One thread per outbox owns the [`LogRead`], and lanes send requests through a [`ReaderHandle`]. Invariant: unless
+//! `durable_reads` is off, events are synced before a lane gets them, so no event is sent that a power failure could undo.
 
 mod ahead;
 mod handle;
@@ -29,22 +28,22 @@ use crate::outbox::{Outbox, Subscription};
 use crate::share::Share;
 use crate::{clock, explain, meter};
 
-/// A chunk starts this small and doubles while reads fill it, so that a quiet log is delivered in small steps. Larger ones than
-/// the second made a backlog slower.
+/// A chunk starts at the minimum and doubles while reads fill it, so that a quiet log is delivered in small steps. Chunks above
+/// the maximum drain a backlog more slowly.
 const CHUNK_EVENTS_MIN: usize = 256;
 const CHUNK_EVENTS_MAX: usize = 2_048;
-/// Nor more chunks than this: of an outbox with single events there would be very many, and small pieces that live long
-/// scatter what an allocator could give back. Whoever is further behind reads them at once from the file.
+/// The most chunks in the cache. Single-event chunks could otherwise be very many, and small, long-lived allocations fragment the
+/// heap. A lane that lags further reads their events from the outbox, in one query.
 const CACHE_CHUNKS_MAX: usize = 32;
 /// A single fetch returns no more than this; the pipeline asks again for the rest.
 const FETCH_BYTES_MAX: usize = 8 << 20;
-/// While no lane has come to the end of the log, operators' wishes are looked for this often, and not at each commit.
+/// While no lane waits at the end of the log, handover requests are polled at this interval, and not at each commit.
 const WISHES_EVERY: Duration = Duration::from_millis(250);
 
-/// To whoever knows a log that is there no more.
+/// The error for a lane whose log has been replaced.
 const ANOTHER: &str = "the outbox was restored, or its server has changed; reading it again";
 
-/// The thread, and the way to end it.
+/// The reader's thread. Dropping this stops it.
 pub struct Reader {
     handle: ReaderHandle,
     thread: Option<JoinHandle<()>>,
@@ -133,21 +132,21 @@ struct Worker {
     /// Recent chunks, for destinations that are a little behind the first one.
     cache: VecDeque<(Arc<Chunk>, usize)>,
     cache_bytes: usize,
-    /// Whether somebody has asked for what another one had been given. While nobody does, only the newest chunk is kept, and
-    /// the memory of those before it is used again.
+    /// Whether a lane has requested events that another lane already got. Until then, only the newest chunk is cached, so the
+    /// memory of earlier ones is reused.
     shared: bool,
-    /// How far the foremost has been given the log.
+    /// The highest position that any lane has been given.
     foremost: Seq,
     chunk_events: usize,
-    /// Where the last chunk ended that was as large as it might be: behind it there is likely more.
+    /// The end of the last chunk that reached its event limit. More events probably follow it.
     full: Seq,
     ahead: ReadAhead,
     /// [`LogRead::data_version`] at the last check. No parked lane has unread events that were committed before it.
     version: Option<i64>,
     wishes: watch::Sender<Vec<Wish>>,
-    /// The same when the operators' wishes were last looked at.
+    /// [`LogRead::data_version`] when the handover requests were last read.
     wishes_version: Option<i64>,
-    /// When they are looked at next, whatever the lanes are at.
+    /// When the handover requests are next read, if no lane is parked.
     wishes_at: Instant,
     schedule: Schedule,
     /// Where the log ended at the last read, unless that read stopped at a limit.
@@ -221,7 +220,7 @@ impl Worker {
         } else {
             (self.version, self.end) = (version, None);
             let era = self.era;
-            // Where several lanes wait at the same place, the first one's read serves all.
+            // If several lanes wait at the same position, the first one's read serves all.
             for Parked { after, reply } in std::mem::take(&mut self.parked) {
                 if era != self.era {
                     let _ = reply.send(Err(ANOTHER.to_owned()));
@@ -306,7 +305,7 @@ impl Worker {
         if remembered || self.durable_reads {
             self.log.make_durable()?;
         }
-        // The lane may now have blocked lines that start before pruned events, and would take those for pending ones.
+        // The lane may now have blocked keys that start before pruned events, and would mistake cached copies of those for pending.
         if self.foremost > Seq::ZERO {
             self.forget();
         }
@@ -316,7 +315,7 @@ impl Worker {
         Ok((identity, self.log.head()?))
     }
 
-    /// Nobody has asked for a while: what was kept for those a little behind is in the file as well.
+    /// Empties the cache. Lagging lanes then read from the outbox.
     fn forget(&mut self) {
         self.cache = VecDeque::new();
         self.cache_bytes = 0;
@@ -332,24 +331,24 @@ impl Worker {
         }
     }
 
-    /// Nobody asks, and what was handed out last is being worked on: reads, and makes durable, what will be asked for.
+    /// Reads and syncs the next chunk while the previous one is being delivered and no request is waiting.
     fn read_ahead(&mut self, after: Seq) {
         if self.cached(after).is_some() {
             return;
         }
         if !self.shared {
-            // Now, while it is being delivered: whoever lets go of it last has its events to drop, and here they would wait for that.
+            // Drop the previous chunk while a lane still holds it. The last owner frees its events, and that would delay this thread.
             (self.cache, self.cache_bytes) = (VecDeque::new(), 0);
         }
         match self.read_log(after) {
             Ok(Some(_)) => self.ahead.has_read(after),
             Ok(None) => {}
-            // Met again, and answered for, when somebody asks.
+            // The next request gets the same error, and reports it.
             Err(error) => tracing::debug!(%error, "cannot read ahead"),
         }
     }
 
-    /// A chunk in memory that goes on behind `after`; it may begin earlier.
+    /// A cached chunk that contains the position after `after`. It may begin earlier.
     fn cached(&self, after: Seq) -> Option<Arc<Chunk>> {
         let wanted = after.next();
         let holds = |chunk: &Chunk| match (chunk.events().first(), chunk.events().last()) {
@@ -384,7 +383,7 @@ impl Worker {
                 self.subscription = None;
             }
         } else if weight(&chunk) < self.share.chunk_bytes() / 2 || self.log.head().is_ok_and(|head| head == last) {
-            // Not where the chunk has ended at its size in bytes.
+            // The log ends here: the chunk was not cut off by its byte limit.
             self.end = Some(last);
         }
         self.chunk_events =
@@ -429,8 +428,8 @@ impl Worker {
         Ok(found)
     }
 
-    /// The error for whoever asked. When the log is another one, all that is known of the former is forgotten, and so are
-    /// those who wait at a place in it: each lane begins anew with what the file says.
+    /// The error message for a lane. If the log was replaced, this also discards all state from the old log and fails the parked
+    /// requests, so that each lane restarts from its stored state.
     fn explained(&mut self, error: &StoreError) -> ReadError {
         if matches!(error, StoreError::Restored { .. } | StoreError::ServerChanged) {
             self.era += 1;

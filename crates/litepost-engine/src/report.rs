@@ -1,4 +1,4 @@
-//! What a run came to: what `run` returns and the command line turns into words and an exit code.
+//! The result of a run, which the command line turns into messages and an exit status.
 
 use litepost_core::Seq;
 use litepost_core::pipeline::Counters;
@@ -9,21 +9,21 @@ use serde::Serialize;
 #[serde(tag = "state", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Drained {
-    /// Everything that was due is delivered, or among the dead letters.
+    /// Every event that was due is delivered or dead-lettered.
     Everything,
-    /// Told to stop before that.
+    /// The lane was stopped before it had finished.
     Stopped,
-    /// Events wait in blocked lines for their next attempt.
+    /// Events wait in blocked keys for their next attempt.
     Blocked {
-        /// How many lines.
+        /// The number of blocked keys.
         lines: usize,
     },
     /// The destination cannot be used.
     Unavailable {
-        /// What it said.
+        /// The destination's error.
         error: String,
     },
-    /// The log has a hole.
+    /// The log has a gap.
     Stalled {
         /// The missing position.
         expected: Seq,
@@ -32,7 +32,7 @@ pub enum Drained {
     },
     /// Another relay delivers this lane.
     HeldElsewhere {
-        /// Where it runs, as it says.
+        /// That relay's description of itself.
         by: String,
     },
     /// An operator has paused the destination.
@@ -58,7 +58,7 @@ pub struct LaneReport {
     pub delivered: i64,
     /// Moved to the dead letters in this run, whatever the reason.
     pub dead: i64,
-    /// Lines that were blocked at the end.
+    /// The number of keys that were blocked at the end.
     pub blocked_lines: usize,
     /// How often this relay took over an expired lease of the lane, or lost its own.
     pub takeovers: u32,
@@ -77,7 +77,7 @@ impl LaneReport {
         }
     }
 
-    /// The lane was taken up once more in the same run.
+    /// Merges the report of a later restart of the lane in the same run.
     #[doc(hidden)]
     pub fn goes_on(&mut self, later: Self) {
         let (delivered, dead, takeovers) = (self.delivered, self.dead, self.takeovers);

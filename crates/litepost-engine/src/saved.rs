@@ -1,4 +1,4 @@
-//! The progress of a lane that is on the outbox's disk, for destinations that remember single events.
+//! A lane's durably saved progress, for destinations that record individual events.
 //!
 //! Invariant: an event that is reported as settled is sent again only after a rewind or a restore.
 
@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use litepost_core::pipeline::LaneState;
 use litepost_core::{Line, Seq};
 
-/// Which events of a lane are settled. A blocked key or paused topic holds back only its own.
+/// Which events of a lane are settled. A blocked key or paused topic leaves only its own events unsettled.
 #[derive(Clone, Debug)]
 pub struct Saved {
     by_all_lanes: Seq,

@@ -1,23 +1,23 @@
-//! What the readers of a relay may keep in memory, shared among its files.
+//! Divides the memory budget of a relay's readers among its files.
 //!
-//! Made for each file before it is opened. Invariant: a relay of sixty files keeps no more of their logs than one
-//! of two; what lanes hold of events that are not settled is counted elsewhere (`max_in_flight_bytes`).
+//! Each file gets its share before it is opened. Invariant: a relay with sixty files caches no more of their logs than one with
+//! two. The unsettled events that lanes hold have a separate limit (`max_in_flight_bytes`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Chunks that all readers together keep for destinations that are a little behind.
+/// The total size of all readers' chunk caches, which serve destinations that lag a little.
 const CACHES_BYTES: usize = 16 << 20;
-/// Of these one file has at most, and at least. A chunk is half of it.
+/// The minimum and maximum cache size of one file. A chunk may take half of its cache.
 const CACHE_BYTES: (usize, usize) = (256 << 10, 8 << 20);
-/// SQLite's own default for the pages of a connection, and what is enough for one of very many: KiB.
+/// The page cache of a connection in KiB: the minimum, for one of very many files, and the maximum, which is SQLite's default.
 const PAGES_KIB: (usize, usize) = (256, 2_000);
 
-/// How many files there are.
+/// Counts the files that share the budget.
 #[derive(Debug, Default)]
 pub struct Shares(AtomicUsize);
 
-/// One file's part. The others have more when it is dropped.
+/// One file's share. Dropping it increases the others.
 #[derive(Clone, Debug)]
 pub struct Share(Arc<Counted>);
 
@@ -25,7 +25,7 @@ pub struct Share(Arc<Counted>);
 struct Counted(Arc<Shares>);
 
 impl Shares {
-    /// For one more file.
+    /// Adds a file, and returns its share.
     pub fn one_more(self: &Arc<Self>) -> Share {
         self.0.fetch_add(1, Ordering::Relaxed);
         Share(Arc::new(Counted(Arc::clone(self))))
@@ -39,17 +39,17 @@ impl Drop for Counted {
 }
 
 impl Share {
-    /// Recent chunks that are kept.
+    /// The size limit of the file's chunk cache.
     pub(crate) fn cache_bytes(&self) -> usize {
         (CACHES_BYTES / self.files()).clamp(CACHE_BYTES.0, CACHE_BYTES.1)
     }
 
-    /// No chunk weighs much more than this.
+    /// The approximate size limit of a chunk.
     pub(crate) fn chunk_bytes(&self) -> usize {
         self.cache_bytes() / 2
     }
 
-    /// The pages that each of the file's connections keeps, KiB.
+    /// The page cache size of each of the file's connections, in KiB.
     pub fn pages_kib(&self) -> usize {
         (CACHES_BYTES / 2 / 1_024 / self.files()).clamp(PAGES_KIB.0, PAGES_KIB.1)
     }

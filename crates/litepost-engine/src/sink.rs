@@ -1,8 +1,8 @@
-//! What a destination is to the relay: a [`Sink`] does one thing, `deliver(batch) -> outcome per event`.
+//! The interface of a destination: a [`Sink`] delivers a batch, and returns one outcome per event.
 //!
-//! Called by the lane loop, one delivery at a time per instance. Retries, breakers, deadlines, metrics and order
-//! belong to the relay; a sink knows none of them. Invariant: the answer has exactly one outcome per event, and an
-//! event is [`Outcome::Delivered`] only after the destination itself has confirmed that it holds it.
+//! Each sink gets one delivery at a time. The relay, not the sink, handles retries, circuit breakers, deadlines, metrics and
+//! ordering. Invariant: a sink returns exactly one outcome per event, and [`Outcome::Delivered`] only after the destination
+//! itself has confirmed that it has the event.
 
 mod peek;
 
@@ -28,20 +28,20 @@ use crate::recovery::Ledger;
 /// Events to deliver, and what a destination may need to know about them.
 #[derive(Debug)]
 pub struct Batch {
-    /// Next of the lane (ascending; a watermark may follow them), or from blocked lines.
+    /// Whether these are the lane's next events in log order, which a watermark may follow, or events from blocked keys.
     pub order: DeliveryOrder,
-    /// The events; ascending by `seq` within each line, never empty.
+    /// The events, ascending by `seq` within each ordering group. Never empty.
     pub events: Vec<EventRef>,
     /// The events that probably come next, if the destination asks for them ([`SinkFactory::reads_ahead`]); otherwise empty.
     /// Only a hint: the next batch may differ, or never come.
     pub upcoming: Arc<[EventRef]>,
-    /// Behind this time nothing more should be begun: what has no answer when the delivery's time is up takes the answers that are
-    /// there with it. What was not begun is [`Outcome::Deferred`].
+    /// Start no further event after this time, and return [`Outcome::Deferred`] for the rest. If the delivery exceeds its
+    /// deadline, the outcomes of its finished events are lost too.
     pub begin_until: Option<Instant>,
 }
 
 impl Batch {
-    /// Whether nothing more should be begun.
+    /// Whether [`Batch::begin_until`] has passed, so that no further event should be started.
     #[must_use]
     pub fn is_late(&self) -> bool {
         self.begin_until.is_some_and(|until| clock::instant() >= until)
@@ -50,25 +50,24 @@ impl Batch {
 
 /// A destination's connection.
 ///
-/// `deliver` may be dropped in the middle (deadline, shutdown). The relay then drops the whole sink and makes a new
-/// one, so a sink need not be usable after that, but it must not have lied: nothing is delivered that it has not
-/// returned as such.
+/// The future of `deliver` may be dropped at any point, on a deadline or a shutdown. The relay then drops the sink and creates a
+/// new one, so a sink need not be usable afterwards. An event counts as delivered only if `deliver` has returned that outcome.
 pub trait Sink: Send {
     /// Delivers the batch; exactly one outcome per event, in order.
     ///
-    /// When an event fails, later events of its line must not be attempted: answer [`Outcome::Deferred`] for them.
+    /// When an event fails, later events of its ordering group must not be attempted: return [`Outcome::Deferred`] for them.
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>>;
 
-    /// What the destination remembers, when it does. Asked once after [`SinkFactory::connect`], which must have made the
-    /// destination refuse older fencing tokens already (otherwise a relay that lost its lease could apply more behind our
-    /// back), and must have compared it with the log ([`SinkContext::log`]).
+    /// The events that the destination has applied, if it records them. Called once after [`SinkFactory::connect`]. By then,
+    /// `connect` must have made the destination refuse older fencing tokens, or a relay that lost its lease could still apply
+    /// more events. It must also have compared the record with the log ([`SinkContext::log`]).
     fn applied(&self) -> Option<Applied> {
         None
     }
 
-    /// The highest position that the destination itself remembers to have taken in order in this lane. Asked after each
-    /// [`Sink::deliver`]; a later connection is told ([`SinkContext::confirmed`]), so that it can notice that the
-    /// destination has forgotten. `None`: it does not remember, or cannot forget alone.
+    /// The highest position that the destination has recorded as applied in order in this lane. Called after each
+    /// [`Sink::deliver`]. A later connection gets it as [`SinkContext::confirmed`], so that it can detect lost data. `None` if
+    /// the destination records no position, or cannot lose it independently of the outbox.
     fn confirmed(&self) -> Option<Seq> {
         None
     }
@@ -106,7 +105,7 @@ pub trait Sink: Send {
     #[doc(hidden)]
     fn note_retries(&mut self, _attempts: &[(Seq, u32)]) {}
 
-    /// Called before the sink is dropped on a graceful stop: flush, say good-bye. The default does nothing.
+    /// Called before the sink is dropped on a graceful stop, to flush and disconnect. The default does nothing.
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -135,8 +134,8 @@ pub struct Preview {
     pub body: Vec<u8>,
 }
 
-/// Makes sinks: one per lane and slot, again after each that failed. Holds the destination's settings and whatever
-/// its sinks share.
+/// Creates sinks: one per lane and slot, and a new one after a failure. Holds the destination's settings, and any state that its
+/// sinks share.
 pub trait SinkFactory: Send + Sync {
     /// Connects. An error here opens the breaker; no event is at fault.
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>>;
@@ -147,9 +146,9 @@ pub trait SinkFactory: Send + Sync {
         None
     }
 
-    /// Looks at the destination and changes nothing there: what a relay would create or change, what is missing, what is
-    /// weaker than the promise. An error when it cannot be reached. The default connects and says good-bye, which is
-    /// right for destinations where connecting leaves nothing behind.
+    /// Reports, without changing the destination, what a relay would create or change, what is missing, and which guarantees are
+    /// weaker than usual. Fails if the destination is unreachable. The default connects and closes the connection, which suits
+    /// destinations where connecting has no side effects.
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
             if let Some(inner) = self.wrapped_factory() {
@@ -160,7 +159,7 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
-    /// Gracefully ends what its sinks have shared, after the last of them was closed. See [`Sharing`].
+    /// Gracefully closes the resources that its sinks share, after the last sink was closed. See [`Sharing`].
     #[doc(hidden)]
     fn close_shared(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -176,13 +175,13 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.needs_watermark())
     }
 
-    /// Whether the destination remembers what it was given, and so passes over what it has: a ledger in a database,
-    /// positions beside a stream.
+    /// Whether the destination records the events that it has received, and so skips repeated ones. Examples are a ledger in a
+    /// database, and positions stored beside a stream.
     fn remembers(&self) -> bool {
         self.wrapped_factory().is_some_and(|inner| inner.remembers())
     }
 
-    /// Whether it makes the next batch ready while it waits for the answer to one, from [`Batch::upcoming`].
+    /// Whether the sink prepares the next batch from [`Batch::upcoming`] while it waits for the current one's answer.
     fn reads_ahead(&self) -> bool {
         self.wrapped_factory().is_some_and(|inner| inner.reads_ahead())
     }
@@ -206,8 +205,8 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().map_or_else(payload, |inner| inner.preview(event, origin))
     }
 
-    /// Whether a single process can have the destination. Another one is told so with [`UnavailableKind::Fenced`], and leaves its
-    /// lanes to the one that has it.
+    /// Whether only one process at a time can use the destination. Any other gets [`UnavailableKind::Fenced`], and leaves its
+    /// lanes to that process.
     ///
     /// [`UnavailableKind::Fenced`]: litepost_core::UnavailableKind::Fenced
     fn is_exclusive(&self) -> bool {
@@ -256,8 +255,8 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().map_or(1, |inner| inner.batches_at_once())
     }
 
-    /// The pending events with an `expires_at` that the destination has from another one, whose table moved to it. They must
-    /// not become dead letters, because a replay would apply them again.
+    /// The pending events with an `expires_at` that were already applied by another destination, whose table moved to this one.
+    /// They must not become dead letters, because a replay would apply them again.
     #[doc(hidden)]
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
         Box::pin(async move {
@@ -266,8 +265,8 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
-    /// What the destination's ledger remembers of an outbox file, without changing anything: one row per lane, none
-    /// when it remembers nothing. `Ok(None)`: it keeps no ledger.
+    /// Reads the destination's ledger for an outbox, without changing anything: one row per lane, or none if nothing is recorded.
+    /// `Ok(None)` if the destination keeps no ledger.
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
         Box::pin(async move {
             let Some(inner) = self.wrapped_factory() else { return Ok(None) };
@@ -311,76 +310,76 @@ pub trait Uncertain: Send + Sync {
     /// Whether `event` is one of them.
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool;
 
-    /// Whether the event that `replay` repeats is. That was at `original`, if its dead letter still exists.
+    /// Whether the event that `replay` repeats is one of them. `original` is that event's position, if its dead letter still exists.
     fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool;
 }
 
-/// Whose rows of a ledger are asked for.
+/// Selects the ledger rows of one outbox, epoch and destination.
 #[derive(Clone, Debug)]
 pub struct LedgerOf {
     /// Random id of the outbox file.
     pub origin: String,
-    /// Incarnation of the outbox file.
+    /// The outbox's epoch, which increases when it is restored or adopted.
     pub epoch: i64,
     /// The destination's full name, `app.name`.
     pub destination: String,
 }
 
-/// What a ledger remembers of one lane.
+/// A ledger's record of one lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LedgerRow {
-    /// Which split into lanes it belongs to.
+    /// The lane assignment that the row belongs to.
     pub generation: i64,
     /// The lane.
     pub lane: u32,
-    /// Everything of the lane that left in order was applied up to here.
+    /// The watermark: every event that the lane sent in order is applied up to this position.
     pub seq: i64,
-    /// The newest fencing token that was shown.
+    /// The newest fencing token that the destination has seen.
     pub token: i64,
-    /// What the event at `seq` is recognised by; empty when nothing was applied yet.
+    /// The hash of the event at `seq`; empty if nothing was applied yet.
     pub hash: String,
-    /// Applied out of order and not forgotten yet: position and hash.
+    /// The position and hash of each event that was applied out of order, until its entry is deleted.
     pub events: Vec<(i64, String)>,
 }
 
-/// Who is delivering, and where the events come from: what a ledger row or a fencing check is made of.
+/// Identifies the outbox, lane and lease of a connection: the values that a ledger row or a fencing check needs.
 #[derive(Clone, Debug)]
 pub struct SinkContext {
     /// The destination's full name, `app.name`.
     pub destination: Arc<str>,
     /// Random id of the outbox file.
     pub origin: Arc<str>,
-    /// Incarnation of the outbox file.
+    /// The outbox's epoch, which increases when it is restored or adopted.
     pub epoch: i64,
     /// The lane.
     pub lane: Lane,
-    /// Which split of the destination into lanes this is.
+    /// The number of the destination's current lane assignment.
     pub generation: i64,
-    /// The splits before it, whose lanes may have got further than the outbox file knows.
+    /// The earlier lane assignments, whose lanes may have applied more than the outbox has recorded.
     pub former: Arc<[FormerSplit]>,
-    /// As `acked`, of all lanes of the destination.
+    /// Like `acked`, but for all lanes of the destination.
     pub settled_by_all: i64,
     /// The connection within the lane.
     pub slot: usize,
-    /// What order the destination keeps.
+    /// The ordering that the destination is configured with.
     pub ordering: Ordering,
     /// Fencing token of the lease under which the lane is driven. Grows with each takeover.
     pub token: i64,
     /// How long a delivery may take before it is dropped.
     pub deadline: Duration,
-    /// Most events that belong together in a transaction, or whatever the destination has instead. A delivery has no more,
-    /// but for destinations that take several such batches at once ([`SinkFactory::batches_at_once`]).
+    /// The most events in one transaction, or in the destination's equivalent. A delivery is no larger, unless the destination
+    /// takes several batches at once ([`SinkFactory::batches_at_once`]).
     pub batch_events: usize,
-    /// The topics that the destination names one by one: what a look may ask for. Nobody else needs them.
+    /// The topics that the destination's filter names literally, for [`SinkFactory::inspect`] to check. Empty during delivery.
     pub topics: Vec<String>,
-    /// Every event up to here is settled in the outbox file, durably, and none of them waits in a blocked line: what a
-    /// destination remembers one by one at or below this position it may forget.
+    /// Every event of the lane up to this position is durably settled in the outbox, and none is blocked. A destination may
+    /// delete its records of individual events at or below this position.
     pub acked: i64,
-    /// The highest of [`Sink::confirmed`], as far as the outbox file knows; the destination may have confirmed more. One
-    /// that keeps positions itself and remembers less has lost data.
+    /// The highest [`Sink::confirmed`] that the outbox knows of; the destination may have confirmed more. A destination that
+    /// stores positions and has a lower one has lost data.
     pub confirmed: i64,
-    /// Looks at single events of the log. A destination that remembers a position above `acked` must find the very
-    /// event there that it has applied; otherwise the file was restored or copied, and nothing may be skipped.
+    /// Reads single events of the log. A destination that has recorded a position above `acked` must find there the same event
+    /// that it applied. Otherwise the outbox was restored or copied, and nothing may be skipped.
     pub log: LogPeek,
 }
 

@@ -1,7 +1,7 @@
-//! One connection of a lane: hands a delivery to its sink, within a deadline, and never loses the answer.
+//! One connection of a lane: passes a delivery to its sink, enforces the deadline, and always returns outcomes.
 //!
-//! Called by the lane loop. Invariant: whatever happens (no connection, no answer in time, a sink that panics), every event
-//! of the delivery gets an outcome; a sink that was cut off in the middle is dropped and never used again.
+//! Invariants: every event of a delivery gets an outcome, even after a failed connection, a timeout or a panic; a sink that was
+//! interrupted is dropped and never used again.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -24,19 +24,19 @@ use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 use crate::trace;
 use crate::writer::WriterHandle;
 
-/// What is reported of a panic. Its own message may contain a secret.
+/// The error for a panic. The panic's own message may contain a secret.
 const PANICKED: &str = "the destination's driver panicked; this is a bug, see the relay's standard error";
 
-/// A slot's sink, while nothing is under way.
+/// A slot's sink between deliveries.
 pub(crate) type Connection = Option<Box<dyn Sink>>;
 
-/// What came of a delivery, and the sink if it can be used again.
+/// The outcomes of a delivery, and the sink if it can be used again.
 pub(crate) struct Answer {
     pub(crate) slot: usize,
     pub(crate) connection: Connection,
     pub(crate) id: DeliveryId,
     pub(crate) outcomes: Vec<Outcome>,
-    /// How far the destination remembers to have come, if it is one that keeps positions itself.
+    /// The highest position that the destination has confirmed, if it stores positions itself.
     pub(crate) reached: Option<Seq>,
 }
 
@@ -50,29 +50,29 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Whether the event is not to be sent after all, having waited for a limit or for a connection.
+    /// Whether the call is withdrawn, because the lane began to stop or an event expired while it waited for a limit or a connection.
     fn is_withdrawn(&self, events: &[EventRef]) -> bool {
         self.stopping.is_cancelled()
             || events.iter().any(|event| event.expires_at.is_some_and(|at| at <= clock::wall()))
     }
 }
 
-/// What came of asking for what is applied.
+/// The result of connecting and asking the destination what it has applied.
 pub(crate) struct Opened {
     pub(crate) connection: Connection,
     pub(crate) applied: Result<Option<Applied>, Unavailable>,
-    /// As of an [`Answer`].
+    /// See [`Answer::reached`].
     pub(crate) reached: Option<Seq>,
 }
 
-/// Whether a destination compares what it has with what is settled: others need not wait until that is on the disk.
+/// Whether the destination compares its records with the settled position. Others need not wait for that position to be synced.
 pub(crate) fn asks_what_is_settled(factory: &dyn SinkFactory) -> bool {
     factory.needs_watermark() || factory.remembers()
 }
 
-/// Brings `acked` of a new connection's context to what the file says now, synced. A destination compares its ledger
-/// with the log, which has been pruned since the session began: what is settled need not be there any more. When the
-/// file cannot be read, what was known before stays true.
+/// Updates a new connection's context with the outbox's current positions, after syncing them. A destination compares its ledger
+/// with the log, from which settled events may have been pruned since the session began. If the outbox cannot be read, the older
+/// positions remain valid.
 pub(crate) async fn look_up_settled(context: &mut SinkContext, writer: &WriterHandle, reader: &ReaderHandle) {
     if let Ok(loaded) = writer.load(&context.destination, context.lane.index, Millis(0)).await
         && reader.sync().await.is_ok()
@@ -126,7 +126,7 @@ pub(crate) async fn connect(
     }
 }
 
-/// Connects and asks how far the destination is.
+/// Connects, and asks the destination what it has applied.
 pub(crate) async fn open(factory: Arc<dyn SinkFactory>, context: SinkContext, deadline: Duration) -> Opened {
     match connect(None, factory.as_ref(), &context, deadline).await {
         Ok(sink) => Opened { applied: Ok(sink.applied()), reached: sink.confirmed(), connection: Some(sink) },
@@ -137,7 +137,7 @@ pub(crate) async fn open(factory: Arc<dyn SinkFactory>, context: SinkContext, de
     }
 }
 
-/// As [`open`], and counts as applied what the destination has from another one.
+/// As [`open`], but also counts the events of [`SinkFactory::inherited`] as applied.
 pub(crate) async fn open_for_delivery(
     factory: Arc<dyn SinkFactory>,
     context: SinkContext,
@@ -154,7 +154,7 @@ pub(crate) async fn open_for_delivery(
     opened
 }
 
-/// Delivers.
+/// Sends a delivery within its trace spans, connecting first if necessary.
 pub(crate) async fn deliver(
     connection: Connection,
     factory: &dyn SinkFactory,

@@ -1,9 +1,9 @@
-//! Spans of deliveries, as OpenTelemetry has them: each event's is a child of the span that its `traceparent` header names,
-//! so a trace goes on across the outbox.
+//! OpenTelemetry spans for deliveries. An event's span is a child of the span in its `traceparent` header, so a trace continues
+//! across the outbox.
 //!
-//! Called around every delivery. Invariants: without [`install`] a delivery costs one look at a variable, and an event
-//! without `traceparent` never costs more; a span says which event went where and how that ended, and never holds a payload,
-//! a header, a key, or a destination's own words (they may repeat any of it).
+//! Invariants: without [`install`], a delivery costs one check of a variable, and an event without `traceparent` gets no span. A
+//! span records the event, its destination and the outcome. It never holds a payload, a header, a key, or a destination's error
+//! message, which may quote any of them.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -19,12 +19,12 @@ use serde::Deserialize;
 
 static TRACER: OnceLock<BoxedTracer> = OnceLock::new();
 
-/// From now on deliveries make spans, through the tracer provider that is the process's own at this moment.
+/// Enables spans for deliveries, with the process's current global tracer provider.
 pub fn install() {
     let _ = TRACER.set(global::tracer("litepost"));
 }
 
-/// What the header `traceparent` says (W3C Trace Context), as the context of who wrote it.
+/// Parses a `traceparent` header (W3C Trace Context) into the remote span context of its writer.
 #[must_use]
 pub fn remote(traceparent: &str) -> Option<SpanContext> {
     let mut parts = traceparent.split('-');
@@ -33,7 +33,7 @@ pub fn remote(traceparent: &str) -> Option<SpanContext> {
         text.len() == len && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
     };
     let wellformed = hex(version, 2) && hex(trace, 32) && hex(span, 16) && hex(flags, 2);
-    // A later version may say more behind it; this one may not, and ff is none.
+    // Only later versions may have further fields, and version ff is invalid.
     if !wellformed || version == "ff" || (version == "00" && parts.next().is_some()) {
         return None;
     }
@@ -43,7 +43,7 @@ pub fn remote(traceparent: &str) -> Option<SpanContext> {
     context.is_valid().then_some(context)
 }
 
-/// A context as the header `traceparent`.
+/// Formats a span context as a `traceparent` header.
 #[must_use]
 pub fn traceparent(context: &SpanContext) -> String {
     let flags = context.trace_flags() & TraceFlags::SAMPLED;
@@ -62,10 +62,10 @@ fn parent(event: &Event) -> Option<SpanContext> {
     remote(serde_json::from_str::<Headers<'_>>(headers).ok()?.traceparent?.trim())
 }
 
-/// The spans of a delivery under way, each with the place of its event.
+/// The spans of a delivery in flight, each with the index of its event.
 pub(crate) struct Spans(Vec<(usize, BoxedSpan)>);
 
-/// A delivery leaves.
+/// Starts the spans of a delivery.
 pub(crate) fn leaves(destination: &str, events: &[EventRef]) -> Spans {
     let Some(tracer) = TRACER.get() else { return Spans(Vec::new()) };
     let span = |(place, event): (usize, &EventRef)| {
@@ -88,7 +88,7 @@ pub(crate) fn leaves(destination: &str, events: &[EventRef]) -> Spans {
 }
 
 impl Spans {
-    /// Its outcomes are known.
+    /// Ends the spans with their events' outcomes.
     pub(crate) fn end(self, outcomes: &[Outcome]) {
         for (place, mut span) in self.0 {
             let (outcome, error) = match outcomes.get(place) {
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(traceparent(&remote(GOOD).unwrap()), GOOD);
         let unsampled = remote("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00").unwrap();
         assert!(!unsampled.is_sampled() && unsampled.is_remote());
-        // A later version says more, of which the beginning can be read; flags that are not known are left out.
+        // A later version's extra fields are ignored, and unknown flags are dropped.
         let later = remote("01-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-ff-more").unwrap();
         assert_eq!(traceparent(&later), GOOD);
         for bad in [

@@ -53,7 +53,7 @@ pub(crate) struct Repeats {
     pub(crate) left_out: BTreeSet<Seq>,
 }
 
-/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out, unless it has arrived.
+/// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out, unless `has_arrived` is set.
 struct Withheld {
     index: usize,
     seq: Seq,
@@ -122,7 +122,7 @@ impl Screen {
             let waits =
                 index > 0 && (bytes >= self.batch_bytes || clock::instant() >= until || stopped.contains(&group));
             let result = (!waits).then(|| self.evaluate(event, repeats));
-            // As a dead letter, it would be replayed.
+            // The destination already has this event. As a dead letter, it could be replayed and duplicated.
             let has_arrived = matches!(result, Some(Err(_))) && repeats.skipped.contains(&event.seq);
             let mut outcome = match result {
                 None => Outcome::Deferred,
@@ -163,7 +163,7 @@ impl Screened {
         left_out.map(|event| (event.seq, event.group))
     }
 
-    /// Of items that belong to the whole delivery, keeps those of the events that were sent.
+    /// Given one item per event of the whole delivery, keeps the items of the events that were sent.
     pub(crate) fn keep_sent<T>(&self, items: &mut Vec<T>) {
         let (mut withheld, mut indexes) = (self.0.iter().peekable(), 0..);
         items.retain(|_| indexes.next().is_some_and(|index| withheld.next_if(|event| event.index == index).is_none()));

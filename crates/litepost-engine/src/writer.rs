@@ -46,7 +46,7 @@ enum Message {
 
 struct Pending {
     lease: Lease,
-    /// Recorded first.
+    /// Written before the settlement.
     unrecorded: Unrecorded,
     settlement: Settlement,
     reply: Reply<Settled>,
@@ -118,7 +118,7 @@ impl WriterHandle {
         self.call(move |lanes| lanes.load_until(&destination, lane, Some(horizon))).await
     }
 
-    /// The time from which the lease runs again; `None` if it is lost. Waits for as long as the write lock is taken.
+    /// Returns the time from which the renewed lease counts; `None` if it is lost. Waits for as long as the write lock is taken.
     pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
         loop {
             let lease = lease.clone();
@@ -241,7 +241,7 @@ impl Writer {
         Ok(Self { handle: WriterHandle { messages, renewals }, thread: Some(thread) })
     }
 
-    /// A way to send it requests.
+    /// A handle that sends requests to the writer.
     #[must_use]
     pub fn handle(&self) -> WriterHandle {
         self.handle.clone()
@@ -321,7 +321,7 @@ impl Worker {
         }
     }
 
-    /// Commits this settlement and all that are waiting behind it. True when told to stop.
+    /// Commits this settlement together with those queued directly after it. True if the writer must stop.
     fn settle(&mut self, first: Pending) -> bool {
         let mut batch = vec![first];
         let mut next = None;
@@ -388,7 +388,7 @@ impl Worker {
     }
 }
 
-/// Whether the error may go away by itself, or when an operator makes room.
+/// Whether the error may go away by itself, or when an operator frees disk space.
 fn passes(error: &StoreError) -> bool {
     error.is_transient() || matches!(error, StoreError::ReadOnly { .. })
 }

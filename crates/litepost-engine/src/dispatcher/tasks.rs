@@ -1,7 +1,7 @@
-//! The lanes of one outbox file that run, and the destinations whose lanes are being made.
+//! Tracks the running lanes of one outbox, and the destinations whose lanes are being reassigned.
 //!
-//! Kept by the file's task. Invariants: a destination is split anew beside the others, which may take as long as it takes to know
-//! that a holder is dead; what cannot be done now is tried again, and what can never be done is told once.
+//! Owned by the outbox's task. Invariants: a reassignment, which may wait for a lease to expire, runs concurrently with the other
+//! destinations; a temporary failure is retried, and a permanent one is reported once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::explain;
 use crate::outbox::Outbox;
 use crate::report::{Drained, LaneReport};
 
-/// Between two attempts to split a destination anew.
+/// The delay between attempts to reassign a destination's lanes.
 const SPLIT_AGAIN: Duration = Duration::from_secs(1);
 
 /// The lanes that run.
@@ -25,15 +25,15 @@ pub(crate) struct Tasks {
     pub(crate) lanes: JoinSet<LaneReport>,
     pub(crate) destination_of: HashMap<Id, Arc<str>>,
     pub(crate) running: Vec<Running>,
-    /// Could not be registered; not tried again until the configuration is read again.
+    /// The destinations that could not be registered. They are not retried until the next reload.
     pub(crate) failed: Vec<Arc<str>>,
-    /// Could not be registered, and the file does not know them: tried again until it does. With the error.
+    /// The destinations that the outbox lacks and that could not be registered, with the error. They are retried until that succeeds.
     pub(crate) unknown: Vec<(DestinationConfig, String)>,
     pub(crate) reports: Vec<LaneReport>,
     splitting: JoinSet<Splitting>,
-    /// Their names.
+    /// The names of the destinations in `splitting`.
     split_now: Vec<Arc<str>>,
-    /// What kept them from being split, as it was told.
+    /// The last reassignment error that was logged.
     told: String,
 }
 
@@ -44,10 +44,10 @@ pub(crate) struct Running {
     pub(crate) lanes: u32,
 }
 
-/// What has become of splitting a destination.
+/// The result of reassigning a destination's lanes.
 struct Splitting {
     destination: DestinationConfig,
-    /// Why it could not be registered as it is.
+    /// The registration error that led to the reassignment, if any.
     before: Option<String>,
     changed: Result<Option<(u32, u32)>, StoreError>,
 }
@@ -83,7 +83,7 @@ impl Tasks {
         self.running.retain(|running| running.lanes > 0);
     }
 
-    /// Stops what is not wanted any more, or not so.
+    /// Stops the destinations that were removed, or whose settings have changed.
     pub(crate) fn stop_unwanted(&self, wanted: &[DestinationConfig]) {
         for running in &self.running {
             if !wanted.iter().any(|wanted| wanted.is_same(&running.config)) {
@@ -93,7 +93,7 @@ impl Tasks {
         }
     }
 
-    /// Whether nothing is done about a destination yet.
+    /// Whether the destination is neither running, nor being reassigned, nor failed.
     pub(crate) fn misses(&self, name: &Arc<str>) -> bool {
         !self.is_active(name) && !self.failed.contains(name)
     }
@@ -112,8 +112,8 @@ impl Tasks {
         !self.splitting.is_empty()
     }
 
-    /// Gives a destination that the file knows another number of lanes, another order or other priority topics. `before`: why it
-    /// could not be registered, if that was an error.
+    /// Starts to change a registered destination's lane count, ordering or priority topics. `before` is the error of its
+    /// registration, if there was one.
     pub(crate) fn change_lanes(
         &mut self,
         outbox: &Arc<dyn Outbox>,
@@ -130,7 +130,7 @@ impl Tasks {
                 if let Err(error) = &changed
                     && for_good(error)
                 {
-                    // For `litepost status` and the dashboard: the log is not all that people look at.
+                    // Store the error, so that `litepost status` and the dashboard show it too.
                     let noted = outbox.store().lanes().and_then(|mut store| store.note_stalled(&name, &explain(error)));
                     noted.unwrap_or_else(|error| tracing::warn!(%error, "cannot record the destination's state"));
                 }
@@ -147,7 +147,7 @@ impl Tasks {
         });
     }
 
-    /// Waits until a lane has ended, or a destination was split anew or could not be; for ever when there is neither.
+    /// Waits until a lane ends, or a reassignment succeeds or fails. Never returns if neither is running.
     pub(crate) async fn changed(&mut self) {
         tokio::select! {
             Some(done) = self.lanes.join_next_with_id(), if !self.lanes.is_empty() => self.ended(done),
@@ -156,7 +156,7 @@ impl Tasks {
         }
     }
 
-    /// What cannot be done now is tried again, unless this was the `last_try`.
+    /// Handles the result of a reassignment. A temporary failure is retried, unless this was the `last_try`.
     fn was_split(&mut self, done: Result<Splitting, JoinError>, last_try: bool) {
         let Ok(Splitting { destination, before, changed }) = done else { return };
         let name = &destination.name;
@@ -187,7 +187,7 @@ impl Tasks {
         self.failed.push(Arc::clone(name));
     }
 
-    /// Waits for all of them; whether there was one.
+    /// Waits for all reassignments. True if there were any.
     pub(crate) async fn finish_changes(&mut self) -> bool {
         let any = self.is_changing();
         while let Some(done) = self.splitting.join_next().await {
@@ -197,7 +197,7 @@ impl Tasks {
     }
 }
 
-/// Whether trying again would change nothing.
+/// Whether the error is permanent.
 fn for_good(error: &StoreError) -> bool {
     !error.is_transient() && !matches!(error, StoreError::LaneHeld { .. })
 }

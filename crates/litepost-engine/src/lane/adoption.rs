@@ -13,16 +13,16 @@ use litepost_store::operations::{Operator, Who};
 use super::{AGAIN_AFTER, LaneTask};
 use crate::extra::OnCopy;
 
-/// Adoptions in a row, after which the lane stops. A destination that does not sign shows the epochs in use one at a time.
+/// The lane stops after this many adoptions in a row. A ledger without signatures reveals the epochs in use only one at a time.
 const ADOPTIONS_MAX: u32 = 32;
 
 /// An adoption raises a lane's token by one, and so does the next lease.
 const TOKENS_TO_FIRST_LEASE: i64 = 2;
 
 impl LaneTask {
-    /// Whether the relay ends a stop for `reason` by itself. `lineage` is `None` if the lane could not be loaded.
+    /// Whether the relay adopts the outbox automatically after a stop for `reason`. `lineage` is `None` if the lane could not be loaded.
     pub(super) fn adopts(&self, reason: StopReason, lease: &Lease, lineage: Option<&Lineage>) -> bool {
-        // Whatever a destination has in an epoch before its first lease is another copy's.
+        // Anything that a destination has in an epoch before the epoch's first lease came from another copy of the outbox.
         let is_first_lease = lineage.and_then(|lineage| lineage.ends.last()).is_some_and(|end| {
             let token = end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
             token.is_some_and(|token| lease.token <= token + TOKENS_TO_FIRST_LEASE)
@@ -35,8 +35,8 @@ impl LaneTask {
         is_wanted && self.adoptions.load(Ordering::Relaxed) < ADOPTIONS_MAX
     }
 
-    /// The same for a connection that is fenced. The ledger has shown no later adoption by then, so its token is from a history that
-    /// the outbox has lost.
+    /// As `adopts`, for a connection that was fenced. The ledger has shown no later adoption by then, so its token is from a
+    /// history that the outbox has lost.
     pub(super) fn adopts_when_fenced(&self, lease: &Lease, lineage: &Lineage) -> bool {
         !self.factory.is_exclusive() && self.adopts(StopReason::OutboxBehind, lease, Some(lineage))
     }

@@ -28,7 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Events that were read again, and the positions of those among them that are cancelled.
 pub(super) type Fetched = (Vec<EventRef>, Vec<Seq>);
 
-/// Reads events of blocked lines, and claims the scheduled ones.
+/// Reads events of blocked keys, and claims the scheduled ones.
 pub(super) async fn fetch(
     reader: ReaderHandle,
     writer: WriterHandle,
@@ -62,7 +62,7 @@ struct Page {
     pause: Duration,
 }
 
-/// Reads all cancelled events again and again, a page at a time.
+/// Polls the list of cancelled events, a page at a time.
 pub(super) struct Poller {
     reader: ReaderHandle,
     reading: BoxFuture<'static, Page>,

@@ -39,14 +39,14 @@ pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Opt
     if task.factory.orders_lanes() {
         pipeline.allow_deferring();
     }
-    // A replica reads its own rows, and a handler's timeout is not due to a link.
+    // A replica reads its own rows, and a handler's timeout does not indicate a slow network.
     if task.factory.is_long_running() || calls.is_some_and(|calls| calls.limits_time) {
         pipeline.ignore_congestion();
     }
     (connections, calls)
 }
 
-/// The lane's screen, if its sink has or once had expressions.
+/// The lane's [`Screen`], if its sink has or once had a `where` or `body`.
 pub(super) fn screen(task: &LaneTask, standing: &Standing) -> Option<Screen> {
     let transform = task.factory.extra_settings().transform;
     let inherited = standing
@@ -58,7 +58,7 @@ pub(super) fn screen(task: &LaneTask, standing: &Standing) -> Option<Screen> {
 /// Yields a new connection, and the end of the log after it was made.
 pub(super) type Opening = BoxFuture<'static, (Opened, Result<Seq, ReadError>)>;
 
-/// Connects, and asks the destination what it has applied. `is_fresh` if `context` knows what is settled.
+/// Connects, and asks the destination what it has applied. `is_fresh` means that the settled positions in `context` are current.
 pub(super) fn open(task: &LaneTask, identity: &Identity, mut context: SinkContext, is_fresh: bool) -> Opening {
     let (factory, deadline) = (Arc::clone(&task.factory), task.deadline);
     let (reader, writer) = (task.reader.of(identity), task.writer.clone());

@@ -20,7 +20,7 @@ impl LaneTask {
         Ok(())
     }
 
-    /// The number of blocked lines of a lane that has stopped. A drain does not count the events that are not due.
+    /// The number of blocked keys of a lane that has stopped. A drain does not count the events that are not due.
     pub(super) async fn count_blocked(&self, pipeline: &Pipeline) -> Result<usize, ReadError> {
         if !pipeline.has_distant() && (!self.until_idle || pipeline.blocked_lines() == 0) {
             return Ok(pipeline.blocked_lines());

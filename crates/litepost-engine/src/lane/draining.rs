@@ -7,7 +7,7 @@ use crate::report::Drained;
 
 /// An unavailable destination gets this many tries.
 const TRIES: u32 = 3;
-/// And this many where it may be a single event that gets no answer: until another one was tried.
+/// The limit while a single event may be the cause of the outage: high enough that another event is tried too.
 const TRIES_FOR_OTHERS: u32 = 6;
 
 pub(super) fn tries(suspects_an_event: bool, concurrency: usize) -> u32 {
@@ -31,7 +31,7 @@ pub(super) fn result(
     }
 }
 
-/// Counts the pauses of the breaker in a row. Deliveries that fail during one pause count once.
+/// Counts consecutive pauses of the circuit breaker. Deliveries that fail during one pause count once.
 #[derive(Default)]
 pub(super) struct Outages {
     pub(super) in_a_row: u32,
@@ -51,7 +51,7 @@ impl Outages {
 impl super::LaneTask {
     /// Whether the log ends at `read`. Updates `head`, the newest known position, if the lane has reached it.
     pub(super) async fn ends_at(&self, read: Seq, head: &mut Seq) -> Result<bool, String> {
-        // The question has to wait for the reader's current read.
+        // A request for the head waits for the read in progress, so make it only when needed.
         if *head <= read {
             let outbox = std::sync::Arc::clone(&self.outbox);
             let extended = tokio::task::spawn_blocking(move || outbox.extend_log(read)).await;

@@ -17,7 +17,7 @@ use crate::out_of_order::Unrecorded;
 use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
 
-/// The lines of each kind that the lanes of a destination share in one interval.
+/// The most log lines of each kind in one interval, shared by the lanes of a destination.
 const LINES_MAX: u32 = 32;
 const INTERVAL_MS: i64 = 30_000;
 
@@ -109,7 +109,7 @@ impl FailureLog {
         })
     }
 
-    /// The failures in `settlement` that get a line of their own.
+    /// The failures in `settlement` that are logged individually.
     fn select(&mut self, settlement: &Settlement) -> Vec<Failure> {
         for line in &settlement.released {
             self.reported.remove(line);
@@ -160,7 +160,7 @@ impl FailureLog {
         (self.rejections.omitted + self.dead_letters.omitted > 0).then_some(self.interval_ends)
     }
 
-    /// Ends the interval, and logs how many failures got no line.
+    /// Ends the interval, and logs how many failures were omitted.
     pub(super) fn summarise(&mut self) {
         let destination = &self.destination;
         if let count @ 1.. = std::mem::take(&mut self.rejections).omitted {
@@ -173,7 +173,7 @@ impl FailureLog {
 }
 
 impl Failure {
-    /// Completes it with the failed event. If that could not be read, the error cannot be masked and is left out.
+    /// Adds the failed event's details. If the event could not be read, the error cannot be masked and is omitted.
     pub(super) fn about(self, event: Option<&Event>) -> Self {
         let words = event.map(|event| PayloadWords::of(event.payload.bytes()));
         let masked = self.error.as_deref().zip(words).map(|(error, words)| match split_traceback(error) {

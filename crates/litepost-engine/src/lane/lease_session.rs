@@ -1,7 +1,7 @@
-//! One lane while it is ours: drives its pipeline and carries out what it asks for.
+//! Runs a lane for the duration of one lease: drives its pipeline and executes the pipeline's actions.
 //!
-//! Made by the lane loop for each lease. Invariants: no delivery starts while another relay may have the lease; on a graceful
-//! stop, a handover or a failed read, what is in flight is finished and settled first.
+//! Invariants: no delivery starts while another relay may have the lease; on a graceful stop, a handover or a failed read, the
+//! in-flight deliveries are finished and settled first.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,18 +41,18 @@ type Reading = BoxFuture<'static, Result<Arc<Chunk>, ReadError>>;
 type Fetching = BoxFuture<'static, Result<Fetched, ReadError>>;
 type Settling = BoxFuture<'static, (SettlementId, Result<Settled, WriteError>)>;
 
-/// One lane while it is ours.
+/// The state of a lane during one lease.
 pub(crate) struct LeaseSession<'a> {
     task: &'a LaneTask,
     lease: &'a Lease,
     identity: Identity,
     pub(crate) pipeline: Pipeline,
-    /// What was certain when the session began; a new connection looks again.
+    /// The stored state when the session began. A new connection reloads the settled positions.
     standing: Standing,
-    /// Whether it has just been looked up.
+    /// Whether `standing` is current, so that the first connection need not reload it.
     fresh: bool,
     slots: Vec<Connection>,
-    /// Of each slot, as last used.
+    /// The context that each slot used last.
     contexts: Vec<Option<Arc<SinkContext>>>,
     calls: Option<Calls>,
     screen: Option<Screen>,
@@ -71,9 +71,9 @@ pub(crate) struct LeaseSession<'a> {
     stop_at: Option<Millis>,
     /// Withdraws the calls that have not begun.
     stopping: CancellationToken,
-    /// The stop is because of this error.
+    /// The error that caused the stop.
     failure: Option<String>,
-    /// The stop is for an operator who asks for the lane.
+    /// Whether the stop is for a handover request.
     wanted: bool,
     /// Whether a drain has found nothing more to do. Events that are read while it stops are for the next one.
     has_caught_up: bool,
@@ -266,7 +266,7 @@ impl<'a> LeaseSession<'a> {
         Arc::clone(self.contexts[slot].get_or_insert_with(new))
     }
 
-    /// Waits for whatever comes first, and tells the pipeline.
+    /// Waits for the next I/O result, stop request or timer, and passes it to the pipeline.
     async fn wait(&mut self, until: Option<Millis>) -> Result<(), End> {
         let now = clock::mono();
         if self.failures.next_timer().is_some_and(|at| at <= now) {
@@ -284,7 +284,7 @@ impl<'a> LeaseSession<'a> {
                 match settled {
                     Ok(Settled::Committed) => self.pipeline.settled(id),
                     Ok(Settled::LeaseLost) => self.pipeline.lease_lost(),
-                    // Read anew, since written again it would be counted twice.
+                    // Reload the lane, because writing the settlement again would count it twice.
                     Ok(Settled::Unsynced) => return Err(End::Failed("cannot sync delivery progress to disk".to_owned())),
                     Err(error) => return Err(End::Failed(error)),
                 }
@@ -444,9 +444,9 @@ impl<'a> LeaseSession<'a> {
         self.pipeline.shutdown();
     }
 
-    /// With `until_idle`: whether there is nothing more to do, or no use in waiting.
+    /// With `until_idle`: whether the lane has finished, or should give up.
     async fn has_drained(&mut self) -> Result<bool, String> {
-        // What is not saved yet is saved by the stop that follows.
+        // The stop that follows saves any unsaved progress.
         if self.pipeline.is_stalled() {
             return Ok(true);
         }

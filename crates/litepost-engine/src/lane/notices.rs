@@ -51,9 +51,9 @@ pub(crate) struct Notices {
     stored: Option<Result<(), String>>,
     /// The end of the pause that is stored with that error.
     stored_until: Option<Millis>,
-    /// When the destination counts as working again, if the breaker is closed then.
+    /// When the destination counts as available again, if the breaker is closed then.
     trusted_from: Millis,
-    /// The event that last met an unavailable destination.
+    /// The last event whose delivery found the destination unavailable.
     failed: Option<EventRef>,
     /// Whether an attempt has ended under this lease.
     has_answer: bool,
@@ -162,7 +162,7 @@ impl Notices {
         self.failing(lease, Cause::Destination, error);
     }
 
-    /// The lane has failed for a reason in the outbox, and is released.
+    /// Reports that the lane has failed because of the outbox, and is being released.
     pub(super) fn interrupted(&mut self, lease: &Lease, error: &str) {
         self.failed = None;
         self.failing(lease, Cause::Outbox, error);
@@ -186,7 +186,7 @@ impl Notices {
         }
     }
 
-    /// An outage's error without the payload of the event that met it. A stop is litepost's own text.
+    /// An outage's error, with the failed event's payload masked. A stop's message is litepost's own text, and needs no mask.
     pub(super) fn masked(&self, error: &str) -> String {
         match self.failed.as_deref().filter(|_| Stop::read(error).is_none()) {
             Some(event) => PayloadWords::of(event.payload.bytes()).mask(error),

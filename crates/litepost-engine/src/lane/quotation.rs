@@ -13,9 +13,9 @@ const MASK: &str = "[payload]";
 const WORD_BYTES_MIN: usize = 2;
 /// Words are compared by their beginning, because destinations shorten long values.
 const PREFIX_CHARS: usize = 8;
-/// The beginning of the payload that is also looked for in Base64 and in hexadecimal.
+/// This many leading bytes of the payload are also matched in Base64 and in hexadecimal.
 const ENCODED_BYTES: usize = 6_144;
-/// From here on, scripts have no spaces between words, so each character counts as a word.
+/// Scripts from this code point on have no spaces between words, so each character counts as a word.
 const FIRST_IDEOGRAPH: char = '\u{2e80}';
 
 /// The words of a payload's values.
@@ -67,7 +67,7 @@ impl PayloadWords {
     }
 }
 
-/// The strings of a JSON value, at any depth. Of a statement's text, only the literals.
+/// The strings of a JSON value, at any depth. From a SQL statement, only the literals are taken.
 fn strings(value: Value) -> Vec<String> {
     let of_member = |(name, value): (String, Value)| match value {
         Value::String(sql) if name == "sql" => sql.split('\'').skip(1).step_by(2).map(str::to_owned).collect(),

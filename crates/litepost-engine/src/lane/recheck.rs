@@ -15,8 +15,8 @@ use crate::{clock, recovery};
 /// Between two checks. Each opens a connection, so many lanes check less often.
 const EVERY_MS: u32 = 20_000;
 const LANES_PER_INTERVAL: u32 = 8;
-/// A connection to a SQL server costs traffic and keeps a serverless database awake. So each check makes that pause so many times
-/// as long, up to an hour. A delivery checks the ledger itself, and does not shorten the pause again.
+/// A connection to a SQL server costs traffic and keeps a serverless database awake. So each such check multiplies the interval
+/// by this factor, up to an hour. A delivery checks the ledger itself, and does not reset the interval.
 const BACKOFF: i64 = 8;
 const SERVER_EVERY_MS_MAX: u32 = 3_600_000;
 

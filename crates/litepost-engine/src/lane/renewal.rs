@@ -1,4 +1,4 @@
-//! Renews the lease of one lane, and tells until when it is certain.
+//! Renews the lease of one lane, and tracks until when it is certainly held.
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -51,7 +51,7 @@ impl Renewal {
         }
     }
 
-    /// When to look at the clock again.
+    /// When a renewal is next due, or the lease must be checked for expiry.
     pub(super) fn next_timer(&self, now: Millis) -> Millis {
         match self.request {
             None => self.due_at.min(self.certain_until),

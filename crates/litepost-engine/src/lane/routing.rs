@@ -122,7 +122,7 @@ impl LaneTask {
         Ok(may_expire)
     }
 
-    /// Asks the destination what it remembers. Connecting also fences the lane's earlier holders.
+    /// Asks the destination what it has applied. Connecting also fences the lane's earlier holders.
     async fn applied(&self, lease: &Lease) -> Result<Option<Applied>, End> {
         let (_, identity, standing) = self.load(lease).await.map_err(End::Failed)?;
         let context = self.context(lease, &identity, &standing, 0);

@@ -15,9 +15,9 @@ use crate::reader::Identity;
 use crate::sink::Passed;
 use crate::{clock, slot};
 
-/// What the file said of a lane when it was taken.
+/// The stored state of a lane at the time its lease was taken.
 pub(crate) struct Standing {
-    /// Settled for certain.
+    /// Every event of the lane up to this position is settled.
     pub(super) settled: Seq,
     pub(super) settled_by_all: Seq,
     pub(super) generation: i64,
@@ -27,13 +27,13 @@ pub(crate) struct Standing {
     pub(super) passed: Passed,
     pub(crate) unrecorded: Unrecorded,
     pub(super) former: Arc<[FormerSplit]>,
-    /// What the destination is known to remember, if it is one that keeps positions itself.
+    /// The highest position that the destination has confirmed, if it stores positions itself.
     pub(crate) reached: Seq,
-    /// The newest event that is known of. There may be others by now.
+    /// The newest known position. The log may be longer by now.
     pub(crate) head: Seq,
     /// Scheduled events that are due after this time were not loaded.
     pub(super) horizon: Millis,
-    /// Whether there are any.
+    /// Whether there are scheduled events after `horizon`.
     pub(super) has_distant: bool,
     /// Whether a `where` has ever left an event out.
     pub(super) has_left_out: bool,
@@ -55,7 +55,7 @@ impl Standing {
 }
 
 impl LaneTask {
-    /// The lane's durable state, synced.
+    /// Loads the lane's stored state, and syncs it.
     pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
         let destination = Arc::clone(&self.destination);
         let (may_leave_out, shares) = (!self.config.statements_only, self.turns.shares());
@@ -69,8 +69,8 @@ impl LaneTask {
         let horizon = Pipeline::horizon_at(clock::wall());
         let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
         let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
-        // What this lane is about to act on, its token included, must not be undone by a power cut: a destination with
-        // a ledger remembers the token, and forgets what the file calls settled.
+        // A power failure must not undo the state that this lane acts on, including its token: a destination with a ledger stores
+        // the token, and deletes its entries for the events that the outbox reports as settled.
         let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
         if head < loaded.acked {
             let acked = loaded.acked;

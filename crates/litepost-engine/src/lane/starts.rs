@@ -1,7 +1,7 @@
 //! Moves a handler's lanes from a relay where it cannot start to one where it can.
 //!
-//! Invariants: a relay requests a lane only after its own handler has started. A holder only reports a failed start, and never gives a
-//! lane up unasked.
+//! Invariants: a relay requests a lane only after its own handler has started. A holder only reports a failed start, and releases
+//! the lane only on request.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,7 +15,7 @@ use crate::sink::{ExtraContext, LogPeek, SinkContext};
 use crate::writer::WriteError;
 use crate::{clock, rng, slot};
 
-/// How long a successful trial allows requests.
+/// After a successful trial start of the handler, the relay may request lanes for this long.
 const TRIAL_VALID_MS: i64 = 10_000;
 /// Between two log lines with the same error.
 const REMIND_EVERY_MS: i64 = 300_000;

@@ -1,7 +1,7 @@
 //! Masks an event's payload in a traceback of Python or Node.js.
 //!
-//! Invariant: what comes from the program stays (frames, source lines, the names of exceptions), and only messages are masked. A
-//! message can imitate a frame, so text that a value of the payload contains never counts as the program's.
+//! Invariant: text from the program (frames, source lines, exception names) is kept, and only messages are masked. A message can
+//! imitate a frame, so text that occurs in a payload value never counts as the program's.
 
 use super::quotation::PayloadWords;
 

@@ -13,7 +13,7 @@ use crate::destination::DestinationConfig;
 use crate::memory::{Activity, LaneId, LaneMemory, Outage, Times};
 use crate::sink::Sharing;
 
-/// Opening a file costs more than a request. So turns are at least as far apart as their outage is old, up to this time.
+/// Opening a file costs more than a request. So the interval between turns is at least the age of the outage, up to this limit.
 const TURNS_APART_MS: i64 = 10_000;
 
 pub(crate) struct LaneTurns {
@@ -24,7 +24,7 @@ pub(crate) struct LaneTurns {
     sleeps: bool,
 }
 
-/// What a lease began with.
+/// The lane's state at the start of a lease.
 pub(super) struct Resumed {
     operation: Option<(i64, Millis)>,
     head: Seq,
@@ -70,7 +70,7 @@ impl LaneTurns {
         resumed
     }
 
-    /// `is_busy`: a request or a write is under way. `has_read`: the log is read as far as it is known, or as the window allows.
+    /// `is_busy`: a request or a write is in progress. `has_read`: the log is read to its known end, or as far as the window allows.
     pub(super) fn report(&self, pipeline: &Pipeline, notices: &Notices, is_busy: bool, has_read: bool) {
         if !self.memory.takes_turns() {
             return;

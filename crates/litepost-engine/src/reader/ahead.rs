@@ -1,28 +1,27 @@
-//! When the reader reads on before anybody asks: a backlog's next piece is there when it is asked for.
+//! Decides when the reader reads ahead, so that a backlog's next chunk is ready when a lane requests it.
 //!
-//! Told by the reader of what it hands out. Invariant: at most one piece is read that nobody has asked for; where such
-//! pieces go to waste (destinations at different places of the log push each other's out of memory), it is tried less
-//! and less often.
+//! Invariant: at most one chunk is read ahead. If such chunks go unused, because destinations at different positions evict each
+//! other's from the cache, reading ahead backs off exponentially.
 
 use litepost_core::Seq;
 
-/// After so many wasted pieces in a row it does not become rarer any more: one try in 64.
+/// The backoff stops growing after this many unused chunks in a row, at one try in 64.
 const WASTED_MAX: u32 = 6;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
-    /// Where to read on when there is time.
+    /// The position after which to read when the reader is idle.
     wanted: Option<Seq>,
-    /// What was read ahead begins behind this, and was not asked for yet.
+    /// The chunk after this position was read ahead, and has not been requested yet.
     unused: Option<Seq>,
-    /// How many pieces in a row were for nothing.
+    /// How many chunks in a row were read ahead and not used.
     wasted: u32,
-    /// So many chances are let pass.
+    /// How many more opportunities to skip.
     skips: u32,
 }
 
 impl ReadAhead {
-    /// Somebody asks for what is behind `after`.
+    /// Notes that a lane has requested the events after `after`.
     pub(super) fn asked(&mut self, after: Seq) {
         if self.unused == Some(after) {
             self.unused = None;
@@ -30,7 +29,7 @@ impl ReadAhead {
         }
     }
 
-    /// A full piece was handed out, and more is likely to follow behind `last`.
+    /// Notes that a lane got a full chunk, so more events probably follow `last`.
     pub(super) fn handed_out(&mut self, last: Seq) {
         if self.unused.take().is_some() {
             self.wasted = (self.wasted + 1).min(WASTED_MAX);
@@ -47,12 +46,12 @@ impl ReadAhead {
         self.wanted.is_some()
     }
 
-    /// Where to read on now that there is time, if anywhere.
+    /// Takes the position after which to read ahead, if any.
     pub(super) fn take(&mut self) -> Option<Seq> {
         self.wanted.take()
     }
 
-    /// What is behind `after` has been read, and is not asked for yet.
+    /// Notes that the chunk after `after` was read ahead.
     pub(super) fn has_read(&mut self, after: Seq) {
         self.unused = Some(after);
     }
@@ -62,7 +61,7 @@ impl ReadAhead {
 mod tests {
     use super::*;
 
-    /// One full piece after the other, each asked for or not; how many were read ahead.
+    /// Hands out `pieces` full chunks, and returns how many were read ahead. `used` tells which of those are requested.
     fn run(pieces: i64, used: impl Fn(i64) -> bool) -> i64 {
         let mut ahead = ReadAhead::default();
         let mut read = 0;
@@ -83,7 +82,7 @@ mod tests {
     fn what_is_used_is_read_ahead_every_time_and_what_is_not_ever_less() {
         assert_eq!(run(1_000, |_| true), 1_000);
         assert!((10..30).contains(&run(1_000, |_| false)), "{}", run(1_000, |_| false));
-        // Once it is worth it again it is done every time again.
+        // Once chunks are used again, every one is read ahead again.
         assert!(run(1_000, |n| n > 500) > 400);
     }
 }

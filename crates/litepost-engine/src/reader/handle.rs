@@ -1,7 +1,6 @@
-//! How lanes ask the reader, and what they are told about the log.
+//! The lanes' interface to the reader's thread.
 //!
-//! Used by lanes and by the reader's thread. Invariant: whoever knows a log that is there no more gets an error, and never rows
-//! of another one.
+//! Invariant: a lane whose log has been replaced gets an error, and never rows of the new log.
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -16,15 +15,15 @@ use crate::explain;
 /// A read that sends its own answer.
 type Query = Box<dyn FnOnce(&dyn LogRead) + Send>;
 
-/// Why a read failed, for people.
+/// Why a read failed, as a message.
 pub(crate) type ReadError = String;
 
-/// Which outbox this is: an operator can make a file a new incarnation at any time.
+/// Identifies an outbox and its epoch. An operator can start a new epoch at any time.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) origin: Arc<str>,
     pub(crate) epoch: i64,
-    /// How often the log was found to be another one while this reader had it.
+    /// How often this reader has found its log replaced, by a restore or a change of server.
     pub(crate) era: u64,
 }
 
@@ -39,7 +38,7 @@ pub(super) enum Message {
     Stop,
 }
 
-/// How lanes ask the reader. Cheap to clone.
+/// Sends requests to the reader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ReaderHandle {
     pub(super) messages: mpsc::Sender<Message>,
@@ -48,12 +47,12 @@ pub(crate) struct ReaderHandle {
 }
 
 impl ReaderHandle {
-    /// The same for whoever knows the log of that identity: nothing is answered any more when it is another one.
+    /// A handle for the log with this identity. Its `read` and `fetch` fail once that log is replaced.
     pub(crate) fn of(&self, identity: &Identity) -> Self {
         Self { era: identity.era, ..self.clone() }
     }
 
-    /// The log behind `after`, as soon as there is something. `fresh`: not from memory, when waiting for company.
+    /// The events after `after`, as soon as there are any. `fresh` bypasses the cache, for a lane that waits to fill a batch.
     pub(crate) async fn read(&self, after: Seq, fresh: bool) -> Result<Arc<Chunk>, ReadError> {
         let era = self.era;
         self.ask(|reply| Message::Read { after, fresh, era, reply }).await
@@ -79,23 +78,23 @@ impl ReaderHandle {
         self.ask(|reply| Message::Head { reply }).await
     }
 
-    /// Waits until an operator asks for a lane.
+    /// Waits for a handover request for the lane.
     pub(crate) async fn wanted(&self, destination: &str, lane: u32) {
         let mut wishes = self.wishes.clone();
         let ours = |wish: &Wish| *wish.destination == *destination && wish.lane == lane;
         if wishes.wait_for(|wishes| wishes.iter().any(ours)).await.is_err() {
-            // The reader is gone, and with it everything else here.
+            // The reader has stopped, so the lane is ending too.
             std::future::pending::<()>().await;
         }
     }
 
-    /// For a lane that was just taken: which outbox this is, and its newest position. What the lane is about to act on is made
-    /// to survive a power cut before: always when the destination remembers it (`remembered`), and otherwise like what is read.
+    /// The outbox's identity and newest position, for a lane that was just acquired. First syncs the outbox, if the destination
+    /// stores the lane's state (`remembered`) or `durable_reads` is on.
     pub(crate) async fn take_up(&self, remembered: bool) -> Result<(Identity, Seq), ReadError> {
         self.ask(|reply| Message::TakeUp { remembered, reply }).await
     }
 
-    /// Makes what is committed in the file survive a power cut.
+    /// Syncs the outbox's commits, so that they survive a power failure.
     pub(crate) async fn sync(&self) -> Result<(), ReadError> {
         self.ask(|reply| Message::Sync { reply }).await
     }

@@ -117,7 +117,7 @@ pub(super) fn judged_rows<'l>(outbox: &Outbox<'_>, ledger: &'l Ledger) -> std::v
     rows.into_iter()
 }
 
-/// Tells which of two adoptions is the later one, and whether the unknown one was this outbox's own before it was restored.
+/// Determines which of two adoptions is the later one, and whether the unknown one was this outbox's own before it was restored.
 fn reason_of(outbox: &Outbox<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> StopReason {
     let lineage = outbox.lineage;
     let has_signed =
@@ -191,7 +191,7 @@ fn unrecorded_loss(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Seq> {
     // An outbox that was restored to before a recovery cannot know which events the destination got back.
     let unknown = ledger.rows.iter().flat_map(|row| &row.recoveries).filter(|at| !lineage.recoveries.contains(at));
     let after_recovery = unknown.filter_map(|at| lineage.ends.iter().find(|end| end.at.0 >= *at));
-    // A destination that confirmed no watermark has nothing carried over, by which a new database is otherwise recognised.
+    // A new database is usually recognised by the carried-over watermarks. A destination that confirmed none has none.
     let is_new = lineage.carried_over.is_none()
         && ledger.rows.iter().all(|row| row.epoch >= outbox.epoch)
         && outbox.out_of_order.is_some_and(|record| record.has_epoch_before(outbox.epoch));
@@ -265,7 +265,7 @@ fn forgotten(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
     (row.forgotten > lane.settled && !is_allowed).then_some(Conflict::Forgotten { seq: row.forgotten })
 }
 
-/// The judged rows that are beyond the outbox without showing what they applied there, each with its confirmed watermark.
+/// The judged rows that are ahead of the outbox and do not show which events they applied, each with its confirmed watermark.
 pub(super) fn rows_with_unknown_progress<'l>(
     outbox: &Outbox<'_>,
     lane: &Lane<'_>,

@@ -33,7 +33,7 @@ pub(super) struct Earlier<'a, 'l> {
     is_any_lane: bool,
     /// Set if its epoch began with an adoption that the outbox does not know: where the log ended then.
     unknown_after: Option<i64>,
-    /// How much of it the outbox knew when the epoch ended.
+    /// The row's progress as the outbox knew it when the epoch ended.
     pub(super) known: LaneEnd,
     /// [`Row::forgotten`], or 0 if all those events are finished.
     forgotten: i64,
@@ -93,7 +93,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
         Some(Self { row, end, fork, place, is_foreign, is_any_lane, unknown_after, known, forgotten })
     }
 
-    /// What it has applied out of order at the positions of the lane's pending events.
+    /// The events that the row has applied out of order, at the positions of the lane's pending events.
     fn pending_retries(&self, lane: &Lane<'_>) -> &'l [Retried] {
         let up_to = |last: i64| self.row.retried.partition_point(|event| event.seq <= last);
         self.row.retried.get(up_to(lane.settled)..up_to(self.end.head)).unwrap_or_default()

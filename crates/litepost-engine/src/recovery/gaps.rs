@@ -92,8 +92,8 @@ impl Gaps {
         complement(&known, after, last)
     }
 
-    /// Notes that an outbox with this `cursor` has taken the unknown events for applied. The next write records that, because the
-    /// relay may be killed before it saves a later cursor.
+    /// Notes that an outbox with this `cursor` has accepted the unknown events as applied. The next write records that, because
+    /// the relay may be killed before it saves a later cursor.
     pub(super) fn accept(&mut self, cursor: Seq) {
         self.accepted_from = cursor.0 + 1;
     }
@@ -117,7 +117,7 @@ impl Gaps {
         positions(self.stored.iter().filter(|gap| gap.next > settled + 1))
     }
 
-    /// The gaps that applying `events` in order leaves behind `mark`.
+    /// The gaps that result from applying `events` in order, starting at `mark`.
     pub(super) fn before(&self, events: &[&EventRef], mark: &Mark, passed: &SeqRanges, term: i64) -> Vec<Gap> {
         let mut newest = self.newest;
         // A new row starts at the cursor, and has applied nothing before it.

@@ -1,7 +1,7 @@
-//! What an event is recognised by in a ledger.
+//! The hash that identifies an event in a ledger.
 //!
-//! Used by every destination that keeps one, and by the comparison of a ledger with the log. Invariant: pinned; a ledger
-//! written today must be understood in ten years.
+//! Every destination with a ledger uses it, as does the comparison of a ledger with the log. Invariant: the hash never changes,
+//! because later releases must understand existing ledgers.
 
 use litepost_core::Event;
 use sha2::{Digest as _, Sha256};
@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 /// The first 96 bits of a [`hash`], which records keep.
 pub(super) type Prefix = [u8; 12];
 
-/// 128 bits over the event's id, topic and body, each with its length, so that no two differ alike.
+/// A 128-bit hash of the event's id, topic and payload. Each is prefixed with its length, so that their boundaries are unambiguous.
 #[must_use]
 pub fn hash(event: &Event) -> String {
     hex::encode(&digest(event)[..16])

@@ -1,6 +1,6 @@
-//! Recognises the events that another history has applied by their hashes.
+//! Uses hashes to recognise the events that were applied in another history of the outbox.
 //!
-//! Two events can have one hash, so an occurrence settles one event, and another position counts only where an event can have got one.
+//! Two events can share a hash, so each ledger occurrence settles one event, at another position only if the event can have moved.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,7 +9,7 @@ use litepost_core::{Event, Seq};
 
 use super::hash::{Prefix, prefix, prefix_of_text};
 
-/// Where the event of an occurrence can be in this log.
+/// The positions in this log at which a ledger occurrence can match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Position {
     /// Only at the same position.
@@ -37,7 +37,7 @@ impl Hashes {
         self.occurrences.extend(prefix_of_text(hash).map(|hash| (hash, seq, position)));
     }
 
-    /// Must follow the last addition.
+    /// Must be called after the last addition.
     pub(super) fn finish(&mut self) {
         self.occurrences.sort_unstable_by_key(|&(hash, seq, _)| (hash, seq));
         self.occurrences.dedup();

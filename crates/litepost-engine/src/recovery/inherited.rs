@@ -1,4 +1,4 @@
-//! What the ledgers of earlier epochs say about an event: that it was applied, or that it may have been.
+//! What the ledgers of earlier epochs show about an event: that it was applied, or that it may have been.
 //!
 //! Invariant: an event that is neither was not applied.
 
@@ -56,14 +56,14 @@ impl Unproven {
 /// What was applied before the outbox was adopted or failed over.
 #[derive(Debug, Default)]
 pub(super) struct Inherited {
-    /// The watermarks, which answer for the events that are delivered in order.
+    /// The watermarks, which cover the events that are delivered in order.
     pub(super) lanes: Vec<FormerLanes>,
     /// Applied in order, even if the outbox has them in a blocked key.
     pub(super) in_order: Vec<Span>,
     /// Applied out of order, at the positions that they have in the log.
     pub(super) events: Vec<Seq>,
     pub(super) hashes: Hashes,
-    /// Whether any of that is beyond the lane's settled position, which is all that its own row starts with.
+    /// Whether any of these events is after the lane's settled position, at which its own row starts.
     pub(super) is_unrecorded: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,

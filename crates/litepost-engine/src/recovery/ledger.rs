@@ -8,7 +8,7 @@ use super::records::Records;
 use super::stored::Retried;
 use crate::sink::LedgerRow;
 
-/// A lane's position and fence.
+/// A lane's position and fencing token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     /// The last position that was applied in order. A new row starts at the lane's settled position.
@@ -17,7 +17,7 @@ pub struct Mark {
     pub token: i64,
     /// The [`super::hash()`] of the event at `seq`; empty in a new row.
     pub last_hash: String,
-    /// Changes with every claim, and when a copy of the outbox connects. Each transaction requires it to be as it was left.
+    /// Changes with every claim, and when a copy of the outbox connects. Each transaction checks that no other connection has changed it.
     pub updated_at: i64,
 }
 
@@ -42,7 +42,7 @@ pub struct Row {
     pub mark: Mark,
     /// Those of its records that were read.
     pub records: Records,
-    /// The number of lanes, if the destination tells.
+    /// The number of lanes, if the destination reports it.
     pub(super) lanes: Option<u32>,
     /// Ascending by position.
     pub(super) retried: Vec<Retried>,

@@ -1,7 +1,7 @@
 //! Runs seeded histories of an outbox, two lanes and a ledger through [`super::decide`], with kills, backups and restores.
 //!
 //! No statement may be applied twice. Each one that survives must be applied in the order of its key, or be in doubt where the scenario
-//! allows that. The stores are stand-ins. Not modelled: replays, changes of lanes, PostgreSQL's intake and restored destinations.
+//! allows that. The stores are fakes. Not modelled: replays, changes of lanes, PostgreSQL's intake and restored destinations.
 
 mod tables;
 mod world;

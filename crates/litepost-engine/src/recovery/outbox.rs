@@ -29,7 +29,7 @@ pub struct Outbox<'a> {
     pub out_of_order: Option<&'a Record>,
     /// What the lane's row was allowed to forget; `None` if it was not read, or is not stored yet.
     pub horizon: Option<Horizon>,
-    /// Who is asking.
+    /// The lanes to judge.
     pub scope: Scope<'a>,
 }
 
@@ -150,14 +150,14 @@ impl<'a> Outbox<'a> {
     }
 }
 
-/// What was read from the outbox because of the ledger.
+/// The parts of the outbox that were read for comparison with the ledger.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     /// When it was read.
     pub(super) read_at: Millis,
     /// The newest position, if it is known.
     pub(super) head: Option<i64>,
-    /// The lane's saved cursor, if the ledger has positions whose fate it cannot tell.
+    /// The lane's saved cursor, if the ledger cannot show for some positions whether they were applied.
     pub(super) cursor: Option<Seq>,
     /// Whether any unconfirmed position may have been given to another event by a failover.
     pub(super) may_be_forked: bool,
@@ -179,7 +179,7 @@ impl Log {
         Some(self.hashes.get(&seq)?.as_ref()? == hash)
     }
 
-    /// Whether the event at `seq` was looked for in vain.
+    /// Whether the event at `seq` was queried and not found.
     pub(super) fn lacks(&self, seq: i64) -> bool {
         self.hashes.get(&seq).is_some_and(Option::is_none)
     }

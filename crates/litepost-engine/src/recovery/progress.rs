@@ -1,7 +1,7 @@
 //! What a connected lane has applied, and what its next transaction changes in the ledger.
 //!
-//! Invariants: what is known as applied is never sent again, and nothing is known as applied whose event is another one now. A stamp
-//! commits with its events, and only grows.
+//! Invariants: an event that is known to be applied is never sent again, and a position never counts as applied if it now holds a
+//! different event. A stamp commits with its events, and only grows.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -26,15 +26,15 @@ use super::stored::{Entry, Retried};
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
     mark: Mark,
-    /// Applied out of order, with their hashes; by lanes of earlier assignments too.
+    /// The events that were applied out of order, with their hashes. Includes those of earlier lane assignments.
     retried: HashMap<i64, String>,
-    /// How far the lanes of earlier assignments are.
+    /// The watermarks of earlier lane assignments.
     former: Vec<FormerLanes>,
     gaps: Gaps,
     /// See [`Gaps::passed`].
     passed: SeqRanges,
     pub(super) inherited: Arc<Inherited>,
-    /// Of the last transaction out of log order, or 0.
+    /// The stamp of the last transaction out of log order; its `at` is 0 if there was none.
     stamp: Option<Stamp>,
     /// Whether the ledger has work that the outbox has no record of: that of version 0.1.1, or of an epoch that went on after
     /// the outbox's backup. A ledger from before then may lack any of it, so the lane stamps an empty transaction.
@@ -104,7 +104,7 @@ impl Progress {
         }
     }
 
-    /// Adds what other epochs have applied. `cursor` is the outbox's, which has accepted the events whose fate is unknown.
+    /// Adds what other epochs have applied. `cursor` is that of an outbox which has accepted the unknown events as applied.
     pub(super) fn inherit(
         &mut self,
         outbox: &Outbox<'_>,

@@ -15,7 +15,7 @@ struct Lane {
     mark: Mark,
     /// `hash` and `applied_at`, by `seq`.
     entries: BTreeMap<i64, (String, i64)>,
-    /// With their times.
+    /// The records, each with the time at which it was written.
     records: Vec<(Record, i64)>,
 }
 

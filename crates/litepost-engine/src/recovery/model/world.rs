@@ -33,7 +33,7 @@ pub(super) enum Outcome {
 struct Cursor {
     acked: i64,
     reached: i64,
-    /// Passed and still owed: blocked or scheduled.
+    /// The events that the cursor has passed and that are still pending: blocked or scheduled.
     waiting: BTreeSet<i64>,
     saved_at: i64,
 }
@@ -50,7 +50,7 @@ struct Database {
     /// Every event with its key, from position 1.
     written: Vec<(EventRef, usize)>,
     pruned: BTreeSet<i64>,
-    /// Each holds its key.
+    /// The events in doubt. Each blocks its key.
     doubted: BTreeSet<i64>,
     lineage: Lineage,
     token: i64,
