@@ -1,35 +1,34 @@
-//! What a destination with a memory of its own has applied already: told once, when it is opened.
+//! The events that a destination with a ledger has already applied, as it reports them when it is opened.
 //!
-//! Made by sinks with a ledger, asked by the pipeline. Invariant: an event is never called applied by the mark of a lane
-//! that it did not belong to.
+//! Invariant: an event never counts as applied because of the watermark of a lane that it did not belong to.
 
 use std::collections::BTreeSet;
 
 use crate::{Event, Seq, SeqRanges, Split};
 
-/// What a destination remembers of one lane, and of the lanes that were there before it.
+/// What a destination's ledger records for one lane, and for the lanes of earlier lane assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Everything of the lane that left in order, up to here.
+    /// The watermark: every event of the lane that was sent in order, up to this position, was applied.
     pub in_order: Seq,
-    /// Events that left out of order.
+    /// Events that were applied out of order.
     pub one_by_one: BTreeSet<Seq>,
-    /// How far the lanes were that the destination was split into before.
+    /// The watermarks of earlier lane assignments.
     pub former: Vec<FormerLanes>,
 }
 
-/// How far the lanes of a former split are in the destination.
+/// The destination's watermarks for the lanes of an earlier lane assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormerLanes {
     split: Split,
     in_order: Vec<Seq>,
-    /// For each lane, the positions that its mark has passed without applying them.
+    /// For each lane, the positions that its watermark has passed without applying them.
     gaps: Vec<SeqRanges>,
     newest: Seq,
 }
 
 impl FormerLanes {
-    /// `in_order`: of each lane, everything that left in order was applied up to there.
+    /// `in_order` holds each lane's watermark: the events sent in order were applied up to that position.
     #[must_use]
     pub fn new(split: Split, in_order: Vec<Seq>) -> Self {
         let newest = in_order.iter().copied().max().unwrap_or_default();
@@ -43,7 +42,7 @@ impl FormerLanes {
         Self { gaps, ..self }
     }
 
-    /// Whether the lane that `event` belonged to was that far.
+    /// Whether the watermark of the lane that `event` belonged to covers it.
     #[must_use]
     pub fn covers(&self, event: &Event) -> bool {
         if event.seq > self.newest {
@@ -56,15 +55,15 @@ impl FormerLanes {
 }
 
 impl Applied {
-    /// The highest position that is remembered at all.
+    /// The highest position that the ledger records.
     #[must_use]
     pub fn newest(&self) -> Seq {
         let one_by_one = self.one_by_one.last().copied().unwrap_or_default();
         self.former.iter().map(|lanes| lanes.newest).fold(self.in_order.max(one_by_one), Seq::max)
     }
 
-    /// Whether an event that is in order was applied. One that waits in a blocked line may have been waiting when a mark
-    /// passed it: see [`Applied::alone`].
+    /// Whether an event that is sent in order was applied. A watermark can pass a blocked event without applying it, so
+    /// use [`Applied::alone`] for those.
     #[must_use]
     pub fn covers(&self, event: &Event) -> bool {
         event.seq <= self.in_order || self.alone(event.seq) || self.former.iter().any(|lanes| lanes.covers(event))

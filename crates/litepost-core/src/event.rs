@@ -1,7 +1,6 @@
-//! The event as it travels: read from the log once, shared by every destination, never changed.
+//! An event as it is delivered: read from the log once, shared by every destination, and never changed.
 //!
-//! Made by the log reader; read by the pipeline and the sinks. Invariant: nothing here can be mutated after
-//! a [`Chunk`] is built, so sharing one between destinations needs no lock.
+//! Invariant: a [`Chunk`] is immutable once built, so destinations share it without a lock.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,14 +12,14 @@ use crate::{InlineStr, Millis, Seq};
 /// The body of an event, with the type it has in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// TEXT. SQLite does not check that text is UTF-8, so neither can this: see [`Payload::as_str`].
+    /// TEXT. SQLite does not validate UTF-8, so the bytes may be invalid: see [`Payload::as_str`].
     Text(Bytes),
     /// BLOB.
     Blob(Bytes),
 }
 
 impl Payload {
-    /// The bytes as they stand in the log.
+    /// The bytes as stored in the log.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> &Bytes {
@@ -46,9 +45,9 @@ pub struct Event {
     pub seq: Seq,
     /// Stable and globally unique; what consumers use to recognise a redelivery.
     pub id: InlineStr,
-    /// What routes the event. Shared, since a batch has few topics.
+    /// The name by which destinations select the event. Shared, since a batch has few topics.
     pub topic: Arc<str>,
-    /// Ordering key: the aggregate's id. Without one, the topic is the line the event stands in.
+    /// Ordering key: the aggregate's id. Events without one are ordered by topic.
     pub key: Option<InlineStr>,
     /// What happened, for example `OrderCreated`; `sql` marks a statement event.
     pub kind: Arc<str>,
@@ -58,18 +57,18 @@ pub struct Event {
     pub headers: Option<Box<str>>,
     /// Version of the aggregate, when the producer keeps one.
     pub version: Option<i64>,
-    /// Which program or host wrote it, when it said so.
+    /// The program or host that wrote it, when the producer gave one.
     pub source: Option<Box<str>>,
     /// When the row was written, by the producer's clock.
     pub created_at: Millis,
-    /// Not before this time.
+    /// The earliest time of delivery.
     pub deliver_after: Option<Millis>,
-    /// Not after this time: past it the event is a dead letter with that reason.
+    /// The time from which the event is dead-lettered as expired instead of delivered.
     pub expires_at: Option<Millis>,
-    /// The one destination it is for: a replayed dead letter. All others pass it by.
+    /// Set on a replayed dead letter: the only destination that takes it.
     pub only_for: Option<Box<str>>,
-    /// What is wrong with the row itself (a topic that is no UTF-8, say). Such an event can be delivered
-    /// nowhere; it goes to the dead letters with this text, its row untouched.
+    /// Why the row is malformed, such as a topic that is not UTF-8. No destination receives such an event: it is
+    /// dead-lettered with this text, and its row is left unchanged.
     pub defect: Option<Box<str>>,
 }
 

@@ -21,8 +21,8 @@ pub fn is_internal_topic(topic: &str) -> bool {
 
 /// One pattern of a `topics = [...]` list.
 ///
-/// `*` stands for any run of characters, the empty one included; everything else stands for itself. So
-/// `orders` is an exact name, `payments.*` a prefix, `*.created` a suffix, `*` everything.
+/// `*` matches any run of characters, including none; every other character matches itself. So `orders` is an exact
+/// name, `payments.*` a prefix, `*.created` a suffix, and `*` matches everything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicPattern {
     text: Box<str>,
@@ -150,14 +150,14 @@ impl TopicFilter {
     }
 }
 
-/// What a destination asks of an event's headers: each of these must be there and match.
+/// A destination's conditions on an event's headers: each named header must be present and match its pattern.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderFilter {
     wanted: Vec<(Box<str>, TopicPattern)>,
 }
 
 impl HeaderFilter {
-    /// Takes events whose header of each name matches the pattern beside it; with no pair every event.
+    /// Takes events whose headers match every pair of name and pattern. Without pairs, it takes every event.
     pub fn parse<N: AsRef<str>, P: AsRef<str>>(
         pairs: impl IntoIterator<Item = (N, P)>,
     ) -> Result<Self, TopicPatternError> {
@@ -171,8 +171,8 @@ impl HeaderFilter {
         self.wanted.iter().map(|(name, pattern)| (name.to_string(), pattern.to_string())).collect()
     }
 
-    /// Whether the destination takes an event with these headers (a JSON object as text). A value that is no text is
-    /// compared as JSON writes it.
+    /// Whether the destination takes an event with these headers (a JSON object as text). A value that is not a string
+    /// is compared as JSON text.
     #[must_use]
     pub fn matches(&self, headers: Option<&str>) -> bool {
         if self.wanted.is_empty() {
@@ -185,10 +185,10 @@ impl HeaderFilter {
     }
 }
 
-/// Whether a destination takes an event. `topic_matches` is asked last but for the headers: callers remember its answer.
+/// Whether a destination takes an event. `topic_matches` is called only if needed, before the header check; callers cache its result.
 ///
-/// An event that names its destination is for that one alone. A destination of statements leaves business events to
-/// others; an event without a type is for it, so that a statement whose type was forgotten is told and not passed over.
+/// An event with `only_for` goes to that destination alone. A destination that executes statements takes no business
+/// events. It does take an event without a type, so that a statement whose type was forgotten is not silently skipped.
 #[must_use]
 pub fn is_for(
     event: &Event,
@@ -203,7 +203,7 @@ pub fn is_for(
     (!statements_only || is_statement(event)) && topic_matches() && headers.matches(event.headers.as_deref())
 }
 
-/// Whether a destination of statements takes such an event.
+/// Whether a destination that executes statements takes the event: its type is `sql` or empty.
 #[must_use]
 pub fn is_statement(event: &Event) -> bool {
     event.kind.is_empty() || *event.kind == *STATEMENT_KIND
@@ -215,7 +215,7 @@ mod tests {
 
     use super::*;
 
-    /// The definition, as slow as it is plain.
+    /// A slow but obviously correct reference implementation.
     fn naive(pattern: &[char], topic: &[char]) -> bool {
         match pattern.split_first() {
             None => topic.is_empty(),
@@ -267,7 +267,7 @@ mod tests {
             assert!(!filter.matches(Some(headers)), "{headers}");
         }
         assert!(!filter.matches(None) && HeaderFilter::default().matches(None));
-        // What the log's guard takes: nobody must miss his event for another header's sake.
+        // The log's trigger accepts these headers, so an odd value in one must not keep the others from matching.
         assert!(filter.matches(Some("{\"tenant\": \"acme\", \"tries\": 3, \"n\": 1e400, \"cut\": \"\\ud83d\"}\0")));
     }
 

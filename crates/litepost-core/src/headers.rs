@@ -1,7 +1,7 @@
-//! An event's headers as they stand in the log: a JSON object, read as leniently as SQLite checks it.
+//! Parses an event's stored headers, a JSON object, as leniently as SQLite validates them.
 //!
-//! Asked by the header filter and by every sink. Invariant: whatever the log's own guard accepts is read: a number of any size, half a
-//! surrogate pair (Python's `json.dumps` writes one for a string that was cut in the middle of an emoji), what stands behind a NUL.
+//! Invariant: everything that the log's trigger accepts can be parsed: a number of any size, a lone surrogate (Python's
+//! `json.dumps` writes one for a string that was cut in the middle of an emoji), and trailing bytes after a NUL.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Visitor};
 use serde_json::value::RawValue;
 
-/// A JSON string whose half surrogates have become replacement characters.
+/// A JSON string whose lone surrogates have become replacement characters.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Lenient(String);
 
@@ -31,15 +31,15 @@ impl<'de> Deserialize<'de> for Lenient {
                 Ok(Lenient(text.to_owned()))
             }
         }
-        // As bytes: serde_json refuses half a pair in a `str`.
+        // Read as bytes, because serde_json refuses a lone surrogate in a `str`.
         deserializer.deserialize_bytes(Text)
     }
 }
 
-/// The headers by name, each as its JSON; `None` when the text is no object.
+/// The headers by name, each as raw JSON; `None` when the text is not an object.
 #[must_use]
 pub fn headers(text: &str) -> Option<BTreeMap<String, &RawValue>> {
-    // SQLite reads a text up to its first NUL, and JSON has none.
+    // SQLite stops reading text at the first NUL, and valid JSON contains none.
     let text = text.split('\0').next().unwrap_or(text);
     let all: BTreeMap<Lenient, &RawValue> = serde_json::from_str(text).ok()?;
     Some(all.into_iter().map(|(name, value)| (name.0, value)).collect())

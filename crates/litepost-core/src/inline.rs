@@ -1,6 +1,6 @@
-//! A text that takes no memory of its own while it is short: ids and keys, of which every event has one.
+//! A string that needs no heap allocation while it is short, for event ids and keys.
 //!
-//! Made by the log reader, millions at a time. Invariant: what it derefs to is what it was made from.
+//! The log reader creates millions of them. Invariant: it derefs to exactly the string that it was made from.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -9,10 +9,10 @@ use std::ops::Deref;
 
 use smallvec::SmallVec;
 
-/// Bytes that need no allocation: a UUID in its text form has 36, and most keys are shorter.
+/// The longest string that is stored inline: a UUID as text has 36 bytes, and most keys are shorter.
 const INLINE_MAX: usize = 36;
 
-/// A text that never changes. Read it as a `&str`.
+/// An immutable string that derefs to `&str`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InlineStr(SmallVec<[u8; INLINE_MAX]>);
 
@@ -121,7 +121,7 @@ mod tests {
             let (left, right) = (InlineStr::from(b.as_str()), InlineStr::from(c.clone()));
             prop_assert_eq!(left == right, b == c);
             prop_assert_eq!(left.cmp(&right), b.cmp(&c));
-            // A set of these is asked with a `&str`.
+            // A set of them can be queried with a `&str`.
             prop_assert_eq!(HashSet::from([left.clone()]).contains(c.as_str()), b == c);
             prop_assert_eq!(format!("{left} {left:?}"), format!("{b} {b:?}"));
         }

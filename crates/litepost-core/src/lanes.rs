@@ -1,8 +1,8 @@
-//! Order: which events must leave one after the other, and which lane they belong to.
+//! Ordering: which events must be sent in sequence, and which lane they belong to.
 //!
-//! A *line* is a sequence of events that must be delivered in order. A *lane* is a fixed share of the lines,
-//! the unit that a relay process leases. The hash that assigns lines to lanes is part of the on-disk
-//! contract: it must never change, so it is spelled out here (FNV-1a, 64 bit) and pinned by test vectors.
+//! An *ordering group* ([`Line`]) is a sequence of events that must be delivered in order. A *lane* is a fixed
+//! partition of those groups, and the unit that a relay leases. The hash that assigns groups to lanes is part of the
+//! storage format: it must never change, so it is implemented here (FNV-1a, 64 bit) and pinned by test vectors.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,12 +15,12 @@ use crate::{Event, Seq, TopicFilter};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ordering {
-    /// One line per topic: nothing of a topic overtakes a failed event of that topic.
+    /// One ordering group per topic: no event overtakes a failed event of its topic.
     Strict,
-    /// One line per key; events without a key form one line per topic.
+    /// One ordering group per key; events without a key form one group per topic.
     #[default]
     Key,
-    /// Every event stands alone.
+    /// Events are not ordered.
     None,
 }
 
@@ -76,26 +76,26 @@ impl LineKind {
     }
 }
 
-/// A sequence of events that must leave in order.
+/// An ordering group: a sequence of events that must be sent in order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Line {
-    /// What the name names.
+    /// Whether `name` is a key, a topic or a position.
     pub kind: LineKind,
     /// The key, the topic, or the seq in decimal.
     pub name: Box<str>,
 }
 
 impl Line {
-    /// The line that one event forms by itself.
+    /// The ordering group that consists of one event.
     #[must_use]
     pub fn event(seq: Seq) -> Self {
         Self { kind: LineKind::Event, name: seq.to_string().into_boxed_str() }
     }
 
-    /// The line `event` stands in under `ordering`.
+    /// The ordering group of `event` under `ordering`.
     ///
-    /// A scheduled event (`deliver_after`) stands alone: it says itself when it wants to leave, so it neither
-    /// waits for its key nor holds it.
+    /// A scheduled event (`deliver_after`) is a group of its own: it has its own delivery time, so it neither waits for
+    /// other events of its key nor blocks them.
     #[must_use]
     pub fn of(event: &Event, ordering: Ordering) -> Self {
         let (kind, name) = Self::parts(event, ordering);
@@ -105,7 +105,7 @@ impl Line {
         }
     }
 
-    /// The blocked line that `event` would wait in: its own, or else that of [`Line::of`].
+    /// The ordering group in which `event` would be blocked: a keyless event's own if `blocked` has it, or else [`Line::of`].
     #[doc(hidden)]
     #[must_use]
     pub fn among<T>(blocked: &BTreeMap<Self, T>, event: &Event, ordering: Ordering) -> Self {
@@ -113,7 +113,7 @@ impl Line {
         own.unwrap_or_else(|| Self::of(event, ordering))
     }
 
-    /// The hash that assigns the line to a lane: that of each of its events.
+    /// The hash that assigns the group to a lane. It equals [`line_hash`] of each of its events.
     #[must_use]
     pub fn hash(&self) -> u64 {
         match self.kind {
@@ -122,8 +122,8 @@ impl Line {
         }
     }
 
-    /// As [`Line::of`], borrowed: the hot path compares and hashes without an allocation. An event that is a line of its own
-    /// ([`LineKind::Event`]) has no name here.
+    /// As [`Line::of`], but borrowed, so that the hot path compares and hashes without allocating. The name is empty
+    /// for [`LineKind::Event`].
     #[must_use]
     pub fn parts(event: &Event, ordering: Ordering) -> (LineKind, &str) {
         match (ordering, &event.key) {
@@ -141,12 +141,12 @@ impl fmt::Display for Line {
     }
 }
 
-/// A share of a destination's lines: lane `index` of `count`.
+/// A partition of a destination's ordering groups: lane `index` of `count`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lane {
-    /// Which one, from 0.
+    /// The lane's number, from 0.
     pub index: u32,
-    /// Out of how many; at least 1.
+    /// The number of lanes; at least 1.
     pub count: u32,
 }
 
@@ -161,17 +161,16 @@ impl Lane {
     }
 }
 
-/// How the events of a destination are assigned to lanes: by the hash of their line, modulo the number of lanes. Events
-/// of `priority` topics have a lane of their own, the last one, and the others share the rest: whatever waits there holds
-/// nothing up here. A line is then a sequence within its lane: order is kept among the events of a key that have priority,
-/// and among those that have not.
+/// A lane assignment: events go to lanes by the hash of their ordering group, modulo the number of lanes. Events of
+/// `priority` topics get the last lane to themselves and the others share the rest, so a backlog of other events does
+/// not delay them. Order is then kept only within a lane: among a key's priority events, and among its other events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
-    /// How many lanes, that of `priority` included.
+    /// The number of lanes, including the priority lane.
     pub lanes: u32,
-    /// What makes a line.
+    /// How events form ordering groups.
     pub ordering: Ordering,
-    /// Topics with a lane of their own; none when it takes no topic.
+    /// The topics of the priority lane. If the filter is empty, there is no such lane.
     pub priority: TopicFilter,
 }
 
@@ -188,7 +187,7 @@ impl Split {
         (!self.priority.is_empty()).then(|| self.lanes.saturating_sub(1))
     }
 
-    /// The lane of a line that is not one of the priority lane's.
+    /// The lane of an ordering group outside the priority lane.
     #[must_use]
     pub fn shared_lane_of(&self, line: &Line) -> u32 {
         share(line.hash(), self.lanes.saturating_sub(u32::from(!self.priority.is_empty())))
@@ -214,7 +213,7 @@ fn share(hash: u64, lanes: u32) -> u32 {
     u32::try_from(hash % u64::from(lanes.max(1))).unwrap_or(0)
 }
 
-/// The stable hash that assigns an event's line to a lane and to a slot within it.
+/// The stable hash that assigns an event's ordering group to a lane and to a slot within it.
 #[must_use]
 pub fn line_hash(event: &Event, ordering: Ordering) -> u64 {
     let (kind, name) = Line::parts(event, ordering);
@@ -225,7 +224,7 @@ pub fn line_hash(event: &Event, ordering: Ordering) -> u64 {
     }
 }
 
-/// The hash of the line that an event forms by itself.
+/// The hash of the ordering group that consists of one event.
 pub(crate) fn position_hash(seq: Seq) -> u64 {
     fnv1a(&seq.0.to_be_bytes())
 }
@@ -243,7 +242,7 @@ pub fn fnv1a(bytes: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    /// Published FNV-1a vectors: an outbox file written today must find its lanes again in ten years.
+    /// Published FNV-1a vectors: the lane assignment of existing outboxes must never change.
     #[test]
     fn the_lane_hash_is_pinned() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);

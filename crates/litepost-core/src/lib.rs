@@ -1,8 +1,7 @@
-//! The pure heart of litepost: what an event is, what can become of it, and every decision on its way.
+//! The core of litepost, without I/O: events, their outcomes, and every decision about their delivery.
 //!
-//! This crate knows no SQLite, no network, no async runtime, no clock and no source of randomness: time and
-//! chance come in as arguments, decisions come out as values. The relay drives the pipeline with tokio, the
-//! simulator drives the same code with thousands of seeds.
+//! This crate uses no SQLite, network, async runtime, clock or source of randomness: time and random numbers are arguments, and decisions
+//! are return values. The relay drives the pipeline with tokio, and the simulator drives the same code with thousands of seeds.
 
 mod applied;
 #[doc(hidden)]

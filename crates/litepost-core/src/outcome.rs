@@ -1,23 +1,22 @@
-//! What can become of an event at a destination. Total: a sink answers one [`Outcome`] per event, never a
-//! bare error.
+//! The outcomes of sending an event to a destination. A sink returns one [`Outcome`] per event, never a bare error.
 
 use serde::{Deserialize, Serialize};
 
 /// What the destination did with one event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The destination has confirmed, by its own confirmation, that it holds the event.
+    /// The destination has acknowledged the event, by its own protocol.
     Delivered,
-    /// The destination says that this event is wrong. It blocks its own line and nothing else.
+    /// The destination has refused this event. That blocks only its ordering group.
     Rejected(Rejection),
     /// The destination cannot be used at the moment. Costs no event an attempt; opens the breaker.
     Unavailable(Unavailable),
-    /// Not tried: an event before it in the batch failed and this one must not overtake it, or the batch was
-    /// cut short. Costs nothing; the event is offered again.
+    /// Not tried: an earlier event of the batch failed and this one must not overtake it, or the batch was cut short.
+    /// Costs no attempt; the event is offered again.
     Deferred,
 }
 
-/// The most characters that are kept of what a destination says.
+/// The most characters that are kept of a destination's error message.
 pub const MESSAGE_CHARS_MAX: usize = 2_000;
 
 /// Separates a rejection's message from its traceback. Both are stored as one text.
@@ -35,8 +34,8 @@ pub fn split_traceback(error: &str) -> (&str, Option<&str>) {
 }
 
 impl Outcome {
-    /// Shortens what the destination says to [`MESSAGE_CHARS_MAX`] characters: some repeat the value that they refuse, which
-    /// may be as large as a payload is, and what they say is kept with the event, logged and shown.
+    /// Truncates the destination's error to [`MESSAGE_CHARS_MAX`] characters. It is stored, logged and shown, and some
+    /// destinations quote the refused value, which may be as large as a payload.
     pub fn shorten(&mut self) {
         match self {
             Self::Delivered | Self::Deferred => {}
@@ -53,7 +52,7 @@ impl Outcome {
 }
 
 fn cut(text: &mut String, chars_max: usize) {
-    // (A character has a byte at least: most texts are not read for this.)
+    // A character takes at least one byte, so the length check avoids scanning most texts.
     if text.len() > chars_max
         && let Some((end, _)) = text.char_indices().nth(chars_max - 1)
         && text[end..].chars().nth(1).is_some()
@@ -79,9 +78,9 @@ pub struct Rejection {
 /// Whether trying a rejected event again can help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryHint {
-    /// By the destination's retry policy, `max_attempts` included.
+    /// The destination's retry policy decides, including `max_attempts`.
     Policy,
-    /// It can never succeed (undecodable, unsupported, too large): a dead letter at once.
+    /// It can never succeed (undecodable, unsupported, too large), so it is dead-lettered at once.
     Never,
     /// Something outside the event is missing (a table, a topic): retried with backoff for as long as it
     /// takes, never counted towards `max_attempts`.
@@ -115,24 +114,24 @@ impl Rejection {
 /// Why a destination cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unavailable {
-    /// The kind of trouble.
+    /// The kind of failure.
     pub kind: UnavailableKind,
     /// What happened, with secrets already removed.
     pub message: String,
     /// The destination asked for this pause, milliseconds.
     pub retry_after_ms: Option<i64>,
-    /// Whether it is certain that nothing has left, as when there was no connection.
+    /// Whether it is certain that nothing was sent, for example because there was no connection.
     pub unsent: bool,
 }
 
 impl Unavailable {
-    /// An unavailability without a wish for a pause.
+    /// A failure after which the destination has requested no pause.
     #[must_use]
     pub fn new(kind: UnavailableKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), retry_after_ms: None, unsent: false }
     }
 
-    /// The same, when it is certain that nothing has left.
+    /// Records that nothing was sent.
     #[must_use]
     pub fn unsent(self) -> Self {
         Self { unsent: true, ..self }
@@ -143,7 +142,7 @@ impl Unavailable {
         cut(&mut self.message, MESSAGE_CHARS_MAX);
     }
 
-    /// Whether the destination may hold the event all the same: it has not said that it does not.
+    /// Whether the destination may have received the event despite the failure.
     #[must_use]
     pub fn may_have_arrived(&self) -> bool {
         use UnavailableKind::{Denied, Fenced, Throttled};
@@ -183,9 +182,9 @@ pub enum DeadReason {
     Permanent,
     /// `expires_at` has passed.
     Expired,
-    /// The row itself is unusable (no UTF-8 in its topic, say).
+    /// The row itself is unusable, for example because its topic is not UTF-8.
     Malformed,
-    /// An operator took it out of the line.
+    /// An operator skipped it.
     Skipped,
 }
 

@@ -1,4 +1,4 @@
-//! Sets of positions as sorted, disjoint ranges: what is settled above a cursor.
+//! Sets of positions as sorted, disjoint ranges, such as the settled events after a cursor.
 
 use std::fmt::Write as _;
 
@@ -82,8 +82,7 @@ impl SeqRanges {
         self.ranges.drain(..self.ranges.partition_point(|&(_, end)| end <= seq));
     }
 
-    /// Takes the range that follows directly on `cursor` out of the set and returns where it ends, or
-    /// `cursor` itself when nothing follows: how a cursor advances.
+    /// Advances a cursor: removes the range that directly follows `cursor` and returns its end, or `cursor` if there is none.
     pub fn advance(&mut self, cursor: Seq) -> Seq {
         match self.ranges.first() {
             Some(&(first, last)) if first <= cursor.next() => {
@@ -94,8 +93,8 @@ impl SeqRanges {
         }
     }
 
-    /// The text form: `5-9,12-12`. At most `limit` ranges, the lowest ones: what is left out is delivered
-    /// again after a crash, which is allowed; a row that grows without bound is not.
+    /// The text form: `5-9,12-12`. Only the lowest `limit` ranges are written, to bound the size of the row. Events in
+    /// the omitted ranges are delivered again after a crash, which is allowed.
     #[must_use]
     pub fn to_text(&self, limit: usize) -> String {
         let mut text = String::new();

@@ -12,9 +12,9 @@ pub struct RetryPolicy {
     pub factor: f64,
     /// The cap never grows beyond this, milliseconds.
     pub cap_ms: i64,
-    /// Attempts before the event becomes a dead letter; `None` for ever.
+    /// Attempts before the event becomes a dead letter; `None` for no limit.
     pub max_attempts: Option<u32>,
-    /// Time since its first rejection after which it becomes a dead letter, milliseconds; `None` for ever.
+    /// Time from its first rejection until the event becomes a dead letter, milliseconds; `None` for no limit.
     pub max_age_ms: Option<i64>,
 }
 
@@ -26,7 +26,7 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// sqloutbox's clock: `min(2^attempts, cap)` minutes.
+    /// sqloutbox's backoff: `min(2^attempts, cap)` minutes.
     #[must_use]
     pub fn sqloutbox(cap_minutes: i64, max_attempts: Option<u32>) -> Self {
         Self {
@@ -52,8 +52,8 @@ impl RetryPolicy {
         self.max_attempts.is_some_and(|max| attempts >= max)
     }
 
-    /// The longest delay this policy can ask for: what a timer read from disk is clamped to, so that a clock
-    /// that was set back cannot park an event for years.
+    /// The longest delay of this policy. Stored retry times are clamped to it, so that a clock that was set back cannot
+    /// delay an event for years.
     #[must_use]
     pub fn longest_ms(&self) -> i64 {
         self.cap_ms.max(self.first_ms)
@@ -77,8 +77,8 @@ impl Default for BreakerPolicy {
 }
 
 impl BreakerPolicy {
-    /// The pause after `failures` unavailable answers in a row, milliseconds: equal jitter (half fixed, half
-    /// drawn), since a probe that comes at once helps nobody.
+    /// The pause after `failures` consecutive unavailable outcomes, milliseconds. It uses equal jitter (half fixed,
+    /// half random), because an immediate probe is useless.
     #[must_use]
     pub fn pause_ms(&self, failures: u32, retry_after_ms: Option<i64>, chance: f64) -> i64 {
         let cap = cap_ms(self.first_ms, 2.0, self.cap_ms, failures);

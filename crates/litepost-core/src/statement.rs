@@ -1,9 +1,8 @@
 //! Statement events: a SQL statement and its bind values as a payload, exact for every SQLite type.
 //!
-//! Written by producers in any language, read by the SQL destinations. The form is part of the SQL contract
-//! (docs/write-events/sql-contract.md): a JSON object `{"sql": "…", "args": […]}`. Integers are JSON numbers without a fraction
-//! or exponent and always 64-bit exact; other numbers are binary64. What JSON has no word for is an object with
-//! one `$` key.
+//! Written by producers in any language, read by the SQL destinations. The format is part of the SQL contract
+//! (docs/write-events/sql-contract.md): a JSON object `{"sql": "…", "args": […]}`. Integers are JSON numbers without a fraction or
+//! exponent and always 64-bit exact; other numbers are binary64. A value that JSON cannot represent is an object with one `$` key.
 
 use std::fmt::Write as _;
 
@@ -24,7 +23,7 @@ pub enum Value {
     Bool(bool),
     /// `42`
     Integer(i64),
-    /// `4.2`; `{"$float": "nan" | "inf" | "-inf"}` for the three that JSON cannot say.
+    /// `4.2`; `{"$float": "nan" | "inf" | "-inf"}` for the three that JSON cannot represent.
     Real(f64),
     /// `"text"`
     Text(String),
@@ -58,11 +57,11 @@ pub enum Args {
     Named(Vec<(String, Value)>),
 }
 
-/// Why a payload is no statement. Such an event can never succeed.
+/// Why a payload is not a valid statement. Such an event can never succeed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StatementError {
-    /// The payload is no JSON object with `sql` and `args`.
+    /// The payload is not a JSON object with `sql` and `args`.
     #[error("the payload of a statement event must be a JSON object {{\"sql\": \"…\", \"args\": […]}}: {0}")]
     Json(#[from] serde_json::Error),
     /// A whole number that does not fit 64 bits: sending it as a float would change it.
@@ -195,7 +194,7 @@ impl Statement {
     }
 }
 
-/// A JSON object in the order written. A name may stand only once.
+/// A JSON object's members in the order written. A name may appear only once.
 struct NamedArgs<'a>(Vec<(String, &'a RawValue)>);
 
 fn named<'de: 'a, 'a, M: serde::de::MapAccess<'de>>(mut map: M) -> Result<NamedArgs<'a>, M::Error> {
@@ -211,7 +210,7 @@ fn named<'de: 'a, 'a, M: serde::de::MapAccess<'de>>(mut map: M) -> Result<NamedA
 
 /// The text of a JSON string.
 fn parse_text(raw: &str) -> Result<String, StatementError> {
-    // What was scanned as JSON and has no escape says what it is.
+    // The string is already valid JSON, so without escapes it needs no decoding.
     match raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(text) if !text.as_bytes().contains(&b'\\') => Ok(text.to_owned()),
         _ => Ok(serde_json::from_str(raw)?),

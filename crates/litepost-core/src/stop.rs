@@ -14,7 +14,7 @@ const CODE_PREFIX: &str = " [stop: ";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// The destination knows more than the outbox, which was restored or failed over.
+    /// The destination's ledger is ahead of the outbox, which was restored or failed over.
     OutboxBehind,
     /// Another copy was adopted later than this one, and may have applied its pending events.
     LaterCopy,

@@ -44,7 +44,7 @@ impl Millis {
         Self(self.0.saturating_add(delay_ms))
     }
 
-    /// How many milliseconds lie between `earlier` and this point; negative when it lies ahead.
+    /// The milliseconds from `earlier` to this time; negative if `earlier` is later.
     #[must_use]
     pub const fn since(self, earlier: Self) -> i64 {
         self.0.saturating_sub(earlier.0)
@@ -53,9 +53,8 @@ impl Millis {
 
 /// The two clocks, read together.
 ///
-/// Timers run on `mono`, which never jumps. `wall` is compared only with the times that producers wrote
-/// (`deliver_after`, `expires_at`) and written where people read it, so a clock that is set can make an event
-/// early or late but can neither lose nor double one.
+/// Timers run on `mono`, which never jumps. `wall` is used only for stored times, such as `deliver_after`, `expires_at`
+/// and retry times. Changing the clock can therefore make an event early or late, but cannot lose or duplicate it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Wall time, milliseconds since the Unix epoch.

@@ -1,4 +1,4 @@
-//! What comes from the log: new events in order, and events of blocked lines that were asked for.
+//! Takes in events from the log: new events in order, and the fetched events of blocked lines.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::{
 impl Pipeline {
     /// The next piece of the log. Answers [`super::Action::Read`].
     ///
-    /// It must continue where the last one ended. A hole means that events were lost: what is before it is
+    /// It must continue where the last one ended. A gap means that events were lost: the events before it are
     /// delivered, and the destination stalls until an operator decides.
     pub fn chunk(&mut self, chunk: &Arc<Chunk>, now: Now) {
         if self.scouted(chunk) {
@@ -42,7 +42,7 @@ impl Pipeline {
         }
     }
 
-    /// An operator has accepted that these are lost: they count like events for others.
+    /// Passes a gap whose loss an operator has accepted. Its positions are counted like events for other destinations.
     fn pass_hole(&mut self, first: Seq, last: Seq, now: Now) {
         let mut passed = 0;
         let mut seq = first;
@@ -75,8 +75,8 @@ impl Pipeline {
         if known {
             return;
         }
-        // Even when its time has come: which way an event leaves must not depend on a clock, or a destination with
-        // a watermark could meet it again on the other way after a crash.
+        // Scheduled even if it is already due. Whether an event is sent in or out of order must not depend on a clock,
+        // or after a crash a destination with a watermark could receive it again by the other path.
         if event.deliver_after.is_some() {
             self.schedule(event, now);
         } else if self.may_pause_now(event) {
@@ -124,10 +124,10 @@ impl Pipeline {
         }
     }
 
-    /// Lets the event wait when its line is blocked. While lines found on disk are being rebuilt, an event before
-    /// the line's first one is settled already.
+    /// Adds the event to its line if that is blocked. While stored lines are being rebuilt, an event before the line's
+    /// first one is already settled.
     fn joins_blocked_line(&mut self, event: &Event, known: bool, now: Now) -> bool {
-        // A dead letter stands in no line any more, although one that was put before it may begin further in front.
+        // A dead letter is no longer in its line, although the line may start earlier because an older event was requeued.
         if known && self.decisions.buried.contains(&event.seq) {
             return false;
         }
@@ -163,8 +163,8 @@ impl Pipeline {
         self.unsaved.require_durable();
     }
 
-    /// Whether a paused event can be put aside as it is read: nothing of its line is on its way, and the destination
-    /// has not applied it already.
+    /// Whether a paused event can be held as soon as it is read: no event of its line is queued or in flight, and the
+    /// destination has not already applied it.
     fn may_pause_now(&self, event: &Event) -> bool {
         self.opening == Opening::Done
             && !self.applied.covers(event)
@@ -174,7 +174,7 @@ impl Pipeline {
             && self.decisions.pauses(event)
     }
 
-    /// An event whose line was flowing is paused: the line waits from it on.
+    /// Holds a line that was not blocked, starting at this paused event.
     pub(super) fn pause_line(&mut self, event: &Event, now: Now) {
         let line = self.line_of(event);
         let row = BlockedLine {
@@ -193,8 +193,8 @@ impl Pipeline {
         self.unsaved.require_durable();
     }
 
-    /// The log has been read again: what waited and is lost counts as the rest of its hole does, and lines in which nothing waits
-    /// any more can go.
+    /// Ends the rebuild of the stored lines. Blocked events that were lost are counted like the rest of their gap, and
+    /// empty lines are removed.
     pub(super) fn finish_rebuild(&mut self, now: Now) {
         self.rebuilt = true;
         for line in self.blocked.lines() {
@@ -208,8 +208,8 @@ impl Pipeline {
         }
     }
 
-    /// Rows that were asked for. Answers [`super::Action::Fetch`] with all of them or, when they are large, the
-    /// first few. A row that is missing is a loss like a hole in the log.
+    /// The fetched rows. Answers [`super::Action::Fetch`] with all of them or, when they are large, the first few. A
+    /// missing row is a loss, like a gap in the log.
     pub fn fetched(&mut self, events: Vec<EventRef>, now: Now) {
         self.last_activity = now.mono;
         let mut asked = self.fetching.take().unwrap_or_default();
@@ -246,7 +246,7 @@ impl Pipeline {
             let found = Seq::ZERO;
             self.hole = Some(Health::Stalled { expected, found });
         }
-        // What was cut off goes back into its line, to be asked for again when what came has been answered.
+        // Rows that were not returned go back to their lines, and are fetched again once the returned ones have outcomes.
         for (_, line) in asked {
             self.back_in_line(&line, now);
         }
@@ -259,7 +259,7 @@ impl Pipeline {
         }
     }
 
-    /// Removes a line in which nothing waits, unless an operator holds it or the rebuild may find more of its events.
+    /// Removes an empty line, unless an operator holds it or the rebuild may find more of its events.
     pub(super) fn release_if_empty(&mut self, line: &Line, now: Now) {
         let is_empty = self.blocked.get(line).is_some_and(|entry| match line.kind {
             _ if !entry.waiting.is_empty() => false,
@@ -280,7 +280,7 @@ impl Pipeline {
 
 /// What becomes of an event that is next in its line and is not tried.
 pub(super) enum Fate {
-    /// It becomes a dead letter: its row is unusable, its time has passed, or an operator took it out.
+    /// It is dead-lettered: its row is malformed, it has expired, or an operator has skipped it.
     Buried(DeadLetter),
     /// It waits, and its line with it, until an operator resumes it.
     Paused,
@@ -288,8 +288,8 @@ pub(super) enum Fate {
 
 /// Whether an event is not to be tried, and what becomes of it.
 ///
-/// What the destination had applied at the start (`applied`) stays applied, however late it is now and whatever was
-/// decided since.
+/// An event that the destination had applied when it was opened (`applied`) stays applied, even if it has since
+/// expired, or was skipped or paused.
 pub(super) fn fate(
     event: &Event,
     order: DeliveryOrder,

@@ -1,4 +1,4 @@
-//! What the sink answered: the one place where an event's fate is decided.
+//! Handles a sink's outcomes: decides whether each event that was sent is settled, retried or dead-lettered.
 
 use std::collections::HashSet;
 
@@ -30,7 +30,7 @@ impl Pipeline {
         self.may_defer_all = true;
     }
 
-    /// Splits a batch that the destination has deferred as a whole, until it rejects a single event. It ends a call after `timeout_ms`.
+    /// Splits a batch that the destination has deferred as a whole, until it rejects a single event. Its calls time out at `timeout_ms`.
     #[doc(hidden)]
     pub fn bisect_failed_batches(&mut self, timeout_ms: i64) {
         (self.may_defer_all, self.batch_timeout_ms) = (true, Some(timeout_ms));
@@ -141,14 +141,14 @@ impl Pipeline {
         chance: &mut dyn FnMut() -> f64,
     ) {
         let (mut back, mut rejected) = (Vec::new(), Vec::new());
-        // The lines of events that did not go through.
+        // The lines of events that were not delivered.
         let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
             if outcome != Outcome::Delivered || !failed.is_empty() {
                 let line = self.line_of(&event);
                 if failed.contains(&line) {
-                    // Whatever the sink did behind a failed event of the line, this one waits for its turn: at
-                    // worst it is delivered twice.
+                    // An earlier event of its line has failed, so this one is requeued whatever its outcome. At worst
+                    // it is delivered twice.
                     if let Outcome::Unavailable(trouble) = outcome {
                         outage.get_or_insert(trouble);
                     }
@@ -172,7 +172,7 @@ impl Pipeline {
                     let is_permanent = rejection.retry == RetryHint::Never;
                     self.reject_first(&line, event.seq, rejection, now, chance);
                     rejected.push(line.hash());
-                    // A writer executes the statements after a dead letter. They are settled together with it.
+                    // A SQL destination continues with the statements after a dead letter. They are settled together with it.
                     if is_permanent && self.config.statements_only && self.blocked.get(&line).is_none() {
                         failed.remove(&line);
                     }
@@ -219,7 +219,7 @@ impl Pipeline {
             && &*rejection.code != super::Decisions::SUPERSEDED
     }
 
-    /// The first rejection of an event whose line was flowing.
+    /// Handles the first rejection of an event whose line was not blocked.
     fn reject_first(&mut self, line: &Line, seq: Seq, rejection: Rejection, now: Now, chance: &mut dyn FnMut() -> f64) {
         let verdict = self.judge(&rejection, 0, 0, 0, chance);
         let (longest, holds_key) = (self.longest_ms(&rejection), self.holds_key(line, &rejection));
@@ -290,9 +290,8 @@ impl Pipeline {
                 Outcome::Unavailable(trouble) => {
                     outage.get_or_insert(trouble);
                 }
-                // Delivered although it is not the front: the sink went on behind a failed event. A line is recorded by
-                // its first unsettled event alone, so this one cannot be; it is delivered again in its turn. A
-                // duplicate, not a loss.
+                // Delivered, but not first in its line: the sink continued after a failed event. A line stores only its first
+                // unsettled event, so this delivery cannot be recorded. The event is sent again in its turn: a duplicate, not a loss.
                 Outcome::Delivered | Outcome::Deferred => {}
             }
             self.back_in_line(&line, now);
@@ -307,7 +306,7 @@ impl Pipeline {
 
     /// Takes the later events of failed lines out of the slot: they must not overtake.
     pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<Line>, now: Now) {
-        // An event that stands alone has no later ones.
+        // A single-event line has no later events.
         for hash in failed.iter().filter(|line| line.kind != LineKind::Event).map(Line::hash) {
             for event in self.slots[slot].due.take_line(hash) {
                 let line = self.line_of(&event);
@@ -326,13 +325,13 @@ impl Pipeline {
         self.blocked.get(line).is_some_and(|entry| entry.waiting.front() == Some(&seq))
     }
 
-    /// The front of a blocked line is settled; what waits behind it may leave.
+    /// Removes the settled first event of a blocked line, so that the later ones may be sent.
     pub(super) fn leave_line(&mut self, line: &Line, seq: Seq, now: Now) {
         let longest = self.config.retry.longest_ms();
         self.blocked.update(line, now, longest, |entry| {
             debug_assert_eq!(entry.waiting.front(), Some(&seq), "only the front of a line may leave it");
             entry.waiting.pop_front();
-            // Saved as it is when the line is empty for the moment: while it is rebuilt from the log, or held.
+            // This row is saved if the line is empty for now, as it can be while it is held or rebuilt from the log.
             entry.row.first = seq.next();
             entry.row.state = BlockedState::Releasing;
             entry.row.attempts = 0;
@@ -344,7 +343,7 @@ impl Pipeline {
         });
     }
 
-    /// One event of the line is no longer on its way. When none is, the line can be tried again, or goes.
+    /// Notes that one event of the line is no longer being fetched or sent. After the last, the line is retried or, if empty, removed.
     pub(super) fn back_in_line(&mut self, line: &Line, now: Now) {
         let longest = self.config.retry.longest_ms();
         self.blocked.update(line, now, longest, |entry| {
@@ -458,9 +457,8 @@ fn obituary(seq: Seq, reason: DeadReason, attempts: u32, row: &BlockedLine) -> D
     DeadLetter { seq, reason, attempts, error_code: row.error_code.clone(), error: row.error.clone() }
 }
 
-/// A sink that answers too few or too many outcomes has a fault of its own: nothing it said can be trusted, and
-/// calling an event delivered on its word could lose it. One that tried nothing and says nothing is wrong would
-/// be asked again for ever.
+/// Turns an invalid result into an outage. A sink that returns too few or too many outcomes is faulty, and trusting its
+/// `Delivered` could lose an event. One that defers every event without reporting an error would be called again for ever.
 fn checked(outcomes: Vec<Outcome>, events: usize, may_defer_all: bool) -> Vec<Outcome> {
     let fault = if outcomes.len() != events {
         format!("the destination returned {} outcomes for {events} events", outcomes.len())

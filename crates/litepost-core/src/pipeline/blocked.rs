@@ -1,9 +1,9 @@
-//! The lines that wait behind a failed event: which events are in them, and when each is tried again.
+//! The blocked lines: which events are in them, and when each is retried.
 //!
-//! Called by the pipeline. Invariants: a line's `waiting` holds, ascending, every event of the line that has been
-//! read and not settled, and its front is what is tried next; a line is in the timetable exactly when it may be
-//! tried by itself (not while it is on its way, held, or empty). What a line's row says is waiting is never recounted while
-//! the log is being read again for it: it is what the cursor of the same settlement has passed and not settled.
+//! Invariants: a line's `waiting` holds, ascending, every event of the line that has been read and not settled, and its
+//! front is tried next. A line is in the timetable exactly when it may be tried: not while it is being fetched or sent,
+//! held, or empty. The count in a line's row is never recomputed during a rebuild from the log: it counts the events
+//! that the cursor of the same settlement has passed and not settled.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -12,32 +12,31 @@ use super::repair::EarlyRetry;
 use super::types::{BlockedLine, BlockedState};
 use crate::{Line, LineKind, Millis, Now, Seq};
 
-/// A scheduled event looks at the wall clock again at least this often, so that a clock that is set does not make
-/// it late by more.
+/// A scheduled event rechecks the wall clock at least this often, so that a clock change delays it by at most this much.
 const SCHEDULE_CHECK_MS: i64 = 60_000;
 
-/// The longest pause that a destination can ask for (`Retry-After`). What a row from disk says is held to it, so that a clock that was
-/// set does not park an event for years.
+/// The longest pause that a destination can request (`Retry-After`). Stored retry times are clamped to it, so that a
+/// clock change cannot delay an event for years.
 const ASKED_FOR_MAX_MS: i64 = 86_400_000;
 
 #[derive(Debug)]
 pub(super) struct BlockedEntry {
     pub(super) row: BlockedLine,
     pub(super) waiting: VecDeque<Seq>,
-    /// Rejections that wait for something outside the event: they lengthen the pause and count as no attempt.
+    /// The number of `RetryHint::Hold` rejections. They lengthen the backoff, but do not count as attempts.
     pub(super) holds: u32,
     pub(super) early: EarlyRetry,
     due: Option<Millis>,
     /// How many of its events are being read again, due in a slot, or in flight.
     pub(super) travelling: usize,
-    /// Found on disk with something open before it, which may be of the same line: it waits until that is settled.
+    /// Whether earlier unsettled events may belong to this line. If so, its events wait until the cursor reaches them.
     follows: bool,
-    /// The longest pause that anybody has asked for, milliseconds.
+    /// The longest delay that the retry policy or the destination has requested, milliseconds.
     longest_ms: i64,
 }
 
 impl BlockedEntry {
-    /// Its events that may leave, oldest first, everything up to `acked` being settled.
+    /// Its events that may be sent when the cursor is at `acked`, oldest first.
     pub(super) fn ready(&self, acked: Seq) -> impl Iterator<Item = Seq> {
         self.waiting.iter().copied().take_while(move |seq| !self.follows || seq.prev() <= acked)
     }
@@ -46,16 +45,15 @@ impl BlockedEntry {
 #[derive(Debug, Default)]
 pub(super) struct BlockedLines {
     lines: BTreeMap<Line, BlockedEntry>,
-    /// How many of the lines have each [`Line::hash`]. Every event that is read asks whether its line waits, and few do.
+    /// How many blocked lines have each [`Line::hash`]. It is a fast check for every event that is read, of which few are blocked.
     hashes: HashMap<u64, usize>,
     timetable: BTreeSet<(Millis, Line)>,
-    /// Events an operator takes out: due at once when they are next, whatever their line waits for.
+    /// Events that an operator has skipped. They are due as soon as they are first in their line, whatever its state.
     skips: BTreeSet<Seq>,
 }
 
 impl BlockedLines {
-    /// Takes over the rows found on disk. Which events wait is learnt by reading the log again from
-    /// [`BlockedLines::first`] on.
+    /// Loads the stored rows. Their events are found by reading the log again from [`BlockedLines::first`].
     pub(super) fn load(rows: BTreeMap<Line, BlockedLine>, skips: BTreeSet<Seq>, acked: Seq) -> Self {
         let mut loaded = Self { skips, ..Self::default() };
         for (line, row) in rows {
@@ -68,13 +66,13 @@ impl BlockedLines {
         loaded
     }
 
-    /// Takes in a line that is not among them.
+    /// Inserts a line that is not blocked yet.
     fn insert(&mut self, line: Line, entry: BlockedEntry) {
         *self.hashes.entry(line.hash()).or_default() += 1;
         self.lines.insert(line, entry);
     }
 
-    /// Whether a line with this [`Line::hash`] waits. It may be another one than the caller's.
+    /// Whether a blocked line has this [`Line::hash`]. A collision can give a false positive.
     pub(super) fn has_hash(&self, hash: u64) -> bool {
         self.hashes.contains_key(&hash)
     }
@@ -87,7 +85,7 @@ impl BlockedLines {
         self.lines.len()
     }
 
-    /// The oldest event that waits.
+    /// The oldest blocked event.
     pub(super) fn first(&self) -> Option<Seq> {
         self.lines.values().map(|entry| entry.row.first).min()
     }
@@ -109,7 +107,7 @@ impl BlockedLines {
         let Some(entry) = self.lines.get_mut(line) else {
             return false;
         };
-        // Behind the others, but where what stands before the line was delivered again and refused.
+        // Usually at the end, unless an event before the line's start was sent again and rejected.
         let at = entry.waiting.partition_point(|other| *other < seq);
         // A scheduled event can be loaded from its row before the log is read again that far.
         if entry.waiting.get(at) == Some(&seq) {
@@ -124,8 +122,8 @@ impl BlockedLines {
         true
     }
 
-    /// Blocks a line from `row.first` on, its only event so far. Should later ones be held already (an operator had what is before them
-    /// delivered again), it stands before them, and the line stays held.
+    /// Blocks a line from `row.first`, its only event so far. If later events of it are already held, because an
+    /// operator had earlier ones delivered again, the event goes before them and the line stays held.
     pub(super) fn add(&mut self, line: &Line, row: BlockedLine, waiting: Option<Seq>, now: Now, longest_ms: i64) {
         let waiting = waiting.into_iter().collect();
         let early = EarlyRetry::default();
@@ -137,7 +135,7 @@ impl BlockedLines {
             entry.follows = true;
             if held.row.state == BlockedState::Held && entry.row.state != BlockedState::Held {
                 entry.row.state = BlockedState::Held;
-                // Who resumes a pause finds its lines by the code.
+                // Resuming a pause finds its lines by the error code, so keep that.
                 (entry.row.error_code, entry.row.error) = (held.row.error_code, held.row.error);
             }
         }
@@ -159,7 +157,7 @@ impl BlockedLines {
         }
     }
 
-    /// Takes events off the line's row that were not found when the log was read again, `most` at most; how many.
+    /// Subtracts from the line's row at most `most` events that the rebuild did not find in the log. Returns how many.
     pub(super) fn write_off(&mut self, line: &Line, most: i64) -> i64 {
         let Some(entry) = self.lines.get_mut(line) else { return 0 };
         let lost = (entry.row.waiting - count(&entry.waiting)).clamp(0, most);
@@ -181,7 +179,7 @@ impl BlockedLines {
         Some(entry)
     }
 
-    /// When the next line is due, everything up to `acked` being settled.
+    /// When the next line is due, with the cursor at `acked`.
     pub(super) fn next_due(&self, acked: Seq) -> Option<Millis> {
         self.timetable.iter().find(|(_, line)| self.may_leave(line, acked)).map(|&(due, _)| due)
     }
@@ -196,8 +194,8 @@ impl BlockedLines {
         self.lines.get(line).is_none_or(|entry| entry.ready(acked).next().is_some())
     }
 
-    /// The timer (monotonic) that belongs to the row's `next_attempt` (wall). Clamped: a wall clock that was set
-    /// back while the relay was down must not park an event for years.
+    /// Sets the monotonic timer for the row's wall-clock `next_attempt`. The delay is clamped, so that a clock that was
+    /// set back while the relay was down cannot delay an event for years.
     fn arm(&mut self, line: &Line, now: Now) {
         let Some(entry) = self.lines.get_mut(line) else {
             return;

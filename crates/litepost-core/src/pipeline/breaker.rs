@@ -1,7 +1,6 @@
-//! The breaker of one destination: when it may be tried, and what it looks like from outside.
+//! The circuit breaker of one destination: when it may be tried, and the health that is reported for it.
 //!
-//! Called by the pipeline with every answer of the sink. Invariant: unless it is closed, only probes are
-//! delivered: one at a time, or one a second where a slow call must not delay others.
+//! Invariant: unless the breaker is closed, only probes are sent: one at a time, or one a second where a slow call must not delay others.
 
 use super::suspect::is_throttled;
 use super::types::{DeliveryId, Health};
@@ -33,7 +32,7 @@ struct Probe {
 /// What may be delivered now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Permit {
-    /// As much as there is.
+    /// Any delivery.
     All,
     /// One delivery of one event.
     Probe,
@@ -63,19 +62,19 @@ impl Breaker {
         match (&self.health, self.busy_until(now)) {
             (Health::Closed, _) => Permit::All,
             (_, Some(until)) if self.overlaps_probes => Permit::NotBefore(until),
-            // A hole in the log ends reading, not the delivery of what was read before it: see `Pipeline::health`.
+            // A gap in the log stops reading, but the events before it are still delivered: see `Pipeline::health`.
             (_, Some(_)) | (Health::Stalled { .. }, _) => Permit::Never,
             (&Health::Open { until, .. }, _) if now < until => Permit::NotBefore(until),
             (Health::Open { .. } | Health::HalfOpen { .. }, _) => Permit::Probe,
         }
     }
 
-    /// Set while a probe in flight excludes others: the time from which it hangs.
+    /// While a probe in flight excludes others, the time from which it counts as hung.
     fn busy_until(&self, now: Millis) -> Option<Millis> {
         self.probes.last().map(|probe| probe.sent_at.plus(HUNG_MS)).filter(|at| !self.overlaps_probes || now < *at)
     }
 
-    /// Whether it pauses, and a probe may leave out of turn.
+    /// Whether the breaker is pausing, and an early probe may be sent.
     pub(super) fn allows_early_probe(&self, now: Millis) -> bool {
         matches!(self.health, Health::Open { until, .. } if now < until) && self.busy_until(now).is_none()
     }
@@ -88,7 +87,7 @@ impl Breaker {
         self.probes.iter().any(|probe| probe.id == id && probe.is_early)
     }
 
-    /// A probe has left. If an early one fails, the pause goes on unchanged.
+    /// Records that a probe was sent. If an early one fails, the pause continues unchanged.
     pub(super) fn probing(&mut self, id: DeliveryId, is_early: bool, now: Millis) {
         if let (Health::Open { error, .. }, false) = (&self.health, is_early) {
             self.health = Health::HalfOpen { error: error.clone() };
@@ -121,7 +120,7 @@ impl Breaker {
         }
     }
 
-    /// The destination was asked for its watermark.
+    /// Records the result of asking the destination for its watermark.
     pub(super) fn opened(&mut self, unavailable: Option<&Unavailable>, now: Millis, chance: f64) {
         match unavailable {
             None => {
@@ -159,7 +158,7 @@ impl Breaker {
                 (self.failures, self.health) = (0, Health::Closed);
                 self.probes.clear();
             }
-            // While it is closed there are no failures to forget, and an answer from before the outage says nothing.
+            // A closed breaker has no failures to reset, and a success of a delivery from before the outage proves nothing.
             (None, _) => {}
         }
     }

@@ -6,7 +6,7 @@ use super::Pipeline;
 use crate::{Line, Now, Seq};
 
 impl Pipeline {
-    /// Settles these cancelled events without delivering them, and counts them as for others. Those that are not waiting in this
+    /// Settles these cancelled events without delivering them, and counts them as unrouted. Those that are not waiting in this
     /// lane, or are being fetched, are ignored. Call it directly after [`Pipeline::fetched`], and optionally at any earlier time.
     #[doc(hidden)]
     pub fn cancelled(&mut self, seqs: &[Seq], now: Now) {
@@ -19,7 +19,7 @@ impl Pipeline {
         }
     }
 
-    /// Settles a scheduled event as for others, unless it is being fetched or sent.
+    /// Settles a scheduled event and counts it as unrouted, unless it is being fetched or sent.
     pub(super) fn settle_unsent(&mut self, seq: Seq, now: Now) {
         let line = Line::event(seq);
         let is_travelling = self.blocked.get(&line).is_some_and(|entry| entry.travelling > 0);

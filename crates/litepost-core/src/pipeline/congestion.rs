@@ -16,7 +16,7 @@ use crate::{EventRef, Millis, Outcome, Unavailable, UnavailableKind};
 
 /// An answer raises the limit by what the link has carried in this time, so a round takes about this much longer than the last.
 const STEP_MS: usize = 2_000;
-/// But by at most this multiple of its bytes.
+/// An answer raises the limit by at most this multiple of its bytes.
 const GROWTH_MAX: usize = 2;
 /// A smaller event takes less than the default timeout even at 2,400 bit/s.
 const LARGE_EVENT_BYTES: usize = 8 << 10;

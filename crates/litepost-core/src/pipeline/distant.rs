@@ -15,11 +15,11 @@ const LOOKAHEAD_MS: i64 = 20_000;
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScheduledRows {
-    /// Those that are due after the first time, up to the second.
+    /// The rows that are due after the first time, up to the second.
     Due(Millis, Millis),
-    /// Those of these events, which an operator has skipped.
+    /// The rows of these events, which an operator has skipped.
     Skipped(Vec<Seq>),
-    /// Those of these events, which are cancelled.
+    /// The rows of these events, which are cancelled.
     Cancelled(Vec<Seq>),
 }
 

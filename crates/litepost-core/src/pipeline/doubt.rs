@@ -1,8 +1,8 @@
-//! Events that were sent and not answered for: whether they arrived, nobody here knows.
+//! Tracks events that were sent and not acknowledged, and so may or may not have arrived.
 //!
-//! Called by the pipeline. It matters to an event that expires before it can be sent again: it may have been delivered in
-//! time. A destination with a ledger is asked (see `Pipeline::settle_untried`); of any other the dead letter says so.
-//! Only events that can expire are remembered, and only until something is known about them.
+//! This matters if such an event expires before it is sent again, because it may have been delivered in time. A
+//! destination with a ledger is asked (see `Pipeline::settle_untried`); for any other, the dead letter records the
+//! doubt. Only events that can expire are tracked, and only until their outcome is known.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +15,9 @@ const CODE: &str = "unanswered";
 #[derive(Debug, Default)]
 pub(super) struct Doubt {
     seqs: BTreeSet<Seq>,
-    /// What a relay before this one may have sent.
+    /// An earlier relay may have sent events up to this position.
     until: Seq,
-    /// The destination is being asked once more.
+    /// Whether the destination's ledger is being read again.
     pub(super) asking: bool,
 }
 
@@ -26,7 +26,7 @@ impl Doubt {
         Self { until, ..Self::default() }
     }
 
-    /// An answer, or the lack of one.
+    /// Records an event's outcome.
     pub(super) fn answered(&mut self, event: &Event, outcome: &Outcome) {
         if event.expires_at.is_none() {
             return;
@@ -42,17 +42,17 @@ impl Doubt {
         }
     }
 
-    /// The destination has said what it holds.
+    /// Clears all doubt, once the destination has reported what it has applied.
     pub(super) fn resolve(&mut self) {
         *self = Self::default();
     }
 
-    /// Whether `letter` is of an event that expired, and may have been delivered before.
+    /// Whether `letter` is for an expired event that may have been delivered.
     pub(super) fn is_about(&self, letter: &DeadLetter) -> bool {
         letter.reason == DeadReason::Expired && (letter.seq <= self.until || self.seqs.contains(&letter.seq))
     }
 
-    /// Says so on the letter.
+    /// Notes on the dead letter that its event may have been delivered, if that is so.
     pub(super) fn note(&mut self, mut letter: DeadLetter) -> DeadLetter {
         if !self.is_about(&letter) {
             return letter;

@@ -46,7 +46,7 @@ impl Pipeline {
         if self.blocked.get(&own).is_some() || (self.grouping.keyed && !is_in_topic()) { own } else { line }
     }
 
-    /// The event's line, unless it is certain to flow. This saves an allocation and a search for most events.
+    /// The event's line, unless it is certainly not blocked. This saves an allocation and a search for most events.
     pub(super) fn perhaps_blocked_line(&self, event: &Event) -> Option<Line> {
         let may_have_own_row = || self.grouping.is_keyless(event) && self.blocked.has_hash(position_hash(event.seq));
         (self.blocked.has_hash(line_hash(event, self.grouping.ordering)) || may_have_own_row())

@@ -1,18 +1,16 @@
 //! The delivery pipeline of one lane of one destination, as a state machine without I/O.
 //!
-//! The driver (the relay's lane loop, or the simulator) calls [`Pipeline::poll`] for the next [`Action`], carries
-//! it out and answers. Everything that decides about an event is here; everything that takes time is there.
+//! The driver (the relay's lane loop, or the simulator) calls [`Pipeline::poll`] for the next [`Action`], performs it and reports
+//! the result. The pipeline decides, and the driver does the I/O. In this module, a *line* is an ordering group ([`Line`]).
 //!
 //! Invariants, which the property tests and the simulator check:
 //!
-//! - Every event read is exactly one of: queued, in flight, settled, or waiting in a blocked line.
-//! - Events of one line leave in order, one delivery at a time, and none leaves while an earlier one of its line is
-//!   unsettled.
-//! - The cursor never passes an event that is neither settled nor recorded in a blocked line, and nothing
-//!   leaves between the decision to block, bury or release and the moment that decision is on disk: a
-//!   destination's watermark can therefore be trusted to mean "everything up to here, except what the outbox file
-//!   says".
-//! - An unavailable destination costs no event an attempt; an event that alone makes it so holds up its own line only.
+//! - Every event read is exactly one of: queued, in flight, settled, or blocked.
+//! - Events of one line are sent in order, one delivery at a time, and never while an earlier one of that line is unsettled.
+//! - The cursor never passes an event that is neither settled nor recorded in a blocked line. After a decision to
+//!   block, dead-letter or release, nothing is sent until that decision is on disk. A destination's watermark therefore
+//!   means "every event up to here was applied, except those that the outbox records as exceptions".
+//! - An unavailable destination costs no event an attempt; an event that alone makes it unavailable blocks only its own line.
 
 mod admit;
 mod answers;
@@ -65,7 +63,7 @@ use unsaved::Unsaved;
 
 use crate::{Applied, Event, EventRef, Line, Millis, Now, Seq, SeqRanges, Unavailable, UnavailableKind};
 
-/// One lane of one destination. See the module's page for how it is driven.
+/// The delivery state machine of one lane of one destination. The module's documentation explains how to drive it.
 #[derive(Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Pipeline {
@@ -84,25 +82,25 @@ pub struct Pipeline {
     suspended: bool,
     /// The last position read from the log.
     scanned: Seq,
-    /// Everything up to here is settled or stands in a blocked line.
+    /// The cursor: every event up to this position is settled or blocked.
     acked: Seq,
-    /// The same, above `acked`.
+    /// The settled or blocked positions after `acked`.
     acked_above: SeqRanges,
     /// See [`Pipeline::passed_after`].
     passed: SeqRanges,
-    /// The log is read again up to here to learn what waits in the lines found on disk.
+    /// The log is read again up to this position, to find the events of the stored blocked lines.
     rebuild_until: Seq,
     rebuilt: bool,
-    /// Events of accepted holes that the cursor had passed before: some may have been waiting in those lines.
+    /// The number of events in accepted gaps that the cursor had already passed. Some may have been in those blocked lines.
     vanished: i64,
     /// Whether the destination's watermark is known, or it keeps none.
     opening: Opening,
-    /// What the destination had applied when it was asked.
+    /// What the destination had applied when it was opened.
     applied: Applied,
-    /// What was sent and not answered for.
+    /// Events that were sent and not acknowledged.
     doubt: Doubt,
     reading: bool,
-    /// Rows asked for, and the lines they belong to.
+    /// The rows being fetched, each with its line.
     fetching: Option<VecDeque<(Seq, Line)>>,
     slots: Vec<Slot>,
     /// Bytes queued, due and in flight.
@@ -111,30 +109,30 @@ pub struct Pipeline {
     distant: Distant,
     unsaved: Unsaved,
     saving: Option<Saving>,
-    /// When the last save was begun, or the lane taken up.
+    /// When the last save began, or the pipeline was created.
     saved_at: Millis,
     breaker: Breaker,
     congestion: Congestion,
     suspects: Suspects,
     throttle: throttle::Throttle,
     scout: Scout,
-    /// Error codes of held lines that went through, until the driver takes them.
+    /// Error codes of held lines that have since been delivered, until the driver takes them.
     repairs: Vec<String>,
     /// The slot that is asked first when slots take turns: for probes, and on a congested link.
     next_slot: usize,
-    /// A hole in the log: nothing behind it is read until an operator decides.
+    /// Set at a gap in the log: nothing after it is read until an operator decides.
     hole: Option<Health>,
     phase: Phase,
     next_id: u64,
     last_activity: Millis,
-    /// The topic of the last event and whether it is ours: batches repeat topics.
+    /// The topic of the last event and whether the filter matches it. Cached, because batches repeat topics.
     last_topic: Option<(Arc<str>, bool)>,
-    /// What this destination has left to others and nobody has asked about yet.
+    /// The kinds of events that this destination does not take, until the driver collects them.
     left: Vec<LeftToOthers>,
     totals: Counters,
     /// What an operator has decided.
     decisions: Decisions,
-    /// How many events of each line (by its hash) are queued or in flight, in order; kept while something is paused.
+    /// How many in-order events of each line (by hash) are queued or in flight. Tracked only while a topic or key is paused.
     queued: Option<HashMap<u64, u32>>,
 }
 
@@ -161,12 +159,12 @@ enum Phase {
 }
 
 impl Pipeline {
-    /// Takes up a lane where its durable state says it was left.
+    /// Resumes a lane from its stored state.
     #[must_use]
     pub fn new(config: PipelineConfig, state: LaneState, now: Now) -> Self {
         let suspects = Suspects::new(state.blocked.values().filter(|row| is_aside(row)).count());
         let blocked = BlockedLines::load(state.blocked, state.decisions.skips.clone(), state.acked);
-        // Lines found on disk know only their first event: read the log again from the oldest of them.
+        // A stored blocked line records only its first event, so read the log again from the oldest of those.
         let scanned = blocked.first().map_or(state.acked, |first| first.prev().min(state.acked));
         let rebuild_until = state.acked_above.as_slice().last().map_or(state.acked, |r| r.1.max(state.acked));
         let mut pipeline = Self {
@@ -238,14 +236,13 @@ impl Pipeline {
         }
     }
 
-    /// The destination is connected and says how far it is, or it is unavailable. Answers [`Action::Open`], which comes
-    /// once more when an event that was sent and not answered for has expired meanwhile.
+    /// Reports the destination's watermark, or that it is unavailable. Answers [`Action::Open`], which is repeated when
+    /// an event that was sent and not acknowledged has expired.
     ///
-    /// `applied` is what the destination remembers. It can be ahead of the outbox file, whose cursor is saved late.
-    /// Events up to its watermark that stand in a line found blocked on disk may have been waiting when it passed them,
-    /// so such a line stays blocked until the log has been read again as far as the watermark; every other event up to
-    /// it has been applied. A log that ends before the newest position that is remembered is not this log's
-    /// continuation: the driver must refuse it before it answers.
+    /// `applied` is what the destination's ledger records. It can be ahead of the outbox, whose cursor is saved lazily. The
+    /// watermark may have passed events of a stored blocked line without applying them, so such a line stays blocked until the log
+    /// has been read again up to the watermark; every other event up to it has been applied. If the log ends before the ledger's
+    /// newest position, it is not the log that the ledger describes, and the driver must refuse it instead of calling this.
     pub fn opened(&mut self, applied: Result<Option<Applied>, Unavailable>, now: Now, chance: &mut dyn FnMut() -> f64) {
         self.opening = Opening::NotAsked;
         self.breaker.opened(applied.as_ref().err(), now.mono, chance());
@@ -254,7 +251,7 @@ impl Pipeline {
                 self.opening = Opening::Done;
                 self.applied = applied.unwrap_or_default();
                 self.rebuild_until = self.rebuild_until.max(self.applied.newest());
-                // Asked once more, it knows of no line that this pipeline does not.
+                // A repeated open reveals no blocked line that this pipeline does not know, so a finished rebuild stays valid.
                 self.rebuilt = self.blocked.is_empty() || (self.rebuilt && self.doubt.asking);
                 self.doubt.resolve();
             }
@@ -275,26 +272,25 @@ impl Pipeline {
         }
     }
 
-    /// How the destination is.
+    /// The destination's health.
     #[must_use]
     pub fn health(&self) -> &Health {
         self.hole.as_ref().unwrap_or_else(|| self.breaker.health())
     }
 
-    /// Whether everything read so far is settled and saved, or waits in a blocked line.
+    /// Whether every event read so far is settled or blocked, and that is saved.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.is_decided() && self.unsaved.is_empty() && self.saving.is_none()
     }
 
-    /// Whether everything read so far is settled, saved or not, or waits in a blocked line: after [`Pipeline::shutdown`]
-    /// nothing is left but to save it.
+    /// Whether every event read so far is settled or blocked, saved or not. After [`Pipeline::shutdown`], only the save then remains.
     #[must_use]
     pub fn is_decided(&self) -> bool {
         self.opening == Opening::Done && self.quiet() && self.rebuilt
     }
 
-    /// What events this destination has left to others since this was asked last: a few kinds, not each event.
+    /// The kinds of events that this destination has not taken since the last call: a few kinds, not every event.
     pub fn left_to_others(&mut self) -> Vec<LeftToOthers> {
         std::mem::take(&mut self.left)
     }
@@ -305,7 +301,7 @@ impl Pipeline {
         std::mem::take(&mut self.screened.left_out)
     }
 
-    /// Whether a hole in the log keeps it from going on, and nothing from before the hole is on its way.
+    /// Whether a gap in the log has stopped the lane, and no earlier event is queued or in flight.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.hole.is_some() && self.opening == Opening::Done && self.quiet()
@@ -317,7 +313,7 @@ impl Pipeline {
         self.scanned
     }
 
-    /// Everything up to here is settled or stands in a blocked line.
+    /// The cursor: every event up to this position is settled or blocked.
     #[must_use]
     pub fn acked(&self) -> Seq {
         self.acked
@@ -329,7 +325,7 @@ impl Pipeline {
         self.blocked.len()
     }
 
-    /// What became of events since this pipeline was made.
+    /// The delivery counters since this pipeline was created.
     #[must_use]
     pub fn totals(&self) -> Counters {
         self.totals
@@ -340,7 +336,7 @@ impl Pipeline {
         self.fetching.is_none() && self.slots.iter().all(Slot::is_idle)
     }
 
-    /// Records that `seq` is settled or stands in a blocked line; moves the cursor as far as it goes.
+    /// Records that `seq` is settled or blocked, and advances the cursor as far as possible.
     fn account(&mut self, seq: Seq) {
         if seq == self.acked.next() {
             self.acked = seq;
@@ -379,7 +375,7 @@ impl Pipeline {
         self.unsaved.bury(letter, now.mono);
     }
 
-    /// An event is neither queued nor in flight any more.
+    /// Updates the window and the line's count for an event that is no longer queued or in flight.
     fn leave_queue(&mut self, event: &EventRef) {
         self.window = self.window.saturating_sub(event.weight());
         let Some(queued) = &mut self.queued else { return };
@@ -396,9 +392,8 @@ impl Pipeline {
         if count == 1 {
             return 0;
         }
-        // Lanes take the hash modulo their number, so within a lane it has to be mixed again, or all lines would meet in few
-        // slots. Multiplied, since the last characters of a key (all that consecutive numbers differ in) change few of its
-        // higher bits.
+        // Lanes take the hash modulo their count, so it is mixed again here, or a lane's lines would crowd into few slots. The
+        // multiplication is needed because the last characters of a key, in which consecutive numbers differ, change few high bits.
         let hash = self.grouping.hash(event).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         usize::try_from((hash >> 32) % count).unwrap_or(0)
     }

@@ -9,7 +9,7 @@ use crate::{Seq, SeqRanges};
 /// Beyond this many ranges, they are merged into one.
 const RANGES_MAX: usize = 4_096;
 
-/// What earlier holders of the lane may have passed.
+/// The positions that earlier holders of the lease may have passed.
 pub(super) fn at_start(acked: Seq, acked_above: &SeqRanges) -> SeqRanges {
     let mut passed = acked_above.clone();
     if acked > Seq::ZERO {
@@ -19,7 +19,7 @@ pub(super) fn at_start(acked: Seq, acked_above: &SeqRanges) -> SeqRanges {
 }
 
 impl Pipeline {
-    /// The passed events, less those that the destination's `watermark` has left behind.
+    /// The passed events, without the ranges that end at or before the destination's `watermark`.
     #[doc(hidden)]
     pub fn passed_after(&mut self, watermark: Seq) -> &SeqRanges {
         self.passed.drop_ranges_upto(watermark);

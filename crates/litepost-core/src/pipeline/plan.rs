@@ -1,4 +1,4 @@
-//! What to do next: the one place where the pipeline asks for something.
+//! Chooses the next action. [`Pipeline::poll`] is the only way in which the pipeline asks the driver for something.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{DeadReason, EventRef, Line, Millis, Now, Rejection, Seq};
 /// A line that is being released may send at least this many of its events at a time, however many lines are due.
 const RELEASE_AT_ONCE: usize = 64;
 
-/// Delivered and not on its way to the disk: at most so many events, and so many bytes. As much again may be on its way.
+/// The most events and bytes that may be delivered and unsaved, in addition to those of the settlement being written.
 const UNSAVED_EVENTS_MAX: i64 = 32_768;
 const UNSAVED_BYTES_MAX: usize = 8 << 20;
 /// Reading stops at this many unsaved rows. Events can expire or be scheduled much faster than they are saved, and one settlement
@@ -36,8 +36,7 @@ impl Pipeline {
         if self.phase == Phase::Stopping {
             return self.wind_down();
         }
-        // What waits in the lines found on disk is known now. Nothing need have been read for it: an operator can leave a line
-        // behind in which nothing waits.
+        // The events of the stored blocked lines are known now. That may have needed no read, because an operator can leave an empty line.
         if !self.rebuilt && self.opening == Opening::Done && self.scanned >= self.rebuild_until {
             self.finish_rebuild(now);
             if let Some(action) = self.save_if_due(now) {
@@ -53,7 +52,7 @@ impl Pipeline {
                 self.opening = Opening::Asked;
                 return Action::Open;
             }
-            // Meanwhile the log is read, so that what is for others is accounted for.
+            // Meanwhile the log is read, so that the cursor passes the events for other destinations.
             if let Some(action) = self.next_read() {
                 return action;
             }
@@ -68,7 +67,7 @@ impl Pipeline {
                 self.opening = Opening::Asked;
                 return Action::Open;
             }
-            // Building a delivery can bury expired events; that decision wants to be saved first.
+            // Building a delivery can dead-letter expired events, which must be saved first.
             if let Some(action) = self.save_if_due(now) {
                 return action;
             }
@@ -101,7 +100,7 @@ impl Pipeline {
     }
 
     fn next_read(&mut self) -> Option<Action> {
-        // With nothing on its way only reading goes on: the ranges found on disk may be many.
+        // An idle lane reads regardless, because only reading can reduce the ranges, of which many may be stored.
         let few_ranges = self.acked_above.as_slice().len() <= self.config.ranges_max || self.quiet();
         let is_busy = self.reading || self.scout.sent.is_some() || self.unsaved.urgent_rows() >= UNSAVED_ROWS_MAX;
         if is_busy || self.hole.is_some() || self.window >= self.config.window_bytes || !few_ranges {
@@ -157,15 +156,15 @@ impl Pipeline {
         Some(if self.quiet() { latest.min(self.last_activity.plus(self.config.save_idle_ms)) } else { latest })
     }
 
-    /// Whether anything may leave: not while a decision that it could pass is not on disk. Otherwise a crash would
-    /// take the decision back, and the events behind it would be found to have gone ahead.
+    /// Whether events may be sent: not while a decision that they could pass is not on disk. Otherwise a crash would
+    /// undo the decision, and later events would have overtaken the event that it was about.
     fn may_deliver(&self) -> bool {
         !self.suspended
             && !self.unsaved.durable()
             && !self.saving.as_ref().is_some_and(|saving| saving.durable || self.runs_ahead())
     }
 
-    /// Whether too much would be delivered again after a crash, since it cannot be saved: somebody else has the file's write lock.
+    /// Whether too many events would be sent again after a crash. They pile up while another connection holds the write lock.
     fn runs_ahead(&self) -> bool {
         self.unsaved.events() >= UNSAVED_EVENTS_MAX || self.unsaved.weight() >= UNSAVED_BYTES_MAX
     }
@@ -260,12 +259,11 @@ impl Pipeline {
         Delivery { id, slot: connection, order, events, upcoming }
     }
 
-    /// Settles what is not to be tried at the head of a slot that has a free connection: buries what has expired, was never
-    /// usable or is skipped, and lets the line of what is paused wait.
+    /// Handles the events at the head of a slot with a free connection that must not be sent: dead-letters those that
+    /// are expired, malformed or skipped, and holds the lines of paused ones.
     ///
-    /// Only there: everything before it in its line is settled then. A blocked line is recorded by its first
-    /// unsettled event, so an event must never be settled, nor its line blocked, while an earlier one of its line may
-    /// still be rejected.
+    /// This happens only at the head, where every earlier event of the line is settled. A blocked line stores only its first unsettled
+    /// event, so an event must never be settled, nor its line blocked, while an earlier one of its line may still be rejected.
     fn settle_untried(&mut self, slot: usize, now: Now) {
         use DeliveryOrder::{InOrder, OutOfOrder};
         while let Some(fate) =
@@ -325,16 +323,16 @@ impl Pipeline {
         }
     }
 
-    /// Whether the destination keeps a ledger and has to be asked first, since it may have applied the event in time. With
-    /// a watermark there is one slot, and it carries nothing now.
+    /// Whether the destination's ledger must be read first, because it may have applied the expired event in time. With
+    /// a watermark there is only one slot, so nothing is in flight now.
     fn must_ask(&mut self, fate: &Fate) -> bool {
         let asks = matches!(fate, Fate::Buried(letter) if self.config.watermark && self.doubt.is_about(letter));
         self.doubt.asking |= asks;
         asks
     }
 
-    /// The next of a blocked line becomes a dead letter. A line that an operator or a dead letter holds stays held when
-    /// its first event is taken out.
+    /// Dead-letters the first event of a blocked line. A line that an operator or a dead letter holds stays held when
+    /// its first event is skipped.
     fn bury_front(&mut self, line: &Line, mut letter: DeadLetter, now: Now) {
         // An operator usually skips an event because it fails, so its dead letter keeps the failure.
         if letter.reason == DeadReason::Skipped
@@ -372,7 +370,7 @@ impl Pipeline {
             if due.is_empty() {
                 return None;
             }
-            // Where the wall clock was set back they all may have to wait, and be due later.
+            // If the wall clock was set back, none of them may be due yet. They are then rescheduled, and the loop continues.
             self.ask_for(due, limit, &mut asked, now);
         }
         asked.sort_unstable_by_key(|&(seq, _)| seq);
@@ -389,7 +387,7 @@ impl Pipeline {
             if asked.len() >= limit {
                 break;
             }
-            // What was set aside is fetched alone, and so tried alone: others would share its answer.
+            // An event that was set aside is fetched, and therefore sent, alone. Otherwise others would share its outcome.
             let aside = self.blocked.get(&line).is_some_and(|entry| is_aside(&entry.row));
             if aside && !asked.is_empty() {
                 continue;
@@ -419,7 +417,7 @@ impl Pipeline {
         };
         let probes_early = self.may_probe_early(now);
         let retry = if probes_early { self.suspects.next_retry(now.mono) } else { None };
-        // Due lines are not read while they cannot be tried, nor before those that were read have left; see `next_fetch`.
+        // Due lines are not fetched while they cannot be tried, nor before the last fetch has been sent; see `next_fetch`.
         let reads = (probes_early || matches!(permit, Permit::All | Permit::Probe))
             && self.opening == Opening::Done
             && self.fetching.is_none()

@@ -114,7 +114,7 @@ impl Queue {
         self.remove(at)
     }
 
-    /// Takes out the event at an offset from [`Queue::with_offsets`]. An index into [`Queue::iter`] is none: it omits vacant entries.
+    /// Takes out the event at an offset from [`Queue::with_offsets`]. Do not use an index into [`Queue::iter`]: it omits vacant entries.
     pub(super) fn remove(&mut self, at: usize) -> Option<EventRef> {
         let event = self.entries.get_mut(at)?.event.take();
         while self.entries.front().is_some_and(|entry| entry.event.is_none()) {

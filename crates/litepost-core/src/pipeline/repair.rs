@@ -1,4 +1,4 @@
-//! Retries held lines early when another line that was held for the same error has gone through.
+//! Retries held lines early when another line that was held for the same error is delivered.
 //!
 //! Called by the pipeline with every answer, and by the driver for repairs seen in other lanes. Invariants: only
 //! rejections that cost no attempt are retried early, and never before a pause that the destination asked for. A line
@@ -11,7 +11,7 @@ use crate::{EventRef, Millis, Now, Outcome, RetryHint};
 
 /// Least time between the first two early retries of a line; doubles with each one.
 const FIRST_INTERVAL_MS: i64 = 1_000;
-/// Error codes kept for a driver that does not ask for them.
+/// The most error codes that are kept until the driver takes them.
 const REPAIRS_MAX: usize = 16;
 
 /// A blocked line's early retries.
@@ -19,7 +19,7 @@ const REPAIRS_MAX: usize = 16;
 pub(super) struct EarlyRetry {
     count: u32,
     not_before: Option<Millis>,
-    /// Its next attempt follows another line's success, so its own success is no news.
+    /// Whether another line's success caused its next attempt. Its own success then triggers no further retries.
     follows_repair: bool,
     /// Whether its last rejection cost no attempt; `None` for a line read from the file.
     was_free: Option<bool>,
@@ -41,7 +41,7 @@ fn held_for(entry: &BlockedEntry) -> Option<&str> {
 }
 
 impl Pipeline {
-    /// The error codes of held lines that have gone through since this was last called. The driver passes them to
+    /// The error codes of held lines that were delivered since the last call. The driver passes them to
     /// [`Pipeline::retry_held`] of the destination's other lanes.
     pub fn take_repairs(&mut self) -> Vec<String> {
         std::mem::take(&mut self.repairs)
@@ -60,7 +60,7 @@ impl Pipeline {
         }
     }
 
-    /// The errors that held the delivered ones among these events of blocked lines.
+    /// The error codes for which the delivered events among `events` had been held.
     pub(super) fn repairs_in(&self, events: &[EventRef], outcomes: &[Outcome]) -> Vec<String> {
         let delivered = events.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Outcome::Delivered);
         let entries = delivered.filter_map(|(event, _)| self.blocked.get(&self.line_of(event)));

@@ -1,9 +1,9 @@
-//! Looks for a healthy line behind a full window of failing events.
+//! Searches for a healthy line beyond a full window of failing events.
 //!
-//! Called by `plan.rs` while the breaker is open. The log is read on without being queued, and some probes go to lines found there.
-//! An answer lets `suspect.rs` set the failing lines aside, which empties the window. Invariants: only the first unsettled event of a
-//! line is sent, and the lane reads nothing meanwhile; one that is not delivered is forgotten until the lane reaches it; at most one
-//! chunk and [`LINES_MAX`] hashes are kept.
+//! While the breaker is open, the scout reads ahead in the log without queueing, and some probes go to lines found
+//! there. An answer lets `suspect.rs` set the failing lines aside, which empties the window. Invariants: only the first
+//! unsettled event of a line is sent, and the lane reads nothing meanwhile; a probe that is not delivered is forgotten
+//! until the lane reaches it; at most one chunk and [`LINES_MAX`] hashes are kept.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -31,9 +31,9 @@ pub(super) struct Scout {
     tried: u32,
     /// Whether it waits for a chunk.
     reading: bool,
-    /// The position of a read that the lane's own has replaced.
+    /// The position of a scout's read that the lane's own read has replaced.
     abandoned: Option<Seq>,
-    /// Whether the log has a hole at `position`.
+    /// Whether the log has a gap after `position`.
     ended: bool,
     /// Whether the last probe was the scout's.
     pub(super) had_turn: bool,
@@ -42,7 +42,7 @@ pub(super) struct Scout {
 }
 
 impl Scout {
-    /// The lane reads again.
+    /// Abandons the scout's pending read, if there is one.
     pub(super) fn stop_reading(&mut self) {
         if std::mem::take(&mut self.reading) {
             self.abandoned = Some(self.position);
@@ -64,7 +64,7 @@ impl Pipeline {
             && self.acked_above.as_slice().len() <= self.config.ranges_max
     }
 
-    /// Reads on when nothing was found, or a probe of what was found has failed.
+    /// Reads further when no event was found, or a probe of a found event has failed.
     pub(super) fn next_scout_read(&mut self) -> Option<Action> {
         if self.scout.reading || !self.may_scout() {
             return None;
@@ -136,7 +136,7 @@ impl Pipeline {
         Some((slot, self.scout.found.remove(at)))
     }
 
-    /// The scout's probe was delivered or not; the lane skips a delivered one when it gets there.
+    /// Records the outcome of the scout's probe. The lane skips a delivered event when it reaches it.
     pub(super) fn scout_answered(&mut self, event: &EventRef, outcome: &Outcome, now: Now) {
         if *outcome != Outcome::Delivered {
             return;

@@ -8,7 +8,7 @@ use crate::{EventRef, Outcome, Seq};
 /// The positions of such events. One with [`Outcome::Delivered`] was left out.
 #[derive(Debug, Default)]
 pub(super) struct Screened {
-    /// Of the delivery that is being answered, ascending.
+    /// The positions in the delivery whose outcomes are being handled, ascending.
     current: Vec<Seq>,
     /// Settled as left out, and not yet taken by the driver.
     pub(super) left_out: Vec<Seq>,

@@ -50,7 +50,7 @@ impl Pipeline {
         if mode == Mode::Normal && suspects.streak <= NEIGHBOUR_TRIES {
             return candidates.into_iter().min_by_key(|&at| events[at].seq.0.abs_diff(suspects.last_delivered.0));
         }
-        // The newest line first, but not at every regular probe: new lines may all be bad.
+        // The newest line first, but not at every regular probe: all new lines may be failing.
         let prefers_newest = mode != Mode::Probe || suspects.rounds.is_multiple_of(2);
         suspects.rounds = suspects.rounds.wrapping_add(u32::from(mode == Mode::Probe));
         if prefers_newest && events[last].seq > suspects.newest_tried {
@@ -61,7 +61,7 @@ impl Pipeline {
         if mode == Mode::EarlyProbe && suspects.early_probes == 1 {
             return None;
         }
-        // A whole topic may be what fails. Only every other time, since it may be a payload or a key.
+        // Prefer another topic, since a whole topic may be failing. Only every other time, since the cause may be a payload or a key.
         let of_another_topic = |&at: &usize| events[at].topic != events[0].topic;
         if suspects.samples.is_multiple_of(2) && candidates.iter().any(of_another_topic) {
             candidates.retain(of_another_topic);
@@ -71,8 +71,8 @@ impl Pipeline {
         candidates.get(usize::try_from(nth).unwrap_or_default()).copied()
     }
 
-    /// Where the first event of each line is queued, if it may be sent. Regular probes return to suspects, too: after an outage
-    /// every queued line may be one.
+    /// The offset of each line's first queued event, if it may be sent. Regular probes include suspects, because after
+    /// an outage every queued line may be one.
     fn candidates(&self, slot: usize, order: DeliveryOrder, mode: Mode, now: Now) -> Vec<usize> {
         let mut lines = HashSet::new();
         let mut is_candidate = |event: &EventRef| {

@@ -23,10 +23,10 @@ pub(super) struct Slot {
     /// The connections without a delivery. The last one is used first, so that a light load opens few.
     pub(super) free: Vec<usize>,
     is_per_event: bool,
-    /// Whether the last delivery came from blocked lines: the two take turns, so neither starves.
+    /// Whether the last delivery came from blocked lines. `queue` and `due` take turns, so that neither starves.
     turn: bool,
-    /// Most events in a batch after a failure that an event may have caused, in order and out of it. Starts at one and
-    /// doubles with each success, so that a bad event takes few others with it.
+    /// The batch size limit after a failure that an event may have caused, for in-order and out-of-order deliveries. It
+    /// starts at one and doubles with each success, so that few other events fail together with a bad one.
     limit: [Option<usize>; 2],
     bisections: [Bisection; 2],
 }
@@ -38,7 +38,7 @@ pub(super) struct InFlight {
     pub(super) events: Vec<EventRef>,
     pub(super) connection: usize,
     pub(super) sent_at: Millis,
-    /// Answers up to this count may belong to deliveries that began earlier.
+    /// The value of `Suspects::answers` up to which answers may belong to deliveries that began before this one.
     pub(super) answers: u64,
     pub(super) load: Load,
 }
@@ -93,7 +93,7 @@ impl Slot {
         self.limit[index(order)] = Some(1);
     }
 
-    /// `sent` was answered. One that was taken out of turn says nothing about the head of the slot.
+    /// Doubles the batch size limit after `sent` was answered, unless it was taken out of turn and so says nothing about the head.
     pub(super) fn widen(&mut self, order: DeliveryOrder, sent: &[EventRef]) {
         if sent.first().zip(self.events(order).front()).is_none_or(|(sent, next)| sent.seq < next.seq) {
             let limit = &mut self.limit[index(order)];
@@ -105,7 +105,7 @@ impl Slot {
         &mut self.bisections[index(order)]
     }
 
-    /// Which of the two kinds leaves next.
+    /// Which of the two queues is sent from next.
     pub(super) fn next_order(&self) -> Option<DeliveryOrder> {
         match (!self.queue.is_empty(), !self.due.is_empty()) {
             (false, false) => None,
@@ -147,7 +147,7 @@ impl Slot {
         events
     }
 
-    /// What the next batch will hold if nothing happens until then: no larger than a batch.
+    /// The events of the next batch, if nothing changes until then.
     pub(super) fn upcoming(&self, config: &PipelineConfig) -> Arc<[EventRef]> {
         let mut bytes = 0;
         let fits = |event: &&EventRef| {

@@ -1,11 +1,11 @@
-//! Tells an event that its destination fails on from a destination that is down.
+//! Distinguishes an event that makes its destination fail from a destination that is down.
 //!
-//! Called by the pipeline with every answer; `search.rs` chooses what is tried next from the state kept here. A receiver
-//! that answers 500 to one payload looks like an outage, and would hold up every other event. Invariants:
+//! A receiver that answers 500 to one payload looks like an outage, and would hold up every other event. This module
+//! sees every outcome, and `search.rs` chooses the next event to try from the state kept here. Invariants:
 //!
 //! - An event is set aside only when it failed alone, another event was answered, and it failed alone again. That costs
 //!   no attempt. An outage therefore sets aside only events that were suspects before it began.
-//! - Failures that do not open the breaker are paid for by an answer ([`Suspects::credit`]), or one that arrived meanwhile.
+//! - A failure leaves the breaker closed only if an earlier answer earned [`Suspects::credit`], or an answer arrived meanwhile.
 //! - While the breaker is open, each pause allows at most [`EARLY_PROBES`] extra requests, each to an untried line or to a
 //!   suspect whose own backoff is over.
 
@@ -23,7 +23,7 @@ const FAILURES_BEFORE_SEARCH: u32 = 3;
 const EARLY_PROBES: u32 = 8;
 /// Failures in a row that are tolerated after an answer, once an event is under suspicion.
 const CREDIT_MIN: usize = 8;
-/// The same, however many lines are known to fail.
+/// The most such failures that are tolerated, however many lines are known to fail.
 const CREDIT_MAX: usize = 256;
 /// The error code of a line that was set aside.
 pub(super) const UNANSWERED: &str = "unavailable";
@@ -63,7 +63,7 @@ struct Suspect {
     /// Answers up to this count belong to deliveries that began before it failed.
     answers: u64,
     failures: u32,
-    /// When it may be probed early: after the pause that the breaker would make for it alone, until that reaches its cap.
+    /// When it may be probed early: after a breaker pause for its own failures. `None` once that pause reaches its cap.
     retry_at: Option<Millis>,
 }
 
@@ -156,7 +156,7 @@ pub(super) fn is_aside(row: &BlockedLine) -> bool {
     row.state == BlockedState::Backoff && row.error_code.as_deref() == Some(UNANSWERED)
 }
 
-/// Whether an event can have caused it.
+/// Whether an event can have caused the failure.
 fn can_be_its_own(trouble: &Unavailable) -> bool {
     !trouble.unsent && !matches!(trouble.kind, UnavailableKind::Throttled | UnavailableKind::Fenced)
 }
@@ -180,8 +180,8 @@ fn troubles(outcomes: &[Outcome]) -> impl Iterator<Item = &Unavailable> {
 impl Pipeline {
     /// Decides who is to blame for an unavailable outcome. An event that is set aside becomes a rejection in `outcomes`.
     ///
-    /// Nothing is set aside where a destination keeps a ledger: it may have applied what it has not answered for, and it
-    /// names the failing statement anyway.
+    /// Nothing is set aside for a destination with a ledger: it may have applied events that it has not acknowledged,
+    /// and it names the failing statement anyway.
     pub(super) fn blame(&mut self, slot: usize, delivery: &InFlight, outcomes: &mut [Outcome], now: Now) -> Blame {
         let (order, events) = (delivery.order, &delivery.events[..]);
         if self.config.watermark {
@@ -294,7 +294,7 @@ impl Pipeline {
         }
     }
 
-    /// Whether it may be an event and not the destination that is out of order: that is found out by trying on.
+    /// Whether the failures may be caused by an event and not by the destination, which further probes will show.
     #[must_use]
     pub fn suspects_an_event(&self) -> bool {
         let events = self.slots.iter().flat_map(|slot| slot.unsettled().chain(slot.due.iter()));

@@ -1,4 +1,4 @@
-//! Tells a destination that throttles one key from one that throttles every request.
+//! Distinguishes a destination that throttles one key from one that throttles every request.
 //!
 //! A throttled delivery opens the breaker, and other lines get a few early probes. A limit on the whole destination refuses those
 //! too. If one is answered, the limit belongs to the throttled lines, which are set aside. Invariants:
@@ -17,11 +17,11 @@ use crate::{BreakerPolicy, Millis, Now, Outcome, Rejection, Seq, Unavailable};
 
 /// Early probes after an answer. `search.rs` keeps the last one for a line that arrives during the pause.
 const PROBES: u32 = 3;
-/// The answers that pay for one throttled request.
+/// The debt that one throttled request adds. Each answered delivery subtracts 1.
 const COST: u32 = 4;
 /// The debt from which there are no early probes. A webhook's eight parallel requests stay below it.
 const DEBT_MAX: u32 = 12 * COST;
-/// The lines that can be throttled again and again at no cost.
+/// How many recently throttled lines add no debt when they are throttled again.
 const RECENT_MAX: usize = 8;
 
 /// What is known about throttled deliveries.
@@ -33,7 +33,7 @@ pub(super) struct Throttle {
     batches: Vec<(usize, DeliveryOrder)>,
     /// Whether early probes were allowed since the last answer.
     pub(super) has_probed: bool,
-    /// Answers that are owed for throttled requests.
+    /// Rises with each throttled request and falls with each answer; see [`COST`].
     debt: u32,
     /// The hashes of the lines that were throttled last.
     recent: VecDeque<u64>,
@@ -53,7 +53,7 @@ impl Throttle {
         (self.has_probed, self.debt) = (false, self.debt.saturating_sub(1));
     }
 
-    /// Charges a throttled request: of one line, or of a whole batch.
+    /// Adds the debt for a throttled request. `line` is the line's hash, or `None` for a whole batch.
     fn charge(&mut self, line: Option<u64>) {
         if line.is_some_and(|hash| self.recent.contains(&hash)) {
             return;

@@ -8,7 +8,7 @@ use crate::{
     Seq, SeqRanges, TopicFilter, UnavailableKind,
 };
 
-/// Everything a destination's configuration says about delivery.
+/// A destination's delivery settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PipelineConfig {
     /// The destination's full name: what an event's `only_for` is compared with.
@@ -21,42 +21,42 @@ pub struct PipelineConfig {
     pub priority: TopicFilter,
     /// Which topics the destination takes.
     pub topics: TopicFilter,
-    /// And with which headers.
+    /// Which headers an event must have for the destination to take it.
     pub headers: HeaderFilter,
-    /// Whether it executes statements: business events of the same topics are then not for it. An event without a type is,
-    /// so that a statement whose type was forgotten is told and not passed over.
+    /// Whether the destination executes statements, and so takes no business events of its topics. It does take an
+    /// event without a type, so that a statement whose type was forgotten is not silently skipped.
     pub statements_only: bool,
-    /// Whether a delivery names what comes next ([`Delivery::upcoming`]).
+    /// Whether a delivery lists the events that are likely to follow it ([`Delivery::upcoming`]).
     pub names_upcoming: bool,
     /// How rejected events are tried again.
     pub retry: RetryPolicy,
     /// How an unavailable destination is probed.
     pub breaker: BreakerPolicy,
-    /// Whether a dead letter lets its line flow on.
+    /// Whether the later events of an ordering group continue after a dead letter.
     pub on_dead: OnDead,
-    /// Deliveries in flight at once; lines are spread over them and never split. At least 1.
+    /// Deliveries in flight at once; an ordering group is never split across them. At least 1.
     pub concurrency: usize,
     /// Most events in one delivery. At least 1.
     pub batch_events: usize,
-    /// Most bytes in one delivery; a single larger event travels alone.
+    /// Most bytes in one delivery; a single larger event is sent alone.
     pub batch_bytes: usize,
     /// Most bytes read from the log and not yet settled.
     pub window_bytes: usize,
-    /// No further reading while more ranges than this are settled above the cursor and something is on its way: they
-    /// are saved as text, all of them.
+    /// Reading pauses while more ranges than this are settled after the cursor and events are queued or in flight,
+    /// because every range is saved as text.
     pub ranges_max: usize,
     /// Whether the destination keeps a watermark (a ledger): the pipeline then asks for it before anything else,
     /// and `concurrency` must be 1.
     pub watermark: bool,
     /// The cursor is saved at most this many milliseconds late.
     pub save_after_ms: i64,
-    /// With nothing left to do it is saved this many milliseconds after the last answer. Not at once: at a thousand events a
-    /// second each would find the lane idle, and a write per event is what producers would feel.
+    /// An idle lane saves its cursor this many milliseconds after the last outcome. Without that delay, a thousand
+    /// events a second would each find the lane idle and cause a write, which would slow producers.
     pub save_idle_ms: i64,
-    /// The cursor is saved at most this many events late, but for `save_pause_ms`.
+    /// The cursor is saved at most this many events late, subject to `save_pause_ms`.
     pub save_after_events: i64,
-    /// From one save to the next this many milliseconds pass at least, however many events there were: a destination that takes
-    /// a million a second would otherwise have the relay at work on its cursor.
+    /// The least time between saves that `save_after_events` triggers, milliseconds. Without it, a destination that
+    /// takes a million events a second would keep the relay busy saving its cursor.
     pub save_pause_ms: i64,
 }
 
@@ -88,33 +88,32 @@ impl Default for PipelineConfig {
     }
 }
 
-/// What becomes of a line when one of its events is a dead letter.
+/// What happens to an ordering group when one of its events is dead-lettered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnDead {
-    /// The successors flow.
+    /// Its later events are delivered.
     #[default]
     Continue,
-    /// The successors wait until an operator decides.
+    /// Its later events are held until an operator decides.
     Hold,
 }
 
 /// The durable state of one lane, as loaded from `litepost_cursor` and `litepost_blocked`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneState {
-    /// Everything up to here is settled or stands in a blocked line.
+    /// The cursor: every event up to this position is settled or blocked.
     pub acked: Seq,
-    /// The same, above `acked`.
+    /// The settled or blocked positions after `acked`.
     pub acked_above: SeqRanges,
-    /// The blocked lines.
+    /// The blocked ordering groups.
     pub blocked: BTreeMap<Line, BlockedLine>,
     /// What an operator has decided.
     pub decisions: Decisions,
-    /// A relay that ended before it could say what became of them may have delivered events up to here. Known to the
-    /// driver, not to the file.
+    /// A relay that exited without saving its progress may have delivered events up to this position. Set by the driver; not stored.
     pub doubt_until: Seq,
 }
 
-/// A kind of events that a destination does not take.
+/// A kind of event that a destination does not take.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeftToOthers {
     /// Their topic.
@@ -123,25 +122,25 @@ pub struct LeftToOthers {
     pub statement: bool,
 }
 
-/// What an operator has decided about a destination; each lane heeds what concerns it.
+/// An operator's decisions about a destination. Each lane applies those that concern it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decisions {
-    /// Events that are taken out of their line when they are next.
+    /// Events to skip when they are next in their ordering group.
     pub skips: BTreeSet<Seq>,
-    /// Dead letters that did not go back into their line, as far as the log may be read again.
+    /// Settled events, such as dead letters that were not requeued, which must not rejoin a blocked group when the log is read again.
     pub buried: BTreeSet<Seq>,
-    /// Topics that wait.
+    /// The paused topics.
     pub paused_topics: BTreeSet<Box<str>>,
-    /// Keys that wait.
+    /// The paused keys.
     pub paused_keys: BTreeSet<Box<str>>,
-    /// Dead letters that were replayed: a later event stands for them, and when the log is read again they pass.
+    /// Dead letters that were replayed. A later event replaces each, so they are ignored when the log is read again.
     pub replayed: BTreeSet<Seq>,
     /// Positions whose loss is accepted.
     pub holes: SeqRanges,
 }
 
 impl Decisions {
-    /// The `error_code` of a line that waits because it was paused.
+    /// The `error_code` of an ordering group that is paused.
     pub const PAUSED: &'static str = "paused";
 
     /// The `error_code` of an event that later ones of its key have overtaken, so that holding the key would keep no order.
@@ -160,7 +159,7 @@ impl Decisions {
             || (!self.paused_keys.is_empty() && event.key.as_deref().is_some_and(|key| self.paused_keys.contains(key)))
     }
 
-    /// Whether anything waits for an operator to resume it.
+    /// Whether any topic or key is paused.
     #[must_use]
     pub fn pauses_any(&self) -> bool {
         !self.paused_topics.is_empty() || !self.paused_keys.is_empty()
@@ -176,11 +175,11 @@ impl Decisions {
 /// One row of `litepost_blocked`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockedLine {
-    /// The event that is tried next; everything of the line from here on is unsettled.
+    /// The event that is tried next. From this position on, every event of the ordering group is unsettled.
     pub first: Seq,
-    /// Events that wait in the line, the first included.
+    /// The number of blocked events, including `first`.
     pub waiting: i64,
-    /// Why the line waits.
+    /// Why they are blocked.
     pub state: BlockedState,
     /// Failed attempts of `first`.
     pub attempts: u32,
@@ -194,16 +193,16 @@ pub struct BlockedLine {
     pub next_attempt: Millis,
 }
 
-/// Why a line waits.
+/// Why an ordering group is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockedState {
     /// Its first event was rejected and is tried again at `next_attempt`.
     Backoff,
-    /// Its first event went through; the successors are leaving, in order.
+    /// Its first event is settled, and the later ones are being sent in order.
     Releasing,
-    /// The event's `deliver_after` lies ahead.
+    /// The event's `deliver_after` is in the future.
     Scheduled,
-    /// An operator decides.
+    /// It waits for an operator.
     Held,
 }
 
@@ -232,7 +231,7 @@ impl BlockedState {
     }
 }
 
-/// What became of events, added up.
+/// Delivery counters: the number of events by how they were settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Confirmed by the destination.
@@ -241,7 +240,7 @@ pub struct Counters {
     pub dead: i64,
     /// Moved to the dead letters because `expires_at` had passed.
     pub expired: i64,
-    /// Taken out of the line by an operator.
+    /// Skipped by an operator.
     pub skipped: i64,
     /// Not for this destination, not for this lane, left out by `where`, or cancelled.
     pub unrouted: i64,
@@ -266,16 +265,16 @@ pub struct SettlementId(pub u64);
 /// Events to hand to the sink. The answer is one outcome per event, in order.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    /// Named again in the answer.
+    /// The driver passes it back with the outcomes.
     pub id: DeliveryId,
     /// Which of the destination's connections carries it: `0..concurrency`, or one of the workers. One delivery per slot at a time.
     pub slot: usize,
-    /// Whether these events are the next of the lane, or come from blocked lines.
+    /// Whether these are the lane's next events, or come from blocked ordering groups.
     pub order: DeliveryOrder,
-    /// The events, ascending by `seq` within each line.
+    /// The events, ascending by `seq` within each ordering group.
     pub events: Vec<EventRef>,
-    /// What leaves next in all likelihood, so that a destination can make it ready meanwhile. Only where
-    /// [`PipelineConfig::names_upcoming`] says so; a hint, and nothing else.
+    /// The events that will probably be sent next, so that a destination can prepare them meanwhile. Only a hint, and
+    /// empty unless [`PipelineConfig::names_upcoming`] is set.
     pub upcoming: Arc<[EventRef]>,
 }
 
@@ -285,40 +284,40 @@ pub enum DeliveryOrder {
     /// From the lane itself, ascending by `seq`. With `concurrency = 1` every later delivery in this order has
     /// higher positions, so a destination may remember the last one as a watermark.
     InOrder,
-    /// From blocked lines: behind the watermark, each event remembered by itself.
+    /// From blocked ordering groups. The watermark may have passed them, so a ledger records each event separately.
     OutOfOrder,
 }
 
 /// What one transaction writes to the outbox file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settlement {
-    /// Named again when it is committed.
+    /// The driver passes it back once the settlement is committed.
     pub id: Option<SettlementId>,
     /// The new cursor.
     pub acked: Seq,
-    /// Settled above the cursor.
+    /// The settled or blocked positions after the cursor.
     pub acked_above: SeqRanges,
     /// What is added to the lane's counters.
     pub added: Counters,
-    /// The same by topic, of what was delivered; each topic once.
+    /// The number of delivered events by topic; each topic appears once.
     pub delivered: Vec<(Arc<str>, i64)>,
-    /// Blocked lines to write.
+    /// Blocked ordering groups to write.
     pub blocked: Vec<(Line, BlockedLine)>,
-    /// Blocked lines to remove.
+    /// Blocked ordering groups to remove.
     pub released: Vec<Line>,
     /// Events to copy to the dead letters.
     pub dead: Vec<DeadLetter>,
-    /// The highest position that the destination has confirmed in order, as far as the driver knows, who alone does.
+    /// The highest position that the destination has confirmed in order. Set by the driver, since the pipeline does not know it.
     pub reached: Seq,
-    /// An event that was delivered and is settled here, as the driver knows it, who alone does.
+    /// One delivered event of this settlement, to detect a restore. Set by the driver.
     pub witness: Option<Witness>,
-    /// Whether it must survive a power cut before the pipeline goes on: it holds an exception that a
-    /// destination's watermark is about to pass.
+    /// Whether it must be synced before the pipeline continues, because it records an exception, such as a blocked
+    /// event or a dead letter, that a destination's watermark is about to pass.
     pub durable: bool,
 }
 
-/// An event that must stand in the log when what is decided of it is written. When another one stands there, or none, an
-/// older copy was written over the file since it was read, and nothing that was decided is about that file.
+/// An event that must still be in the log when its settlement is written. If its position holds another event or none,
+/// the file was overwritten with an older copy after the read, and the settlement does not apply to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Witness {
     /// Its position.
@@ -345,11 +344,11 @@ pub struct DeadLetter {
 /// What the driver is to do next.
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Connect to the destination, make it refuse older fencing tokens from now on, read its watermark, and answer
-    /// with [`super::Pipeline::opened`]. Asked once, before anything else, of destinations that keep a watermark.
+    /// Connect to the destination, make it refuse older fencing tokens, read its watermark, and answer with
+    /// [`super::Pipeline::opened`]. Only for destinations that keep a watermark; it precedes the first delivery, and may be repeated.
     Open,
-    /// Read the log behind `after` and answer with [`super::Pipeline::chunk`] when there is something. Asked
-    /// once; not again until answered, except that a read far ahead of the lane may be replaced by one from its own position.
+    /// Read the log after `after`, and answer with [`super::Pipeline::chunk`] once there are events. It is not repeated
+    /// until it is answered, except that a read far ahead of the lane may be replaced by one from the lane's own position.
     Read {
         /// The last position the pipeline has seen.
         after: Seq,
@@ -368,7 +367,7 @@ pub enum Action {
         /// When to call again at the latest; `None`: only when an answer arrives.
         until: Option<Millis>,
     },
-    /// The pipeline has come to its end; nothing is in flight and nothing is unsaved.
+    /// The pipeline has ended. After a shutdown, nothing is in flight and nothing is unsaved.
     Finished(Finish),
 }
 
@@ -381,7 +380,7 @@ pub enum Finish {
     LeaseLost,
 }
 
-/// The destination as seen from here; what `status` shows.
+/// The destination's health as this lane sees it, and as `status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     /// Delivering.
@@ -390,7 +389,7 @@ pub enum Health {
     Open {
         /// When the next probe comes.
         until: Millis,
-        /// What kind of trouble.
+        /// The kind of failure.
         kind: UnavailableKind,
         /// The destination's message.
         error: String,
@@ -400,7 +399,7 @@ pub enum Health {
         /// The message that opened the breaker.
         error: String,
     },
-    /// The log has a hole: events were lost. An operator decides.
+    /// The log has a gap: events were lost. An operator decides.
     Stalled {
         /// The position that is missing.
         expected: Seq,

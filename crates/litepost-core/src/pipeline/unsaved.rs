@@ -1,4 +1,4 @@
-//! What the lane has decided and not yet written: gathered here, taken out as one [`Settlement`].
+//! Collects the lane's unsaved decisions, which are taken out as one [`Settlement`].
 //!
 //! Invariant: nothing leaves this buffer except as a whole, so cursor, counters, blocked lines and dead letters
 //! always change in one transaction.
@@ -20,7 +20,7 @@ pub(super) struct Unsaved {
     durable: bool,
     since: Option<Millis>,
     events: i64,
-    /// Of the events that were delivered, bytes.
+    /// The total weight of the delivered events, in bytes.
     weight: usize,
 }
 
@@ -29,7 +29,7 @@ impl Unsaved {
         self.since.is_none()
     }
 
-    /// Whether the next delivery in order has to wait until this is on disk.
+    /// Whether the next delivery has to wait until this is on disk.
     pub(super) fn durable(&self) -> bool {
         self.durable
     }
@@ -50,7 +50,7 @@ impl Unsaved {
         self.touch(now);
     }
 
-    /// The dead letters and lines of a settlement that is due at once.
+    /// The number of dead letters and line rows to write, if the settlement is due at once; otherwise 0.
     pub(super) fn urgent_rows(&self) -> usize {
         if self.durable { self.dead.len() + self.lines.len() } else { 0 }
     }
@@ -64,7 +64,7 @@ impl Unsaved {
         self.weight
     }
 
-    /// An event of `topic` and `weight` was delivered; it is among the counters, too.
+    /// Records the topic and weight of a delivered event. The caller also adds it to the counters.
     pub(super) fn delivered(&mut self, topic: &Arc<str>, weight: usize) {
         self.weight += weight;
         match &mut self.last {
@@ -77,7 +77,7 @@ impl Unsaved {
         }
     }
 
-    /// The cursor has moved past an event that waits in a blocked line.
+    /// Records the time of the first unsaved change.
     pub(super) fn touch(&mut self, now: Millis) {
         self.since.get_or_insert(now);
     }

@@ -57,7 +57,7 @@ impl Pipeline {
         all.find(|delivery| delivery.id == id).map_or(&[], |delivery| &delivery.events)
     }
 
-    /// The calls that have a backlog behind them, if a worker is idle because such backlogs keep the lane from reading.
+    /// The calls whose lines have a backlog, if a worker is idle because such backlogs keep the lane from reading.
     fn clogging(&self) -> impl Iterator<Item = (usize, &InFlight)> {
         let slot = &self.slots[0];
         let is_clogged =
