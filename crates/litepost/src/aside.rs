@@ -1,9 +1,8 @@
-//! Events that are kept after pruning has passed them: those in blocked lines, and those that no destination takes.
+//! Events that are kept after pruning has passed them: those in blocked ordering groups, and those that no destination takes.
 //!
-//! Pruning moves them to `litepost_aside` in the transaction that deletes their range of the log. Invariants: an event is
-//! in the log or set aside, never both; it keeps its position; it is deleted only when no blocked line contains it and its
-//! retention, as a delivered or an unrouted event, has ended. A format 1 file has no such table, so there these events stop
-//! pruning.
+//! Pruning moves them to `litepost_aside` in the transaction that deletes their range of the log. Invariants: an event is in the log
+//! or set aside, never both; it keeps its position; it is deleted only when no blocked ordering group contains it and its retention,
+//! as a delivered or an unrouted event, has ended. A format 1 file has no such table, so there these events stop pruning.
 
 pub(crate) mod keep;
 pub(crate) mod released;

@@ -1,8 +1,8 @@
-//! A consistent copy of an outbox file while it is in use, and the way back from one.
+//! Makes a consistent copy of an outbox file while it is in use, and restores such a copy.
 //!
-//! Called by the operator's commands. Invariants: a backup is one snapshot, since all its pages are copied in one read
-//! transaction (<https://sqlite.org/backup.html>); what is not whole never has the name that was asked for; a restored file
-//! is a new incarnation before anybody can open it, so that its positions are never taken for those that were lost.
+//! Invariants: a backup is one snapshot, since all its pages are copied in one read transaction
+//! (<https://sqlite.org/backup.html>); an incomplete copy never has the requested name; a restored file has a new epoch
+//! before anybody can open it, so that its positions are never mistaken for those of the lost events.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,13 +28,13 @@ pub struct Saved {
     pub file: PathBuf,
     /// Its size.
     pub bytes: u64,
-    /// The incarnation that was copied.
+    /// The epoch that was copied.
     pub epoch: i64,
     /// The newest event in it; 0 when there is none.
     pub head: i64,
 }
 
-/// Copies the outbox in `from` to `to`, beside writers and a relay; both go on. The WAL cannot be reset meanwhile.
+/// Copies the outbox in `from` to `to` without stopping writers or a relay. The WAL cannot be reset meanwhile.
 pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Result<Saved, StoreError> {
     let (from, to) = (from.as_ref(), to.as_ref());
     let source = connection::open(from, Access::ReadOnly)?;
@@ -62,8 +62,8 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
     saved
 }
 
-/// Makes `to` from a backup, as a new incarnation: delivered from the backup's cursors on. Where `to` is there it is replaced
-/// only when asked for, and then must not be open anywhere: that is checked at the start.
+/// Restores a backup to `to` with a new epoch. Delivery resumes from the backup's cursors. An existing `to` is
+/// overwritten only with `replace`, and must not be open anywhere, which is checked at the start.
 pub fn restore(
     backup: impl AsRef<Path>,
     to: impl AsRef<Path>,

@@ -1,8 +1,8 @@
-//! Opens the application's database the way litepost needs it, and leaves the file as it is.
+//! Opens the application's database with the settings that litepost needs, without changing the file.
 //!
-//! Used by every part that has a connection of its own. Invariant: nothing here changes a persistent property of
-//! the file (`journal_mode`, `page_size`, `user_version`, `auto_vacuum`, `encoding` …); what is set lives and dies with
-//! the connection. [`enable_wal`] is the one exception, to be called for files that belong to litepost alone.
+//! Invariant: nothing here changes a persistent property of the file (`journal_mode`, `page_size`, `user_version`,
+//! `auto_vacuum`, `encoding` …); settings last only as long as the connection. The exceptions, [`enable_wal`] and
+//! [`found_file`], are for files that belong to litepost alone.
 
 use std::ffi::CStr;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub enum Access {
 /// makes every commit that meets it a p99.9 of milliseconds.
 const AUTOCHECKPOINT_FRAMES: u32 = 4_000;
 
-/// How long to wait for a lock unless said otherwise.
+/// The default time to wait for a lock, milliseconds.
 pub const DEFAULT_BUSY_TIMEOUT_MS: u32 = 10_000;
 
 /// Opens a database with the defaults; a file that does not exist is an error.
@@ -124,10 +124,10 @@ impl Options {
 
 /// Opens a database to read from; every write through it is refused. `patience` is the busy handler.
 ///
-/// With a rollback journal a connection that may not write now and then fails beside one that does: a journal that goes away
-/// between two looks at it counts as left behind by a crash, and only who may write can roll that back
-/// (`SQLITE_READONLY_ROLLBACK`). Such a file is opened for writing where that is allowed, and then told to refuse it. What a
-/// crash left unfinished SQLite then rolls back, as for every reader that may write.
+/// With a rollback journal, a read-only connection occasionally fails beside a writer: a journal that disappears between
+/// two checks is taken for one left by a crash, which only a writable connection can roll back
+/// (`SQLITE_READONLY_ROLLBACK`). Such a file is therefore opened for writing where that is allowed, and set to
+/// `query_only`. SQLite then rolls back a transaction that a crash left unfinished, as it does for any writable connection.
 pub fn open_to_read(path: &Path, patience: fn(i32) -> bool) -> rusqlite::Result<Connection> {
     let reader = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY, None, patience)?;
     match reader.query_row("PRAGMA main.journal_mode", [], |row| row.get::<_, String>(0)) {
@@ -172,8 +172,8 @@ pub fn synchronous(connection: &Connection) -> Result<i64, StoreError> {
     connection.query_row("PRAGMA main.synchronous", [], |row| row.get(0)).doing("reading the synchronous level")
 }
 
-/// Switches the file to WAL, for good. Only for files that belong to litepost alone: an application decides about its
-/// own. Returns the journal mode the file has now.
+/// Switches the file to WAL permanently, and returns the resulting journal mode. Only for files that belong to litepost
+/// alone: an application chooses the journal mode of its own database.
 pub fn enable_wal(connection: &Connection) -> Result<String, StoreError> {
     // SQLite does not call the busy handler for this one.
     let deadline = clock::mono() + Duration::from_millis(u64::from(DEFAULT_BUSY_TIMEOUT_MS));
@@ -192,8 +192,8 @@ pub(crate) fn keep_pages(connection: &Connection, kib: usize) -> Result<(), Stor
     connection.pragma_update(None, "cache_size", -kib).doing("opening the database")
 }
 
-/// Prepares a file that was just made and belongs to litepost alone, before anything stands in it: what pruning frees
-/// can then be given back in small steps.
+/// Enables incremental vacuum on a new, still empty file that belongs to litepost alone, so that the space that pruning
+/// frees can be returned to the file system in small steps.
 pub fn found_file(connection: &Connection) -> Result<(), StoreError> {
     connection.pragma_update(Some("main"), "auto_vacuum", "INCREMENTAL").doing("creating the database")
 }

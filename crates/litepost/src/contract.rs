@@ -1,7 +1,7 @@
-//! The SQL contract from Rust's side, free of any driver: the INSERT and its bind values.
+//! The SQL contract for Rust, independent of any driver: the INSERT and its bind values.
 //!
-//! [`crate::enqueue()`] runs it through rusqlite; adapters run the same text through sqlx and others. The statement
-//! stands here once, so every way in writes the same row and meets the same guards.
+//! [`crate::enqueue()`] runs it through rusqlite; adapters run the same text through sqlx and others. The statement is
+//! defined only here, so every driver writes the same row and passes the same triggers.
 
 use std::borrow::Cow;
 
@@ -12,13 +12,13 @@ use crate::event::{NewEvent, NewPayload, Version};
 
 /// The INSERT. Twelve values, in the order of [`Row::binds`].
 ///
-/// `main.` and not the bare name, which a temporary table of the application could shadow.
+/// The table is qualified with `main.`, because a temporary table of the application could shadow the bare name.
 pub const INSERT: &str = "INSERT INTO main.litepost_outbox \
     (id, topic, key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)";
 
-/// The same for an event whose version is assigned ([`Row::takes_next_version`]). Returns `seq` and `version`; no row when the
-/// deduplication guard stepped over it. The same twelve values.
+/// As [`INSERT`], with the same twelve values, for an event whose version is assigned ([`Row::takes_next_version`]).
+/// Returns `seq` and `version`, or no row if the deduplication trigger skipped the event.
 pub const INSERT_NEXT: &str = "INSERT INTO main.litepost_outbox \
     (id, topic, key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, \
@@ -36,7 +36,7 @@ pub const CANCEL: &str = "INSERT INTO main.litepost_relay_cancel (id, topic, ded
 
 /// A stored time in milliseconds. Values that can only be Unix seconds, microseconds or nanoseconds are converted.
 ///
-/// As milliseconds, they would be before March 1973 or after the year 39,000. Common stand-ins for "never", such as
+/// As milliseconds, they would be before March 1973 or after the year 39,000. Common sentinels for "never", such as
 /// `i64::MAX`, are outside these ranges.
 pub const fn millis(stored: i64) -> Millis {
     Millis(match stored {
@@ -86,7 +86,7 @@ impl<'a> Bind<'a> {
     }
 }
 
-/// An event with the id and the time it is written under.
+/// An event with the id and the creation time that its row gets.
 #[derive(Debug)]
 pub struct Row<'a> {
     event: &'a NewEvent,
@@ -95,7 +95,7 @@ pub struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// Gives `event` an id, unless it brings one, and the current time.
+    /// Gives `event` the current time, and an id unless it has one.
     pub fn new(event: &'a NewEvent) -> Self {
         Self::at(event, crate::clock::wall())
     }
@@ -107,7 +107,7 @@ impl<'a> Row<'a> {
         Self { event, id, created_at: now }
     }
 
-    /// The id the row is written under.
+    /// The event's id.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -168,7 +168,7 @@ impl<'a> Row<'a> {
         ]
     }
 
-    /// What [`INSERT`] came to: no row means that the deduplication guard stepped over it.
+    /// The result of [`INSERT`]. No changed row means that the deduplication trigger skipped the event.
     pub fn enqueued(self, rows: u64, last_insert_rowid: i64) -> Enqueued {
         if rows == 0 {
             return Enqueued::Duplicate;
@@ -176,7 +176,7 @@ impl<'a> Row<'a> {
         Enqueued::Written { seq: Seq(last_insert_rowid), version: self.given_version(), id: self.id.into_owned() }
     }
 
-    /// What [`INSERT_NEXT`] came to: the `seq` and `version` it has returned.
+    /// The result of [`INSERT_NEXT`], from the `seq` and `version` that it returned.
     pub fn enqueued_next(self, returned: Option<(i64, i64)>) -> Enqueued {
         match returned {
             None => Enqueued::Duplicate,
@@ -190,7 +190,7 @@ impl<'a> Row<'a> {
 /// What became of an event that was accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Enqueued {
-    /// It stands in the log, and is delivered once the transaction has committed.
+    /// It is in the log, and is delivered once the transaction has committed.
     Written {
         /// Its position.
         seq: Seq,
@@ -199,7 +199,7 @@ pub enum Enqueued {
         /// Its version, given or assigned, if it has one.
         version: Option<i64>,
     },
-    /// An event of the topic with the same `dedup_key` was written within the window; nothing was added.
+    /// An event with the same topic and `dedup_key` was written within the deduplication window; nothing was added.
     Duplicate,
 }
 

@@ -19,8 +19,8 @@ mod sealed {
 }
 use sealed::Sealed;
 
-/// An open transaction. Implemented for rusqlite's transactions and savepoints only, so that an event cannot be
-/// written beside the rows it tells about.
+/// An open transaction. Implemented only for rusqlite's transactions and savepoints, so that an event cannot be written
+/// outside the transaction that writes the rows it describes.
 pub trait InTransaction: Sealed {}
 
 impl Sealed for Transaction<'_> {

@@ -27,13 +27,13 @@ pub enum EnqueueError {
     /// The payload is neither TEXT nor BLOB.
     #[error("the payload must be TEXT or BLOB")]
     BadPayload,
-    /// The headers are no JSON object.
+    /// The headers are not a JSON object.
     #[error("the headers must be a JSON object")]
     BadHeaders,
-    /// Another guard refused the event.
+    /// Another trigger refused the event.
     #[error("the database refused the event: {message}")]
     Refused {
-        /// The guard's message.
+        /// The trigger's message.
         message: String,
     },
     /// The transaction has ended already: SQLite rolls it back by itself after a full disk or an I/O error.
@@ -69,8 +69,8 @@ pub enum EnqueueError {
         /// SQLite's extended result code.
         code: i32,
     },
-    /// The commit could not be synced. SQLite rolls it back; with a WAL it is there all the same when every process that has the file
-    /// open ends before anybody writes to it again.
+    /// The commit could not be synced, and SQLite has rolled it back. With a WAL it can still reappear, if every
+    /// process that has the file open exits before the next write.
     #[error("the commit could not be synced (SQLite code {code}); the event may or may not have been written")]
     NotSynced {
         /// SQLite's extended result code.
@@ -82,7 +82,7 @@ pub enum EnqueueError {
         /// SQLite's extended result code.
         code: i32,
     },
-    /// The group writer has ended, or the thread that carried this event has panicked.
+    /// The group writer has stopped, or the thread that was writing this event has panicked.
     #[error("the writer has stopped; the event may or may not have been written")]
     WriterStopped,
     /// Anything else that SQLite reports.

@@ -156,24 +156,23 @@ impl NewEvent {
         self
     }
 
-    /// The aggregate's version, from 1. Needs a key. Refused unless it is higher than every one of the topic and key
-    /// before, pruned ones included: whoever read the aggregate before another transaction wrote it learns of it here.
+    /// The aggregate's version, from 1. Needs a key. Refused unless it is higher than every earlier version of the topic
+    /// and key, including pruned ones. This detects that another transaction changed the aggregate after it was read.
     #[must_use]
     pub fn version(mut self, version: i64) -> Self {
         self.version = Some(Version::Given(version));
         self
     }
 
-    /// The next version of the aggregate: one above the latest of the topic and key, from 1, assigned by the INSERT in the
-    /// producer's transaction and told by [`crate::Enqueued::version`]. Needs a key. A transaction that is rolled back
-    /// leaves no gap.
+    /// Assigns the aggregate's next version: one above the latest of the topic and key, from 1. The INSERT assigns it in the producer's
+    /// transaction, and [`crate::Enqueued::version`] returns it. Needs a key. A transaction that is rolled back leaves no gap.
     #[must_use]
     pub fn next_version(mut self) -> Self {
         self.version = Some(Version::Next);
         self
     }
 
-    /// A second event of the topic with the same key within the window is not written.
+    /// The deduplication key. A second event with the same topic and `dedup_key` within the deduplication window is not written.
     #[must_use]
     pub fn dedup_key(mut self, dedup_key: impl Into<String>) -> Self {
         self.dedup_key = Some(dedup_key.into());
@@ -194,14 +193,14 @@ impl NewEvent {
         self
     }
 
-    /// Not delivered after this time, milliseconds since the Unix epoch: a dead letter from then on.
+    /// Not delivered after this time, milliseconds since the Unix epoch: it is dead-lettered instead.
     #[must_use]
     pub fn expires_at(mut self, at_ms: i64) -> Self {
         self.expires_at = Some(at_ms);
         self
     }
 
-    /// Brings an id along instead of having one made. Must be unique in the world.
+    /// Sets the id instead of generating one. It must be globally unique.
     #[must_use]
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.id = Some(id.into());

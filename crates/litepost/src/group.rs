@@ -35,9 +35,9 @@ const PATIENCE_MAX: Duration = Duration::from_micros(200);
 
 type Answer = Result<Enqueued, EnqueueError>;
 
-/// A handle that any number of threads and tasks may clone and use at once.
+/// Writes concurrent events in shared transactions (group commit). Any number of threads and tasks may clone and use it at once.
 ///
-/// When the last handle is dropped, what is queued is still written before the drop returns.
+/// When the last handle is dropped, queued events are still written before the drop returns.
 #[derive(Clone, Debug)]
 pub struct GroupWriter {
     owner: Arc<Owner>,
@@ -87,8 +87,8 @@ impl GroupWriter {
         answer.or_else(|| pending.map(Pending::wait)).unwrap_or(Err(EnqueueError::WriterStopped))
     }
 
-    /// Queues one event and returns at once. The answer comes after the commit: `.await` it under any runtime, or
-    /// [`Pending::wait`]. Dropping it does not take the event back.
+    /// Queues one event and returns at once. The result is ready after the commit: `.await` it under any runtime, or
+    /// call [`Pending::wait`]. Dropping it does not cancel the write.
     pub fn submit(&self, event: NewEvent) -> Pending {
         let shared = &self.owner.shared;
         let mut state = shared.lock();

@@ -1,4 +1,4 @@
-//! Where ids are made: event ids (UUID version 7, RFC 9562) and the random identity of a relay process.
+//! Generates event ids (UUID version 7, RFC 9562) and the random identity of a relay process.
 
 use litepost_core::Millis;
 use uuid::{NoContext, Timestamp, Uuid};

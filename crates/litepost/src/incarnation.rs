@@ -1,8 +1,8 @@
-//! Which file on the disk an outbox is.
+//! Detects whether an outbox file is the original or a copy.
 //!
-//! Called by the relay when it opens a file, by verify, and by the operator's deeds. A file carries a mark of its inode and
-//! its time of birth: `cp`, a restored backup and a copied volume make another file, renaming does not. Invariant: the first
-//! relay marks a file, and nobody else does but an operator, see [`crate::operate::Operator::adopt`].
+//! A file stores a mark of its inode and its creation time. `cp`, a restored backup and a copied volume change those; a
+//! rename does not. The relay checks the mark when it opens a file, as do verification and operator commands. Invariant:
+//! the first relay marks a file, and after that only an operator does, see [`crate::operate::Operator::adopt`].
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::error::{Doing as _, StoreError};
 
-/// What the mark in the file says about the file on the disk.
+/// The result of comparing a file with its stored mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Marked {
@@ -41,7 +41,7 @@ pub fn marked(connection: &Connection, path: impl AsRef<Path>) -> Result<Marked,
     })
 }
 
-/// Marks a file that has no mark yet; an error when it is a copy. For a relay that is about to deliver.
+/// Marks a file that has no mark yet, and fails if it is a copy. A relay calls this before it delivers.
 pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), StoreError> {
     claim_as(connection, path.as_ref(), None)
 }

@@ -1,8 +1,8 @@
 //! A transactional outbox for SQLite: write events in the transaction that writes your rows.
 //!
-//! An application calls [`enqueue()`] with the transaction it has open. A relay (the `litepost` binary, or the crate
-//! `litepost-relay`) reads the log and delivers. Everything here is synchronous and stands on rusqlite; without the
-//! feature `rusqlite` only the driver-free half is left, for adapters to other drivers.
+//! An application calls [`enqueue()`] with its open transaction. A relay (the `litepost` binary, or the crate
+//! `litepost-relay`) reads the log and delivers. Everything here is synchronous and built on rusqlite; without the
+//! feature `rusqlite`, only the driver-independent part remains, for adapters to other drivers.
 
 mod clock;
 pub mod contract;

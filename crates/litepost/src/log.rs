@@ -1,8 +1,7 @@
 //! Reads the log: once per process, in chunks that every destination shares.
 //!
-//! Called by the relay's reader thread. Invariant: what is read is one snapshot per call, ascending and complete from
-//! the first position asked for; a row that is wrong is delivered with its defect named and never an error, since one
-//! bad row must not stop the others.
+//! Called by the relay's reader thread. Invariants: each call reads one snapshot, ascending and complete from the first requested
+//! position. A malformed row is returned as an event with a `defect`, never as an error, since one bad row must not stop the others.
 
 mod decode;
 pub(crate) mod scan;
@@ -55,8 +54,8 @@ pub struct LogReader {
 impl LogReader {
     /// Opens the log of `path`, which must be migrated.
     ///
-    /// The connection can write as far as SQLite is concerned, since only such a one may recover a WAL that a crash left
-    /// behind; nothing here does.
+    /// The connection is opened for writing, because only such a connection may recover a WAL after a crash. The reader
+    /// itself never writes.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let connection = connection::open(path, Access::ReadWrite)?;
         connection::plan_once(&connection)?;
@@ -71,12 +70,12 @@ impl LogReader {
         Ok(Self { connection, durable: Durable::default(), scanner, newest: None, synced: None, default_source: None })
     }
 
-    /// How much of the file this connection keeps in memory, KiB; SQLite's own default is 2,000.
+    /// Sets this connection's page cache size, in KiB. SQLite's default is 2,000.
     pub fn keep_pages(&self, kib: usize) -> Result<(), StoreError> {
         connection::keep_pages(&self.connection, kib)
     }
 
-    /// Sets the `source` with which events are read that have none.
+    /// Sets the `source` that is given to events that have none.
     pub fn set_default_source(&mut self, source: Option<&str>) {
         self.default_source = source.map(Box::from);
     }
@@ -90,7 +89,7 @@ impl LogReader {
         Chunk::with_gaps(events, chunk.pruned_upto())
     }
 
-    /// Opens the log for looking only: SQLite itself refuses every write.
+    /// Opens the log read-only: SQLite itself refuses every write.
     pub fn look(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let connection = connection::open(path, Access::ReadOnly)?;
         connection::plan_once(&connection)?;
@@ -98,22 +97,22 @@ impl LogReader {
         Self::of(connection)
     }
 
-    /// The fencing tokens of a destination's lanes: lane and token.
+    /// The lane, fencing token and generation of each of a destination's lanes. A generation identifies a lane assignment.
     pub fn tokens(&self, destination: &str) -> Result<Vec<(u32, i64, i64)>, StoreError> {
         Ok(self.lane_history(destination)?.tokens())
     }
 
-    /// Splits into lanes of which nothing counts any more: whoever delivered under them is long gone.
+    /// The generations of the earlier lane assignments whose ledger rows a rewind has invalidated.
     pub fn forgotten_splits(&self, destination: &str) -> Result<Vec<i64>, StoreError> {
         Ok(self.lane_history(destination)?.forgotten_splits())
     }
 
-    /// What each lane's destination has confirmed to remember, of earlier splits too: lane, split, position.
+    /// The lane, generation and position that the destination has confirmed, for the current and earlier lane assignments.
     pub fn confirmed(&self, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
         Ok(self.lane_history(destination)?.confirmed())
     }
 
-    /// The splits into lanes whose rows in a ledger count, the present one among them.
+    /// The generations of the lane assignments whose ledger rows are valid, including the current one.
     pub fn splits_that_count(&self, destination: &str) -> Result<Vec<i64>, StoreError> {
         Ok(self.lane_history(destination)?.splits_that_count())
     }
@@ -122,13 +121,13 @@ impl LogReader {
         LaneHistory::read(&SqliteSnapshot::begin(&self.connection)?, destination)
     }
 
-    /// Up to where every lane of a destination has settled everything; `None` for one that the file does not know.
+    /// The lowest cursor of a destination's lanes; `None` if the file does not know the destination.
     pub fn acked(&self, destination: &str) -> Result<Option<Seq>, StoreError> {
         acked(&self.connection, destination)
     }
 
-    /// The events behind `after`: at most `max_events` of them, and no further one once they weigh `max_bytes`. A single
-    /// event is returned whatever it weighs. Empty when there is none.
+    /// The events after `after`: at most `max_events`, stopping once their weight reaches `max_bytes`. The first event
+    /// is returned whatever its size. Empty if there are none.
     pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
         let chunk = self.scanner.read(&self.connection, after, max_events, max_bytes)?;
         // Afterwards: whatever was done to the file before this was read is seen.
@@ -173,14 +172,14 @@ impl LogReader {
         Ok(self.with_source(Chunk::with_gaps(events.events().to_vec(), upto)))
     }
 
-    /// What was read so far went to nobody: [`LogReader::recognise`] does not look for it any more.
+    /// Forgets the events read so far, which no lane has received, so that [`LogReader::recognise`] no longer checks for them.
     pub fn start_over(&mut self) {
         self.newest = None;
     }
 
-    /// Whether this is still the log that was read before: an error, once, when an older copy was written over the file, whose
-    /// positions mean other events from some point on. No row is ever changed, and the newest is never deleted, so that the
-    /// newest event that was read is there, or others behind it are.
+    /// Checks that this is still the log that was read before. Fails, once, if the file was overwritten with an older
+    /// copy, in which later positions hold other events. Rows are never changed and the newest is never deleted, so the
+    /// newest event read must still be there unless later events are.
     pub fn recognise(&mut self) -> Result<(), StoreError> {
         let Some((seq, id)) = &self.newest else { return Ok(()) };
         let same = match self.stands(*seq, id.as_bytes())? {
@@ -244,18 +243,18 @@ impl LogReader {
         Ok(self.connection.value::<Option<i64>>(DOING, sql, [])?.map(Seq))
     }
 
-    /// Changes whenever another connection has committed to the file: cheap to ask.
+    /// A value that changes whenever another connection commits to the file. It is cheap to read.
     pub fn data_version(&self) -> Result<i64, StoreError> {
         self.connection.value(DOING, "PRAGMA main.data_version", [])
     }
 
-    /// The lanes operators ask for; none as a rule.
+    /// The pending handover requests; usually none.
     pub fn wishes(&self) -> Result<Vec<crate::lanes::Wish>, StoreError> {
         crate::lanes::wishes(&self.connection, None)
     }
 
-    /// Makes the log survive a power cut up to `seq`, which was read. To be called before that leaves this machine. One sync
-    /// is enough for all that was committed before it: then this answers `false`, and nothing was to be done.
+    /// Makes the log survive a power cut up to `seq`, which was read. Call it before those events are sent. One sync
+    /// covers every earlier commit, so this returns `false` if no sync was needed.
     pub fn make_durable_upto(&mut self, seq: Seq) -> Result<bool, StoreError> {
         // In a file over which an older copy was written, another event may stand there, or none.
         if let Some((upto, id)) = &self.synced
@@ -289,7 +288,7 @@ impl LogReader {
         self.meta(meta::ORIGIN)
     }
 
-    /// Incarnation of the outbox file: grows when a restored or copied file is adopted.
+    /// The outbox's epoch, which increases when a restored or copied file is adopted.
     pub fn epoch(&self) -> Result<i64, StoreError> {
         self.meta(meta::EPOCH)?.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })
     }

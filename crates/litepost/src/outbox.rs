@@ -17,8 +17,8 @@ use crate::schema;
 /// What a commit promises under WAL. In rollback mode every commit is synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// Survives a crash of the program at once, and a power cut once the relay has read it (it syncs before anything
-    /// leaves) or a checkpoint has come.
+    /// Survives a crash of the program at once. Survives a power cut after a checkpoint, or once the relay has read it,
+    /// since the relay syncs before it sends.
     #[default]
     Normal,
     /// Survives a power cut when the call returns.

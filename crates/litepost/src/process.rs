@@ -1,7 +1,7 @@
-//! Settings of a process that does nothing but litepost's work.
+//! Process-wide settings for a program that runs only litepost.
 //!
-//! Called first of all by the command and by the benches. No library has a say in these on its own: they hold for everything in a
-//! process. Invariant: settings, nothing that anything relies upon.
+//! The CLI and the benchmarks apply them at start. A library must not do so on its own, because they affect the whole
+//! process. Invariant: they only tune performance, and nothing relies on them.
 #![allow(unsafe_code, reason = "there is no safe way to say this to the C library and to SQLite")]
 
 /// Buffers from this size on are the kernel's again when they are free, and so is as much at the end of the heap. With less,
@@ -9,12 +9,12 @@
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const KEPT_BYTES: libc::c_int = 8 << 20;
 
-/// To be called first of all: it does nothing once there is a second thread, or where that cannot be known.
+/// Tunes the allocator and SQLite. Call it first: it does nothing once there is a second thread, or where that cannot be known.
 ///
-/// - glibc gives large buffers back as soon as they are free. By itself it keeps up to 64 MiB for each thread that once held one: a
-///   relay of payloads of 16 MiB had 104 to 154 MiB of memory, and has 72. What is smaller it keeps from the start, instead
-///   of asking the kernel for it anew.
-/// - SQLite does not count its memory: its threads would wait for one another at each allocation.
+/// - glibc returns large buffers to the kernel as soon as they are freed. By default it keeps up to 64 MiB for each
+///   thread that once held one: with 16 MiB payloads, a relay uses 72 MiB instead of 104 to 154. It keeps smaller
+///   buffers from the start, instead of requesting them from the kernel again.
+/// - SQLite keeps no memory statistics, for which its threads would contend on a lock at each allocation.
 pub fn tune() {
     // SQLite must not be in use by another thread meanwhile.
     if !std::fs::read_dir("/proc/self/task").is_ok_and(|threads| threads.count() == 1) {

@@ -1,8 +1,8 @@
 //! The schema: which version a file has, and bringing it up to date.
 //!
-//! Called by `litepost migrate`, by applications at start, and by everything that opens a store to check it.
-//! Invariant: the version stands in `litepost_schema`, never in `PRAGMA user_version`, which is the application's; a
-//! migration is one transaction, so a file has all of it or nothing.
+//! Used by `litepost migrate`, by applications at start, and by every store to check the file that it opens.
+//! Invariants: the version is stored in `litepost_schema`, never in `PRAGMA user_version`, which belongs to the
+//! application; a migration is one transaction, so it is applied completely or not at all.
 
 #[doc(hidden)]
 pub mod compatibility;

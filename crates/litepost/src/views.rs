@@ -1,7 +1,7 @@
-//! The outbox in the words of the status-column pattern: a view that its monitoring queries work on.
+//! A view that presents the outbox as a status-column outbox, so that monitoring queries for that pattern work.
 //!
-//! Made by `litepost migrate --views`, when somebody asks for it. Invariants: the view holds nothing of its own and costs
-//! producers nothing; an object of the same name that litepost did not make is left alone.
+//! Created only on request, by `litepost migrate --views`. Invariants: the view stores no data and costs producers
+//! nothing; an object of the same name that litepost did not create is left alone.
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
@@ -13,10 +13,10 @@ const DOING: &str = "creating the views";
 /// The view's name: the table's name in the pattern.
 pub const NAME: &str = "OutboxEvents";
 
-/// The view.
+/// The SQL that creates the view.
 pub const DDL: &str = include_str!("../sql/views.sql");
 
-/// Makes the view, or brings it up to date. One that litepost did not make is an error.
+/// Creates or updates the view. Fails if an object that litepost did not create has its name.
 pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
     schema::require_known(&tx)?;

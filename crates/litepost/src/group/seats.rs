@@ -59,7 +59,7 @@ impl Inner {
     }
 }
 
-/// The answer to an event that was queued: a future, or something to wait for.
+/// The result of a queued event. Await it, or block on [`Pending::wait`].
 #[derive(Debug)]
 #[must_use = "check the result to know whether the event was committed"]
 pub struct Pending {

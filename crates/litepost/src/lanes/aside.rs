@@ -38,8 +38,8 @@ impl LaneStore {
         }
     }
 
-    /// Whether a lane whose destination may have applied more than the file knows gets another filter or unrouted events.
-    /// If so, give what it remembers to [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
+    /// Whether a lane gets another filter or unrouted events while its destination may have applied more than the file
+    /// records. If so, pass its ledger's state to [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
     pub fn changes_filter(
         &mut self,
         lease: &Lease,

@@ -16,7 +16,7 @@ use crate::error::{Doing as _, StoreError};
 use crate::log;
 
 impl LaneStore {
-    /// What the relay named `owner` has to do for `destinations`.
+    /// The work that the relay named `owner` has to do for `destinations`.
     pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
         self.pending(destinations, owner, now_wall, &[])
     }

@@ -40,9 +40,9 @@ pub(crate) fn record_idle(tx: &Connection) -> Result<(), StoreError> {
 }
 
 impl LaneStore {
-    /// Asks for a lane. Granted when it is free, or when its row still shows exactly the pulse `observed`, which the
-    /// caller has watched unchanged for its `lease_ms` on its own monotonic clock (or whose holder is known to be gone,
-    /// see [`super::holder_is_gone`]).
+    /// Requests a lane's lease. It is granted if the lane is free, or if its row still has exactly the heartbeat
+    /// `observed`. The caller must have seen that heartbeat unchanged for its `lease_ms` on its own monotonic clock, or
+    /// know that the holder is gone (see [`super::holder_is_gone`]).
     pub fn acquire(
         &mut self,
         destination: &str,
@@ -90,9 +90,9 @@ impl LaneStore {
         Ok(Acquire::Granted(lease))
     }
 
-    /// Asks the relay that has most lanes of a destination for `lane`, when it is its turn to be given away so that all
-    /// have as many, give or take one. The holder settles what is in flight and gives it back; [`LaneStore::acquire`]
-    /// takes it then. True when the lane is asked for by us.
+    /// Requests a handover of `lane` from the relay that holds most of a destination's lanes, if it is the next one to
+    /// move so that the relays' shares differ by at most one. The holder settles the events in flight and releases the
+    /// lane, and [`LaneStore::acquire`] can then take it. True if this relay has a request for the lane.
     pub fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {
         let doing = "requesting a share of the lanes";
         if let Some(asked) = asked_for(&self.connection, destination, lane, &claim.owner)? {
@@ -115,7 +115,7 @@ impl LaneStore {
         Ok(true)
     }
 
-    /// Forgets a wish that has outlasted its patience, or whose process is gone. False when it was gone.
+    /// Deletes a handover request that has timed out, or whose process is gone. False if it was already deleted.
     pub fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {
         let doing = "clearing an operator's handover request";
         let tx = self.write(doing)?;
@@ -124,7 +124,7 @@ impl LaneStore {
         Ok(changed == 1)
     }
 
-    /// Shows a pulse. False when the lease is gone.
+    /// Renews a lease by writing a heartbeat. False if the lease is lost.
     pub fn renew(&mut self, lease: &Lease) -> Result<bool, StoreError> {
         Ok(self.renew_all(&[lease])? == [true])
     }

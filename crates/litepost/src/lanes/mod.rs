@@ -1,4 +1,4 @@
-//! The state of delivery: cursors, leases, blocked lines, dead letters. What a relay writes to the file.
+//! The delivery state that a relay writes to the file: cursors, leases, blocked ordering groups and dead letters.
 //!
 //! Called by the relay's store thread, which owns the process's only writing connection to the file. Invariant: every
 //! write names the fencing token it was granted and checks the rows it changed; a relay whose lease is gone changes
@@ -89,7 +89,7 @@ impl LaneStore {
         Self::open_with(path, connection::DEFAULT_BUSY_TIMEOUT_MS)
     }
 
-    /// How much of the file this connection keeps in memory, KiB; SQLite's own default is 2,000.
+    /// Sets this connection's page cache size, in KiB. SQLite's default is 2,000.
     pub fn keep_pages(&mut self, kib: usize) -> Result<(), StoreError> {
         self.pages_kib = kib;
         connection::keep_pages(&self.connection, kib)
@@ -126,8 +126,8 @@ impl LaneStore {
         })
     }
 
-    /// Records the `outbox_seq` from which destinations number each table in `bases`, and keeps sqloutbox's sequence above all
-    /// numbers so far. Only with `in_db_dir` may the file get one of sqloutbox's tables for that.
+    /// Records the `outbox_seq` from which destinations number each table in `bases`, and keeps sqloutbox's sequence
+    /// above all numbers so far. One of sqloutbox's tables is created for that only if `in_db_dir` is set.
     pub fn reserve_outbox_seq(&mut self, bases: &[(String, i64)], in_db_dir: bool) -> Result<(), StoreError> {
         for (table, base) in bases {
             crate::sqloutbox::sequence::record_base(&self.connection, table, *base)?;
@@ -169,7 +169,7 @@ impl LaneStore {
         Ok(crate::incarnation::marked(&self.connection, path)? == crate::incarnation::Marked::Copy)
     }
 
-    /// Limits what may wait for delivery, see [`schema::set_max_pending`].
+    /// Limits the number of pending events, see [`schema::set_max_pending`].
     pub fn set_max_pending(&mut self, limit: Option<i64>) -> Result<(), StoreError> {
         schema::set_max_pending(&mut self.connection, limit)
     }

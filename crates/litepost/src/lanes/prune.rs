@@ -39,21 +39,21 @@ pub(crate) fn has_replica(connection: &rusqlite::Connection) -> rusqlite::Result
 /// How a checkpoint is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Moves what it can and waits for nobody.
+    /// Checkpoints as many frames as it can without waiting.
     Passive,
-    /// Moves what it can like [`Mode::Passive`]; then takes the write lock, waits a moment for readers, moves the rest and
-    /// shrinks the -wal to nothing.
+    /// As [`Mode::Passive`]; then takes the write lock, waits briefly for readers, checkpoints the rest and truncates
+    /// the -wal to zero bytes.
     Truncate,
 }
 
-/// What a checkpoint came to.
+/// The result of a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckpointResult {
     /// Frames in the WAL; 0 when the file has none.
     pub wal_frames: i64,
-    /// Of them, how many have been moved.
+    /// How many of them are checkpointed.
     pub moved: i64,
-    /// Whether somebody stood in the way.
+    /// Whether another connection blocked the checkpoint.
     pub busy: bool,
 }
 
@@ -67,8 +67,8 @@ pub(super) const TRUNCATE_PATIENCE_MS: u32 = 64;
 const PINNED_FRAMES_MAX: i64 = 10_000;
 
 impl LaneStore {
-    /// Deletes some of the oldest events that nobody needs, in one transaction: as many as the last ones have shown to
-    /// keep producers waiting for no more than a moment. Call again until there was nothing to do.
+    /// Deletes some of the oldest events that are no longer needed, in one transaction. Their number adapts to the
+    /// duration of earlier calls, so that producers wait only briefly. Call it again until it deletes nothing.
     pub fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
         let mut rows = self.pruner()?.0.batch_rows()?;
         let pruned = loop {
@@ -191,8 +191,8 @@ impl LaneStore {
         log::newest(&self.connection)
     }
 
-    /// How long the WAL is, and how much of it is in the database already. Moves nothing, where SQLite is 3.51 or newer; an
-    /// older one takes the question for [`Mode::Passive`].
+    /// The WAL's length, and how much of it is checkpointed. This only reads in SQLite 3.51 or newer; an older version
+    /// runs a [`Mode::Passive`] checkpoint.
     pub fn wal(&mut self) -> Result<CheckpointResult, StoreError> {
         let asked = self.connection.query_row("PRAGMA main.wal_checkpoint(NOOP)", [], CheckpointResult::of);
         match asked.doing("checking the WAL") {
@@ -201,9 +201,9 @@ impl LaneStore {
         }
     }
 
-    /// Writes a first frame into a WAL that was moved as a whole. Whoever does that begins the WAL anew, and syncs it while
-    /// it holds the write lock: no producer is to pay for what only the relay wanted. Does nothing, and waits for nobody,
-    /// when another connection is writing or may be about to.
+    /// Writes a first frame into a fully checkpointed WAL. The connection that does so restarts the WAL and syncs it
+    /// under the write lock, and a producer should not pay that cost for the relay's checkpoint. Returns at once,
+    /// without writing, when another connection is writing or may be about to.
     pub fn begin_wal_anew(&mut self) -> Result<(), StoreError> {
         let doing = "restarting the WAL";
         if crate::write_lock::would_fail_a_reader(&self.connection).doing(doing)? {
@@ -224,8 +224,8 @@ impl LaneStore {
         }
     }
 
-    /// Moves the WAL into the database. Does nothing in rollback mode. Whoever has called this once goes on calling it:
-    /// from then on no commit of this connection does it by the way, and takes as long as that.
+    /// Checkpoints the WAL. Does nothing in rollback mode. The first call turns off this connection's automatic
+    /// checkpoints, so that they do not slow its commits; the caller must then keep calling this.
     pub fn checkpoint(&mut self, mode: Mode) -> Result<CheckpointResult, StoreError> {
         let doing = "checkpointing";
         if !self.moves_wal {
@@ -286,7 +286,7 @@ impl LaneStore {
 impl CheckpointResult {
     const BUSY: Self = Self { wal_frames: 0, moved: 0, busy: true };
 
-    /// Frames that have not been moved.
+    /// Frames that are not checkpointed yet.
     #[must_use]
     pub const fn left(self) -> i64 {
         self.wal_frames - self.moved

@@ -20,9 +20,8 @@ const DOING: &str = "writing receipts";
 const FORGET_ROWS: usize = 200;
 
 impl LaneStore {
-    /// Brings the receipts of all lanes up to their cursors, at most `limit` events per lane, and forgets those older than
-    /// `keep_ms`, those of sqloutbox among them. Returns how many lanes have more to write, one more when more may be to
-    /// forget.
+    /// Writes the receipts of all lanes up to their cursors, at most `limit` events per lane, and deletes those older than
+    /// `keep_ms`, including imported ones. Returns how many lanes have more to write, plus one if there may be more to delete.
     ///
     /// The rows are hashed on another thread and outside the write lock, which is held for one small row per lane.
     pub fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

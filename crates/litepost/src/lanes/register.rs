@@ -30,8 +30,8 @@ fn before_time(connection: &Connection, time: Millis, passed: i64) -> rusqlite::
 }
 
 impl LaneStore {
-    /// Makes the rows of a destination's lanes. Does nothing when they are there; an error when its events were assigned
-    /// to lanes in another way, since then no row's progress could be told.
+    /// Creates the rows of a destination's lanes, unless they exist. Fails if the stored lane assignment differs,
+    /// because the stored cursors would be meaningless under the new one.
     pub fn register(&mut self, destination: &str, split: impl Into<Split>, start: Start) -> Result<(), StoreError> {
         let doing = "registering a destination";
         let split = split.into();
@@ -123,7 +123,7 @@ impl LaneStore {
         tx.commit().doing(doing)
     }
 
-    /// Says in the file why nobody delivers to a destination. Whoever takes one of its lanes says otherwise.
+    /// Records in the file why no relay delivers to a destination. A relay that acquires one of its lanes overwrites that state.
     pub fn note_stalled(&mut self, destination: &str, why: &str) -> Result<(), StoreError> {
         let doing = "writing the state of a destination";
         let tx = self.write(doing)?;

@@ -22,8 +22,8 @@ const DOING: &str = "settling";
 const MAX_RANGES: usize = usize::MAX;
 
 impl LaneStore {
-    /// Writes `items` in one transaction. When it fails, nothing is written and all of them may be tried again; what
-    /// could not be synced afterwards is [`Settled::Unsynced`].
+    /// Writes `items` in one transaction. If it fails, nothing is written and all of them may be retried. A settlement
+    /// that was committed but could not be synced is [`Settled::Unsynced`].
     pub fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
         if items.is_empty() {
             return Ok(Vec::new());
@@ -55,7 +55,7 @@ impl LaneStore {
         Ok(settled)
     }
 
-    /// Writes what the destination looks like. `since` moves only when the state changes. False when the lease is gone.
+    /// Stores the destination's health. `state_since` changes only when the state does. False if the lease is lost.
     pub fn set_health(
         &mut self,
         lease: &Lease,

@@ -31,8 +31,8 @@ const ROWS_FEW: i64 = 500;
 const ROWS_MANY: i64 = 1_000;
 
 impl LaneStore {
-    /// Removes statistics that take a large table of litepost's for a tiny one; every connection to the file then plans its
-    /// statements anew. Whether there were any. Otherwise it takes no write lock.
+    /// Removes planner statistics that describe a large litepost table as tiny; every connection to the file then plans
+    /// its statements again. Returns whether there were any. If there are none, it takes no write lock.
     pub fn drop_stale_statistics(&mut self) -> Result<bool, StoreError> {
         self.note_statistics()?;
         let mut outgrown = Vec::new();

@@ -12,19 +12,19 @@ const DOING: &str = "releasing free pages";
 /// Pages moved in one transaction: half a megabyte at SQLite's usual page size.
 const STEP_PAGES: u32 = 128;
 
-/// What came of it.
+/// The result of [`LaneStore::vacuum`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vacuumed {
     /// Whether the file can shrink in steps (`auto_vacuum = INCREMENTAL`). Others shrink by `VACUUM` only.
     pub can_shrink: bool,
-    /// Bytes given back.
+    /// Bytes returned to the file system.
     pub freed_bytes: i64,
     /// Bytes of free pages that are still in the file.
     pub free_bytes: i64,
 }
 
 impl LaneStore {
-    /// Gives free pages back until none is left, and moves the result into the file.
+    /// Returns all free pages to the file system, and checkpoints the WAL so that the file shrinks.
     pub fn vacuum(&mut self) -> Result<Vacuumed, StoreError> {
         let page = self.pragma("page_size")?;
         // 2 is INCREMENTAL; with 1 (FULL) every commit has shrunk the file already.

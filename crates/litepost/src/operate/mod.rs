@@ -1,4 +1,4 @@
-//! What an operator may do to delivery, on a SQLite outbox. Synchronous.
+//! Synchronous operator actions on a SQLite outbox.
 //!
 //! Every transaction leaves the file consistent and includes its audit entry; long operations run in chunks; a dry run only reads.
 

@@ -18,9 +18,9 @@ pub(crate) const MAX_PENDING_TRIGGER: &str = "litepost_outbox_max_pending";
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SchemaState {
-    /// Nothing of litepost.
+    /// The file has none of litepost's objects.
     Absent,
-    /// What this program needs.
+    /// The version that this program creates.
     Current(u32),
     /// A version that can be used as it is, and that [`migrate`] brings up to date.
     Older(u32),
@@ -41,7 +41,7 @@ pub enum SchemaState {
 /// What [`migrate`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Migrated {
-    /// The version before; `None` when there was nothing.
+    /// The version before; `None` if the file had no schema.
     pub from: Option<u32>,
     /// The version now.
     pub to: u32,
@@ -326,11 +326,11 @@ fn stored_limit(connection: &Connection) -> Result<Option<i64>, StoreError> {
         .doing("reading max_pending")
 }
 
-/// Sets or removes the limit of events that wait for delivery. From then on an INSERT that would exceed it fails, in the
-/// producer's own transaction, whatever program it is.
+/// Sets or removes the limit on pending events. From then on, an INSERT that would exceed it fails in the producer's
+/// own transaction, whichever program runs it.
 ///
-/// What waits is `max(seq) - min(acked)`: two lookups, whatever the backlog. The number stands in the trigger's text,
-/// since RAISE takes nothing but a literal before SQLite 3.47. A duplicate by `dedup_key` adds nothing, and is none of it.
+/// Pending events are counted as `max(seq) - min(acked)`: two lookups, whatever the backlog. The limit is written into the trigger's
+/// text, since RAISE takes only a literal before SQLite 3.47. A duplicate by `dedup_key` adds no event, so the limit does not apply.
 pub fn set_max_pending(connection: &mut Connection, limit: Option<i64>) -> Result<(), StoreError> {
     let doing = "setting max_pending";
     if limit.is_some_and(|limit| limit < 1) {

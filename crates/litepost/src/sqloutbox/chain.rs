@@ -15,12 +15,12 @@ use crate::error::StoreError;
 
 const DOING: &str = "checking the sqloutbox chain";
 
-/// Something that is not as sqloutbox writes it.
+/// A break in the chain of `prev_seq` links between sqloutbox's rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// The namespace.
     pub namespace: String,
-    /// The row at which it shows, sqloutbox's own number.
+    /// sqloutbox's number of the row whose link is broken.
     pub seq: i64,
     /// The predecessor that the row names.
     pub prev_seq: i64,
@@ -32,10 +32,10 @@ pub struct Finding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FindingKind {
-    /// The predecessor is nowhere: its event is lost. The namespace waits for an operator.
+    /// The predecessor is not found, so its event is lost. The namespace waits for an operator.
     Missing,
-    /// The predecessor is nowhere, but the row right before is there: sqloutbox linked a batch to numbers that were
-    /// never given (after a seeding, or with two namespaces in one file). Nothing is missing.
+    /// The predecessor is not found, but the directly preceding row exists: sqloutbox linked a batch to numbers that
+    /// were never assigned (after seeding, or with two namespaces in one file). Nothing is missing.
     Mislinked,
     /// The predecessor may have been delivered and its receipt pruned: the sync log holds nothing that old any more.
     Pruned,

@@ -18,12 +18,12 @@ use crate::schema::{self, SchemaState};
 /// As sqloutbox writes times.
 const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now')";
 
-/// Who acts, and whether everything is rolled back again.
+/// Who performs an operation, and whether it is a dry run.
 #[derive(Clone, Debug)]
 pub struct Deed {
-    /// For the audit trail, which a file has once litepost's tables are in it.
+    /// Recorded in the audit trail, if the file has litepost's tables.
     pub who: Who,
-    /// Only to see what would happen.
+    /// Whether to only report what would happen.
     pub dry_run: bool,
 }
 
@@ -69,8 +69,7 @@ pub fn skip_waiting(connection: &mut Connection, namespace: &str, seq: i64, deed
     Ok(true)
 }
 
-/// Puts a dead letter of sqloutbox's at the end of its queue, under a new number, which is returned. `None` when there is no
-/// such letter.
+/// Moves one of sqloutbox's dead letters to the end of its queue, and returns its new number. `None` if there is no such dead letter.
 pub fn replay_dead(
     connection: &mut Connection,
     namespace: &str,

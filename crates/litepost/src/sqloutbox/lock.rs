@@ -21,7 +21,7 @@ const NEVER_STARTED: Duration = Duration::from_secs(946_684_800);
 
 type Lock = fn(&File) -> Result<(), TryLockError>;
 
-/// Held until it is dropped.
+/// A lock on a sqloutbox folder, held until it is dropped.
 #[derive(Debug)]
 pub struct DrainLock {
     file: File,
@@ -39,7 +39,7 @@ impl DrainLock {
         Self::take(folder, platform::try_lock)
     }
 
-    /// Lets other litepost relays in, and still none of sqloutbox's daemons. Of several that ask at once one is given it.
+    /// Downgrades an exclusive lock, which only one of several concurrent callers gets, to admit other relays but no sqloutbox daemon.
     pub fn into_shared(self) -> Result<Self, StoreError> {
         self.apply(platform::downgrade_lock)
     }

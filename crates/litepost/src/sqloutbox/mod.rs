@@ -1,14 +1,13 @@
 //! The bridge from sqloutbox: its rows move into the log of the same file, and are delivered from there.
 //!
-//! Called by the relay's writer thread, again and again while old producers push, and by `litepost import`. Invariant: a
-//! step is one transaction. A row is in sqloutbox's queue or in the log, never in both and never in neither, whenever the
-//! process is killed; so a step can be interrupted and repeated at will.
+//! Called repeatedly by the relay's writer thread while old producers push, and by `litepost import`. Invariant: a step
+//! is one transaction. Whenever the process is killed, a row is in exactly one of sqloutbox's queue and the log, so a
+//! step can be interrupted and repeated safely.
 //!
-//! What becomes of sqloutbox's tables: pending rows of the queue are moved; rows that were delivered but not deleted yet
-//! (`synced = 1`) get their receipt and are deleted, as sqloutbox itself would do; dead letters move to
-//! `litepost_dead`; high-water marks are noted in `litepost_meta`; the lines of the sync log become receipts
-//! (`litepost_receipt_imported`), except for those that a waiting row needs to show that nothing is missing before it. For
-//! those the sync log also gains a line for a row that was moved, until it is needed no more.
+//! What becomes of sqloutbox's tables: pending rows of the queue are moved; rows that were delivered but not deleted yet (`synced = 1`)
+//! get their receipt and are deleted, as sqloutbox itself would do; dead letters move to `litepost_dead`; high-water marks are noted in
+//! `litepost_meta`; entries of the sync log become receipts (`litepost_receipt_imported`). An entry stays while a pending row needs it
+//! to prove that no earlier row is missing. For the same purpose, a moved row gets a temporary entry in the sync log.
 
 mod chain;
 mod hands;
@@ -54,17 +53,17 @@ const DOING: &str = "importing sqloutbox rows";
 /// A namespace that waits for an operator is looked at again after this time: the file may have been put right by hand.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
-/// Says what happens to the rows of a namespace; `None` leaves them where they are.
+/// Returns the route for the rows of a namespace; `None` leaves them where they are.
 pub type Routes = dyn Fn(&str) -> Option<Route> + Send;
 
-/// What happens to the rows of a namespace. A row whose payload is a JSON array becomes a statement event (its tag is the
-/// SQL), any other an event of the type that its tag says.
+/// What happens to the rows of a namespace. A row whose payload is a JSON array becomes a statement event, with its tag
+/// as the SQL. Any other row becomes an event with its tag as the type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Route {
     /// The destinations that get the dead letters; without one they stay where they are.
     pub dead_to: Vec<String>,
-    /// Whether any destination executes statements. Each row is one then, whatever its payload looks like: one that cannot be executed
-    /// becomes a dead letter there.
+    /// Whether any destination executes statements. If so, every row becomes a statement event whatever its payload,
+    /// and one that cannot be executed is dead-lettered there.
     pub statements: bool,
 }
 
@@ -108,14 +107,14 @@ impl Bridge {
         Self { route: Box::new(route), accept_missing: false, held: HashMap::new(), unconfirmed: HashMap::new() }
     }
 
-    /// Goes on behind rows that are lost instead of waiting for an operator.
+    /// Whether to continue past lost rows instead of waiting for an operator.
     #[must_use]
     pub fn accept_missing(mut self, accept: bool) -> Self {
         self.accept_missing = accept;
         self
     }
 
-    /// Moves at most `limit` rows of each kind, in one transaction; fewer where only so many may wait in the log. Nothing is
+    /// Moves at most `limit` rows of each kind, in one transaction; fewer if `max_pending` leaves less room. Nothing is
     /// written when there is nothing to do.
     pub fn step(&mut self, connection: &mut Connection, limit: u32) -> Result<Step, StoreError> {
         let mut limit = limit;
@@ -178,8 +177,8 @@ impl Bridge {
 /// The version of its tables that sqloutbox 0.6 writes, and the newest that is known here.
 const USER_VERSION_MAX: i64 = 5;
 
-/// Whether the file has a queue of a sqloutbox whose tables are newer than any that is known here. Only of a file that is
-/// sqloutbox's alone: the number is the application's in others.
+/// Whether the file has a queue from a newer sqloutbox than litepost knows. Meaningful only for a file that belongs to
+/// sqloutbox alone: in others, `user_version` is the application's.
 pub fn is_newer(connection: &Connection) -> Result<bool, StoreError> {
     let version: i64 = connection.query_row("PRAGMA main.user_version", [], |row| row.get(0)).doing(DOING)?;
     Ok(version > USER_VERSION_MAX && is_present(connection)?)

@@ -42,9 +42,9 @@ pub enum Sighting {
     Waiting,
     /// In a receipt, in the sync log, or marked as delivered in the queue: sqloutbox has delivered it.
     Delivered {
-        /// When, as sqloutbox wrote it; none for a row that is marked and was never deleted, and for one with a receipt.
+        /// The time as sqloutbox wrote it. `None` for a row that is only marked in the queue, and for one with a receipt.
         synced_at: Option<String>,
-        /// The receipt, once it was brought over from the sync log.
+        /// The receipt, once it was imported from the sync log.
         receipt: Option<Imported>,
     },
     /// In sqloutbox's store of dead letters.
@@ -58,7 +58,7 @@ pub enum Sighting {
     },
     /// Among litepost's dead letters.
     Dead {
-        /// The letter's number.
+        /// The dead letter's id.
         dead_id: i64,
         /// The destination that did not get it.
         destination: String,
@@ -156,7 +156,7 @@ pub struct OldDead {
     pub error_class: Option<String>,
     /// The error.
     pub error: Option<String>,
-    /// When it died.
+    /// When it was dead-lettered.
     pub dead_at: String,
     /// Who pushed it.
     pub source: String,

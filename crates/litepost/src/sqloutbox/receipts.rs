@@ -29,8 +29,8 @@ const FREE: &str = "FROM main.outbox_sync_log AS l WHERE l.namespace = ?1 \
     AND l.seq < coalesce((SELECT min(seq) FROM main.outbox_queue WHERE namespace = ?1) - 1, 9223372036854775807) \
     AND NOT EXISTS (SELECT 1 FROM main.outbox_queue WHERE prev_seq = l.seq)";
 
-/// A receipt that sqloutbox has written: it delivered every row of the namespace with a number in the range. It has no digest
-/// of the events, which were gone when it was brought over.
+/// A receipt imported from sqloutbox, which delivered every row of the namespace with a number in the range. It has no
+/// digest, because the events were already deleted when it was imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Imported {
     /// The namespace.
@@ -41,11 +41,11 @@ pub struct Imported {
     pub first: i64,
     /// The last number.
     pub last: i64,
-    /// How many numbers, which is all of them.
+    /// The number of events, which is the size of the range.
     pub events: i64,
     /// When the first was delivered, milliseconds since the Unix epoch.
     pub from: i64,
-    /// When the last was.
+    /// When the last was delivered.
     pub to: i64,
 }
 

@@ -13,14 +13,14 @@ use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "inspecting sqloutbox rows";
 
-/// What is in one file.
+/// A summary of sqloutbox's data in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Survey {
     /// Its namespaces, by name.
     pub namespaces: Vec<NamespaceSurvey>,
 }
 
-/// What there is of one namespace.
+/// A summary of one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct NamespaceSurvey {
     /// Its name.
@@ -33,7 +33,7 @@ pub struct NamespaceSurvey {
     pub dead: u64,
     /// Receipts in the sync log.
     pub receipts: u64,
-    /// Receipts that have been brought over into litepost's.
+    /// Receipts that were imported into litepost's tables.
     pub imported: u64,
     /// The high-water mark, when there is one.
     pub hwm: Option<i64>,
@@ -81,7 +81,7 @@ pub fn waiting(connection: &Connection) -> Result<Vec<(String, i64)>, StoreError
     waiting_up_to(connection, i64::MAX)
 }
 
-/// The same of the rows up to one: a producer that writes on makes no end.
+/// As [`waiting`], but only rows numbered up to `last`, so that the counts reach zero even while a producer keeps writing.
 pub fn waiting_up_to(connection: &Connection, last: i64) -> Result<Vec<(String, i64)>, StoreError> {
     let Some(layout) = Layout::read(connection)? else { return Ok(Vec::new()) };
     let mut all = Vec::new();
@@ -102,7 +102,7 @@ fn count(connection: &Connection, sql: &str, namespace: &str) -> Result<u64, Sto
     Ok(u64::try_from(number).unwrap_or(0))
 }
 
-/// Looks at the file; `None` when it has no queue of sqloutbox.
+/// Summarises sqloutbox's data in the file; `None` if it has no sqloutbox queue.
 pub fn survey(connection: &Connection) -> Result<Option<Survey>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     let Some(layout) = Layout::read(&snapshot)? else { return Ok(None) };
