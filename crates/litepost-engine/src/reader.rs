@@ -252,7 +252,7 @@ impl Worker {
         }
     }
 
-    /// Publishes the operators' requests for lanes. `version` was read first, so a later commit is noticed next time.
+    /// Publishes the handover requests for lanes. `version` was read first, so a later commit is noticed next time.
     fn check_wishes(&mut self, version: Option<i64>) {
         self.wishes_at = clock::instant() + WISHES_EVERY;
         if version.is_some() && version == self.wishes_version {

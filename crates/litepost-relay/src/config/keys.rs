@@ -298,7 +298,7 @@ keys! {
         /// Tables to leave out, and columns as `table.column`. A column of the primary key cannot be excluded.
         #[default = "none"]
         exclude: Columns,
-        /// Column types in the target that replace those of the [type map](../replicate-tables/replicate-tables.md#types).
+        /// Column types in the target that replace those of the [type map](replication.md#types).
         #[default = "none"]
         types: ColumnTypes,
         /// Allows replacing the rows of target tables that litepost did not create, or that were cut over.

@@ -42,11 +42,11 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.replica.R]` for converting values.
     pub #[non_exhaustive] struct ConversionKeys / ConversionOptions {
-        /// Allows [rounding](../replicate-tables/sqlite-to-postgresql.md#values-that-do-not-fit) values as the target would round the
+        /// Allows [rounding](replication.md#values-that-do-not-fit) values as the target would round the
         /// application's own writes.
         #[default = "false"]
         round: bool,
-        /// The [time zone](../replicate-tables/sqlite-to-postgresql.md#time-zones) of the source's times that have no offset.
+        /// The [time zone](replication.md#time-zones) of the source's times that have no offset.
         #[default = "\"UTC\""]
         time_zone: crate::config::replica::ZoneName,
         /// Time zones of single columns, which replace `time_zone`.
@@ -65,7 +65,7 @@ keys! {
         /// With `source_column`, the name of a `database` that is a single file. The files of a pattern are named by their paths.
         #[default = "none"]
         source: String,
-        /// The most log that a source keeps during an [outage](../replicate-tables/replicate-tables.md#long-outages) of the replica. Beyond it, the log is
+        /// The most log that a source keeps during an [outage](replication.md#long-outages) of the replica. Beyond it, the log is
         /// pruned and the tables are copied again.
         #[default = "three times the size of the tables, and at least 8 MiB"]
         max_backlog: BytesOrNever,
