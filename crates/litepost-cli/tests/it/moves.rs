@@ -37,6 +37,22 @@ fn a_successor_gets_what_any_giver_has_pending_and_a_sink_beside_it_gets_everyth
 }
 
 #[test]
+fn a_sink_beside_a_successor_gets_everything_whenever_events_came_during_a_rollback() {
+    let (before, after) = ("old:old:a,b", "old:old:b new:new:a");
+    for steps_with_events in 1..16_u32 {
+        let place = shop(before);
+        for (step, sinks) in [before, after, before, after].into_iter().enumerate() {
+            write(&place, &["a"][..usize::from(steps_with_events >> step & 1 == 1)]);
+            run(&place, CONTINUE, sinks);
+        }
+        run(&place, CONTINUE, &format!("{after} beside:beside:a"));
+        let count = |sink| received(&place, sink).len();
+        let all = steps_with_events.count_ones() as usize;
+        assert_eq!([count("old") + count("new"), count("beside")], [all; 2], "{steps_with_events:04b}");
+    }
+}
+
+#[test]
 fn a_topic_can_move_in_two_edits() {
     let place = shop("old:old:a,b");
     write(&place, &["a", "a"]);

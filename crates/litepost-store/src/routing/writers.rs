@@ -142,7 +142,7 @@ pub(super) fn former_where<'a>(
             let keepers: Vec<&Route> = history.open().map(|(_, other)| other).filter(keeps).collect();
             found.push(Former {
                 is_continued: own.continues,
-                taken_over: taken_over(store, history, route, &keepers)?,
+                taken_over: taken_over(store, history, &keepers)?,
                 history,
                 route,
                 kept,
@@ -153,19 +153,13 @@ pub(super) fn former_where<'a>(
     Ok(found)
 }
 
-/// The topics of which one of `keepers` has passed over an event that the ended `route` had settled.
-fn taken_over(
-    store: &dyn StoredState,
-    history: &History,
-    route: &Route,
-    keepers: &[&Route],
-) -> Result<BTreeSet<String>, StoreError> {
+/// The topics of which one of `keepers` has passed over a stored event, because an earlier sink had settled it.
+fn taken_over(store: &dyn StoredState, history: &History, keepers: &[&Route]) -> Result<BTreeSet<String>, StoreError> {
     let mut topics = BTreeSet::new();
     let Some(last) = keepers.iter().map(|keeper| top(&keeper.before)).max() else { return Ok(topics) };
-    each_event(store, Seq::ZERO, last.min(route.last()), |envelope| {
+    each_event(store, detached_at(store, &keepers[0].routing)?, last, |envelope| {
         let event = envelope.event();
-        let has_passed = |keeper: &&Route| keeper.accepts(&event) && !history.is_taken_by(keeper.destination(), &event);
-        if route.took(&event) && keepers.iter().any(has_passed) {
+        if keepers.iter().any(|keeper| keeper.accepts(&event) && !history.is_taken_by(keeper.destination(), &event)) {
             topics.insert(event.topic.to_string());
         }
         Ok(ControlFlow::Continue(()))
