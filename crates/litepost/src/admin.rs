@@ -127,8 +127,9 @@ impl LeaseAdmin for SqliteTx<'_> {
 
     fn fence(&self, destination: Option<&str>) -> Result<(), StoreError> {
         crate::lanes::record_idle(self.connection)?;
-        let sql = "UPDATE main.litepost_cursor SET owner = NULL, holder = NULL, token = token + 1, beat = beat + 1 \
-            WHERE ?1 IS NULL OR destination = ?1";
+        // A free lane keeps the note of the relay that watches its closed file.
+        let sql = "UPDATE main.litepost_cursor SET owner = NULL, holder = iif(owner IS NULL, holder, NULL), token = token + 1, \
+            beat = beat + 1 WHERE ?1 IS NULL OR destination = ?1";
         self.run(TAKING, sql, [destination])
     }
 }

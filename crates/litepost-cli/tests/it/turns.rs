@@ -139,6 +139,16 @@ impl Tenants {
 }
 
 #[test]
+fn a_closed_file_still_has_its_relay_after_an_operator_command() {
+    let tenants = Tenants::new(&Hook::start(|_| 200).sink);
+    let _relay = tenants.start(&[]);
+    for command in ["retry", "pause", "resume"] {
+        tenants.0.good(&[command, "shop.hook"]);
+        assert!(!tenants.0.good(&["status"]).contains("no relay running"), "after {command}");
+    }
+}
+
+#[test]
 fn all_files_share_the_connection_to_a_webhook() {
     let hook = Hook::start(|_| 200);
     let tenants = Tenants::new(&hook.sink);
