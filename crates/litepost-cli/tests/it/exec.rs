@@ -59,7 +59,9 @@ fn a_rejected_event_is_a_dead_letter_and_stops_no_other() {
 #[test]
 fn status_labels_an_error_as_an_example_only_if_the_others_differ() {
     for (error, is_example) in [("'no'", false), ("e['key']", true)] {
-        let place = program(&format!("    say({{'batch': n, 'outcomes': [{{'rejected': {error}}} for e in events]}})"));
+        let place = program(&format!(
+            "    say({{'batch': n, 'outcomes': [{{'rejected': {error}, 'traceback': e['id']}} for e in events]}})"
+        ));
         place.litepost(&["run", "--until-idle"]);
         let status = place.good(&["status"]);
         assert!(status.contains("5 blocked keys") && status.contains("litepost blocked"), "{status}");

@@ -64,6 +64,8 @@ impl CursorRead for PostgresSnapshot<'_> {
     }
 
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
+        // Without its traceback, whose paths differ between servers.
+        const MESSAGE: &str = "CASE WHEN state = 'backoff' THEN split_part(error, repeat(chr(10), 2), 1) END";
         let sql = format!(
             "SELECT coalesce(sum(waiting), 0)::bigint, count(*) FILTER (WHERE state <> 'scheduled'), \
             min(first_seq) FILTER (WHERE state <> 'scheduled'), min(blocked_at) FILTER (WHERE state <> 'scheduled'), \
@@ -71,7 +73,7 @@ impl CursorRead for PostgresSnapshot<'_> {
             count(*) FILTER (WHERE state = 'scheduled'), min(next_attempt) FILTER (WHERE state = 'scheduled'), \
             count(*) FILTER (WHERE state = 'backoff' AND error IS NOT NULL), \
             count(*) FILTER (WHERE state = 'releasing' OR (state = 'backoff' AND error IS NULL)), \
-            coalesce(min(error) FILTER (WHERE state = 'backoff') <> max(error) FILTER (WHERE state = 'backoff'), false) \
+            coalesce(min({MESSAGE}) <> max({MESSAGE}), false) \
             FROM litepost_blocked WHERE destination = $1 AND {}",
             not_cancelled(&self.tx)?
         );

@@ -59,6 +59,9 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
+        // Without its traceback, whose paths differ between servers.
+        const MESSAGE: &str =
+            "iif(state = 'backoff', substr(error, 1, instr(error || char(10, 10), char(10, 10)) - 1), NULL)";
         let sql = format!(
             "SELECT coalesce(sum(waiting), 0), coalesce(sum(state <> 'scheduled'), 0), \
             min(iif(state <> 'scheduled', first_seq, NULL)), min(iif(state <> 'scheduled', blocked_at, NULL)), \
@@ -66,7 +69,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
             coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)), \
             coalesce(sum(state = 'backoff' AND error IS NOT NULL), 0), \
             coalesce(sum(state = 'releasing' OR (state = 'backoff' AND error IS NULL)), 0), \
-            coalesce(min(iif(state = 'backoff', error, NULL)) <> max(iif(state = 'backoff', error, NULL)), 0) \
+            coalesce(min({MESSAGE}) <> max({MESSAGE}), 0) \
             FROM main.litepost_blocked WHERE destination = ?1 AND {}",
             not_cancelled(self.connection)?
         );
