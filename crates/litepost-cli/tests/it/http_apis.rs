@@ -210,3 +210,17 @@ mod system {
         }
     }
 }
+
+#[test]
+fn check_notes_a_request_that_drops_the_rule_for_2xx() {
+    let place = Place::new();
+    for (own, is_noted) in [("", false), ("delivered_if.404 = 'true'", true), ("delivered_if.2xx = 'true'", false)] {
+        let sink = "type = 'http'\nconnection.url = 'https://api.example'\nconnection.delivered_if.2xx = 'response'";
+        let request = format!("[[app.shop.sink.api.connection.requests]]\n{own}");
+        place.write(
+            "litepost.toml",
+            format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}\n{request}"),
+        );
+        assert_eq!(place.litepost(&["check"]).says("any 2xx counts as delivered"), is_noted, "{own}");
+    }
+}

@@ -26,7 +26,7 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
         problems.extend(if is_expression { quoted_boolean(&key, text, span) } else { fallback(&key, text, span) });
     }
     if is_webhook(target) {
-        problems.extend(trusting_deletes(&path, &target.connection));
+        problems.extend(trusting_requests(&path, &target.connection));
     }
 }
 
@@ -76,8 +76,8 @@ fn has_delete(method: &Node) -> bool {
     }
 }
 
-/// One warning for each DELETE that takes any 404 for success.
-fn trusting_deletes(path: &str, connection: &[Entry]) -> Vec<Problem> {
+/// One warning for each DELETE that takes any 404 for success, and each request that drops the connection's rule for 2xx.
+fn trusting_requests(path: &str, connection: &[Entry]) -> Vec<Problem> {
     let requests: Vec<(String, &[Entry])> = match find(connection, "requests").map(|node| &node.value) {
         Some(Value::Array(items)) => {
             let entries = items.iter().map(|item| item.entries().unwrap_or_default());
@@ -85,16 +85,28 @@ fn trusting_deletes(path: &str, connection: &[Entry]) -> Vec<Problem> {
         }
         _ => vec![(path.to_owned(), connection)],
     };
-    let warning = |(key, request): (String, &[Entry])| {
+    let dropped = |(key, request): &(String, &[Entry])| {
+        let own = find(request, "delivered_if")?;
+        let has_2xx = |table: &Node| table.entries().is_some_and(|entries| find(entries, "2xx").is_some());
+        (!has_2xx(own) && find(connection, "delivered_if").is_some_and(has_2xx)).then(|| {
+            Problem::advice(
+                key,
+                format!("{key}: any 2xx counts as delivered, because its delivered_if replaces the connection's"),
+            )
+            .at(own.span.clone())
+            .hint("repeat delivered_if.2xx in this entry, or set it to \"true\"")
+        })
+    };
+    let warning = |(key, request): &(String, &[Entry])| {
         let setting = |name| find(request, name).or_else(|| find(connection, name));
         let method = setting("method").filter(|method| has_delete(method))?;
         let reads_404 = setting("delivered_if").and_then(|node| find(node.entries()?, "404")).is_some();
         let message = format!("{key}: a DELETE counts as delivered after any 404, also that of a proxy or a wrong URL");
         (!reads_404).then(|| {
-            Problem::advice(&key, message)
+            Problem::advice(key, message)
                 .at(method.span.clone())
                 .hint("set delivered_if.404, as in the REST recipe of docs/deliver-events/http-apis.md")
         })
     };
-    requests.into_iter().filter_map(warning).collect()
+    requests.iter().flat_map(|request| [warning(request), dropped(request)]).flatten().collect()
 }
