@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use litepost_relay::config::OnCopy;
 use litepost_relay::config::{Config, OutboxFile, Problem, Succession};
 use litepost_store::lanes::Start;
 use litepost_store::routing::{older_events, would_continue};
@@ -26,7 +27,12 @@ pub(crate) struct Older {
 pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
     let mut all = BTreeMap::<String, Older>::new();
     let is_readable = |file: &OutboxFile| file.location().file().map_or(connects, Path::exists);
-    for source in config.relay_for(&is_readable).sources {
+    // The destinations of a copy that becomes independent get no older event.
+    let is_detaching = |file: &OutboxFile| {
+        config.apps.iter().any(|app| app.name == file.app && app.on_copy == OnCopy::New)
+            && file.location().store().read(|snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
+    };
+    for source in config.relay_for(&|file| is_readable(file) && !is_detaching(file)).sources {
         let (outbox, filters) = (source.location().store(), source.filters());
         let Ok(state) = outbox.stored_state() else { continue };
         for one in older_events(&*state, &filters, &|_| true).unwrap_or_default() {
