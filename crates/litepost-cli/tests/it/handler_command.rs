@@ -13,7 +13,9 @@ for call in map(json.loads, sys.stdin):
         print(event['type'], call['attempt'], file=calls)
     if event['type'] == 'crash':
         os._exit(255)
-    time.sleep(600 if event['type'] == 'hang' else 0)
+    if event['type'] == 'hang':
+        print(os.getpid(), end='', file=open('hanging', 'w'), flush=True)
+        time.sleep(600)
     outcome = {'rejected': 'refused', 'code': 'connect_failed'} if event['type'] == 'refused' else {'ok': True}
     print(json.dumps({'batch': call['batch'], 'outcomes': [outcome]}), flush=True)
 ";
@@ -64,4 +66,17 @@ fn the_keys_of_functions_are_refused() {
         let said = shop(&format!("connection.{key} = {value}"), &[]).bad(1, &["check"]);
         assert!(said.contains("command") && said.contains(key), "{said}");
     }
+}
+
+#[test]
+fn a_crash_of_the_relay_ends_the_running_call() {
+    let place = shop("", &["hang"]);
+    let relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    let is_running = || {
+        let Ok(id) = std::fs::read_to_string(place.path("hanging")) else { return false };
+        std::fs::read(format!("/proc/{id}/cmdline")).is_ok_and(|line| !id.is_empty() && !line.is_empty())
+    };
+    litepost_testkit::until("the call has begun", is_running);
+    drop(relay);
+    litepost_testkit::until("its process has ended", || !is_running());
 }

@@ -30,6 +30,26 @@ pub(crate) fn signal_process_group(leader: u32, kill: bool) {
     let _ = (leader, kill);
 }
 
+/// Starts a shell that kills the group of `leader` if this process dies. Dropping the result ends only that shell. `None` on Windows,
+/// and where there is no shell, as in a container whose processes end with the relay anyway.
+pub(crate) fn watch_process_group(leader: u32) -> Option<tokio::process::Child> {
+    #[cfg(unix)]
+    {
+        use std::process::Stdio;
+        let mut shell = tokio::process::Command::new("/bin/sh");
+        shell
+            .args(["-c", "trap '' INT TERM; read _; kill -KILL 0"])
+            .process_group(leader.try_into().ok()?)
+            .kill_on_drop(true);
+        shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
+    }
+    #[cfg(windows)]
+    {
+        let _ = leader;
+        None
+    }
+}
+
 /// Opens or creates a file to read, append to and truncate. The caller must seek to the end before it writes.
 pub(crate) fn open_event_file(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::process::Program;
 use super::{Launch, wire};
-use crate::platform::signal_process_group;
+use crate::platform::{signal_process_group, watch_process_group};
 use crate::sink::SinkContext;
 
 /// How long a cancelled call may take to clean up.
@@ -79,6 +79,7 @@ impl Host {
         let (requests, inbox) = mpsc::unbounded_channel();
         let is_retired = Arc::new(AtomicBool::new(false));
         let owner = Owner {
+            _watchdog: group.filter(|_| !is_current).and_then(watch_process_group),
             program,
             group,
             has_timed_out: false,
@@ -195,6 +196,8 @@ struct Call {
 }
 
 struct Owner {
+    /// The client packages' hosts end themselves if the relay crashes. Another program could finish its call after the repeat.
+    _watchdog: Option<tokio::process::Child>,
     program: Program,
     group: Option<u32>,
     has_timed_out: bool,
