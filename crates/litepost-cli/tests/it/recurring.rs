@@ -141,6 +141,11 @@ fn mistakes_are_refused() {
         let said = place.bad(1, &["check"]);
         assert!(said.contains(error), "{said}");
     }
+    place.write(
+        "litepost.toml",
+        format!("[app.shop]\ndatabase = 'a.db'\n{SINK}\ntopics = ['u']\n[app.shop.recurring.r]\n{good}"),
+    );
+    assert!(place.litepost(&["check"]).says("no destination takes the topic of app.shop.recurring.r"));
 }
 
 mod system {

@@ -104,9 +104,24 @@ pub(super) fn read(name: String, entry: &Entry, path: &str, problems: &mut Vec<P
     })
 }
 
-/// A recurring event needs exactly one outbox.
-pub(super) fn check(spec: &AppSpec, is_pattern: bool, problems: &mut Vec<Problem>) {
+/// A recurring event needs exactly one outbox, and should have a destination.
+pub(super) fn check(
+    spec: &AppSpec,
+    is_pattern: bool,
+    destinations: &[super::Destination],
+    problems: &mut Vec<Problem>,
+) {
     let Some((key, span)) = &spec.recurring_at else { return };
+    let is_complete = destinations.len() == spec.targets.len();
+    for Recurring { name, topic, .. } in spec.recurring.iter().filter(|_| is_complete) {
+        if !destinations.iter().any(|destination| destination.takes(topic)) {
+            let key = format!("{}.recurring.{name}", spec.path);
+            problems.push(
+                Problem::warning(&key, format!("no destination takes the topic of {key}"))
+                    .hint("add it to the topics of a sink"),
+            );
+        }
+    }
     if is_pattern || spec.keys.db_dir.is_some() {
         let place = if is_pattern { "a pattern in database" } else { "db_dir" };
         problems.push(

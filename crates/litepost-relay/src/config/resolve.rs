@@ -200,7 +200,7 @@ fn app(
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
     let (destinations, replicas) = destinations(spec, minutes, context, problems);
     let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
-    super::recurring::check(spec, pattern.is_some(), problems);
+    super::recurring::check(spec, pattern.is_some(), &destinations, problems);
     Some(App {
         on_copy: spec.copy.on_copy.as_ref().map(|given| given.value).unwrap_or_default(),
         recurring: spec.recurring.clone(),
