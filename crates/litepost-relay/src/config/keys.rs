@@ -358,7 +358,7 @@ keys! {
         #[default = "10"]
         #[scope = Delivery]
         max_attempts: Limit,
-        /// Retries after 2, 4, 8 … minutes, up to this many minutes. Shorthand for `retry = { first = "2m", factor = 2,
+        /// Retries within 2, 4, 8 … minutes, up to this many minutes. Shorthand for `retry = { first = "2m", factor = 2,
         /// cap = "…m" }`.
         #[default = "64 with `db_dir`; otherwise `retry` applies"]
         #[scope = Delivery]
