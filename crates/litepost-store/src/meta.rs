@@ -65,7 +65,7 @@ families! {
     const EPOCH = "epoch", Outbox, Moves, "A number that grows with each adoption";
     const INCARNATION = "incarnation", Outbox, Moves, "Hexadecimal digits that change with the epoch";
     const FILE_MARK = "file_mark", Outbox, Stays, "Text that identifies the file or server that was delivered from";
-    const FIRST_MARK = "first_mark", Outbox, Moves, "In PostgreSQL, the same for the server on which the outbox was created";
+    const FIRST_MARK = "first_mark", Outbox, Moves, "In PostgreSQL, text that identifies the server on which the outbox was created";
     const ADDRESSES = "addresses", Outbox, Moves, "In PostgreSQL, the server's known addresses, one in each line";
     const FIRST_TOKEN = "first_token", Outbox, Moves, "The first fencing token of the current term";
     const FIRST_ORIGIN = "first_origin", Outbox, Moves,
@@ -78,7 +78,7 @@ families! {
     const IDLE_BEFORE_UPGRADE = "idle_before_upgrade", Outbox, Moves, "JSON: evidence that the lanes of an older relay were idle";
     const DEDUP_WINDOW_MS = "dedup_window_ms", Outbox, Moves, "How long a dedup key lasts, in milliseconds";
     const MAX_PENDING = "max_pending", Outbox, Moves, "The limit on pending events";
-    const MAX_PENDING_COUNTS_BLOCKED = "max_pending_counts_blocked", Outbox, Moves, "Present if blocked events count towards that limit";
+    const MAX_PENDING_COUNTS_BLOCKED = "max_pending_counts_blocked", Outbox, Moves, "Present if blocked events count towards `max_pending`";
     const MAX_PENDING_BYTES = "max_pending_bytes", Outbox, Moves, "In PostgreSQL, the limit on pending bytes";
     const MAX_PAYLOAD_BYTES = "max_payload_bytes", Outbox, Moves, "The limit on a payload, in bytes";
     const MAX_HEADER_BYTES = "max_header_bytes", Outbox, Moves, "The limit on an event's headers, in bytes";
@@ -92,13 +92,14 @@ families! {
     const ROUTES_VERSION = "routes_version", Outbox, Moves, "A number that grows with each change of a filter";
     const RETAIN_UNROUTED_MS = "retain_unrouted_ms", Outbox, Moves, "How long unrouted events are kept: milliseconds, or `never`";
     const UNROUTED_SUSPENDED = "unrouted_suspended", Outbox, Moves,
-        "Present while that retention is suspended because the outbox has only replicas";
+        "Present while unrouted events do not expire, because the outbox has only replicas";
     const CANCELLED_PRUNED = "cancelled_pruned", Outbox, Moves, "The number of cancelled events that were pruned";
     const RETAIN_CURSORS = "retain:cursors", Outbox, Moves, "JSON: pairs of a position and the time by which every lane had passed it";
     const RETAIN_CURRENT = "retain:current", Outbox, Moves, "The prefix of the `retain:line:` rows that settlements write now";
-    const RETAIN_FORMER = "retain:former", Outbox, Moves, "The prefix that settlements used before that one";
+    const RETAIN_FORMER = "retain:former", Outbox, Moves,
+        "The prefix of the `retain:line:` rows that settlements wrote before the current one";
     const SCHEMA_SEEN = "schema_seen", Outbox, Stays, "The `schema_version` up to which capture has examined the application's migrations";
-    const SCHEMA_SEEN_OBJECTS = "schema_seen_objects", Outbox, Stays, "JSON: the schema at that version";
+    const SCHEMA_SEEN_OBJECTS = "schema_seen_objects", Outbox, Stays, "JSON: the schema at the version in `schema_seen`";
     const SCHEMA_UNSEEN_PRUNED = "schema_unseen_pruned", Outbox, Moves,
         "Present if events were pruned after a migration that capture has not examined";
     const REPLICA_CAPTURE = "replica_capture", Outbox, Stays, "JSON: the tables that have replication's triggers";
@@ -113,11 +114,11 @@ families! {
     fn bytes(seq: i64) = "bytes:{seq:020}", Outbox, Stays,
         "In SQLite, the total bytes of the events up to a position, for `max_pending_bytes`";
     fn retain_line(time: i64, line: &str) = "retain:line:{time:020}:{line}", Outbox, Moves,
-        "The first position of a blocked key that was settled after that time, as 20 digits";
+        "The first position of a blocked key that was settled after the time in the name, as 20 digits";
     fn only_for(seq: i64) = "only_for:{seq}", Outbox, Moves, "The new name of the destination of a replayed event";
     fn relay(id: &str) = "relay:{id}", Outbox, Moves, "JSON: the process of a registered relay";
     fn recurring(name: &str) = "recurring:{name}", Outbox, Moves,
-        "JSON: `cron`, `time_zone`, and the `time` up to which no occurrence is enqueued any more";
+        "JSON: `cron`, `time_zone`, and the `time` up to which no occurrence is enqueued any more. The time never decreases";
     fn changes(table: &str) = "changes:{table}", Outbox, Stays, "JSON: the capture triggers of a table";
     fn snapshot(table: &str) = "snapshot:{table}", Outbox, Moves, "JSON: the position of an unfinished snapshot";
     fn import_flags(table: &str) = "import:litepost_import_{table}_fence", Outbox, Moves,
@@ -143,23 +144,23 @@ families! {
         "The number of times that the destination's position was reset";
     fn registered_at(state_name: &str) = "registered_at:{state_name}", Destination, Moves,
         "When the destination was registered, in milliseconds";
-    fn former_names(state_name: &str) = "former_names:{state_name}", Destination, Moves, "JSON: its earlier names";
+    fn former_names(state_name: &str) = "former_names:{state_name}", Destination, Moves, "JSON: the destination's earlier names";
     fn name_takeover(state_name: &str) = "name_takeover:{state_name}", Destination, Moves,
-        "JSON: its rename to a name that was in use before";
+        "JSON: the destination's rename to a name that was in use before";
     fn carried_over(state_name: &str) = "carried_over:{state_name}", Destination, Moves,
-        "JSON: what its ledger had confirmed before an adoption";
-    fn recoveries(state_name: &str) = "recoveries:{state_name}", Destination, Moves, "JSON: the times of its recoveries";
+        "JSON: what the destination's ledger had confirmed before an adoption";
+    fn recoveries(state_name: &str) = "recoveries:{state_name}", Destination, Moves, "JSON: the times of the destination's recoveries";
     fn lost_data(state_name: &str) = "lost_data:{state_name}", Destination, Moves,
         "JSON: the lanes that are stopped because the destination has lost data";
     fn interrupted_without_ledger(state_name: &str) = "interrupted_without_ledger:{state_name}", Destination, Moves,
-        "Its cursor, if it was interrupted before it kept a ledger";
+        "The destination's cursor, if the destination was interrupted before it kept a ledger";
     fn out_of_order(state_name: &str) = "out_of_order:{state_name}", Destination, Moves,
-        "JSON: the index of its transactions out of log order";
+        "JSON: the index of the transactions that the destination has applied out of log order";
     fn out_of_order_page(state_name: &str, page: u64) = "out_of_order_page:{state_name}:{page:016}", Destination, Moves,
-        "JSON: a page of those transactions";
+        "JSON: a page of the transactions that `out_of_order:` indexes";
     fn left_out(state_name: &str, page: i64) = "left_out:{state_name}:{page:016}", Destination, Moves,
         "A page of the bitmap of left-out events, as hexadecimal digits";
-    fn left_out_from(state_name: &str) = "left_out_from:{state_name}", Destination, Moves, "The first page of that bitmap that is kept";
+    fn left_out_from(state_name: &str) = "left_out_from:{state_name}", Destination, Moves, "The first page of `left_out:` that is kept";
     fn left_out_total(state_name: &str) = "left_out_total:{state_name}", Destination, Moves, "The number of left-out events";
     fn purged(state_name: &str, page: i64) = "purged:{state_name}:{page:016}", Destination, Moves,
         "Ranges of positions whose dead letters were deleted";
@@ -168,15 +169,16 @@ families! {
     fn possibly_lost(state_name: &str) = "possibly_lost:{state_name}", Destination, Moves,
         "Ranges of positions that the destination may have lost";
     fn replica(destination: &str) = "replica:{destination}", Destination, Stays, "JSON: a replica's options";
-    fn replica_progress(destination: &str) = "replica_progress:{destination}", Destination, Stays, "JSON: the progress of its copy";
+    fn replica_progress(destination: &str) = "replica_progress:{destination}", Destination, Stays, "JSON: the progress of a replica's copy";
     fn replica_fence(destination: &str) = "replica_fence:{destination}", Destination, Stays,
-        "Present once its cutover has made the source's tables read-only";
-    fn replica_max_backlog(destination: &str) = "replica_max_backlog:{destination}", Destination, Stays, "JSON: its `max_backlog`";
-    fn replica_recopy(destination: &str) = "replica_recopy:{destination}", Destination, Stays, "JSON: why it must copy its tables again";
-    fn replica_round(destination: &str) = "replica_round:{destination}", Destination, Stays, "Present if it may round values";
-    fn replica_time_zones(destination: &str) = "replica_time_zones:{destination}", Destination, Stays, "JSON: its time zones";
+        "Present once a replica's cutover has made the source's tables read-only";
+    fn replica_max_backlog(destination: &str) = "replica_max_backlog:{destination}", Destination, Stays, "JSON: a replica's `max_backlog`";
+    fn replica_recopy(destination: &str) = "replica_recopy:{destination}", Destination, Stays,
+        "JSON: why a replica must copy its tables again";
+    fn replica_round(destination: &str) = "replica_round:{destination}", Destination, Stays, "Present if a replica may round values";
+    fn replica_time_zones(destination: &str) = "replica_time_zones:{destination}", Destination, Stays, "JSON: a replica's time zones";
     fn replica_member(destination: &str) = "replica_member:{destination}", Destination, Stays,
-        "JSON: its name among the sources of shared tables";
+        "JSON: the file's name among the sources of shared tables";
     fn routes(destination: &str, lane: u32) = "routes:{destination}:{lane}", Lane, Moves,
         "JSON: the lane's filters, each with the positions that were settled under it";
     fn ledger_horizon(state_name: &str, lane: u32) = "ledger_horizon:{state_name}:{lane}", Lane, Moves,
