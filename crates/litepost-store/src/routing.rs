@@ -7,6 +7,17 @@
 //! - Pruning deletes only events that have been checked for that since the last change of a filter.
 //! - Filters change by the one procedure in `change.rs`.
 //!
+//! Earlier filters are kept with the positions that were settled under them (`routes.rs`). They show which destination has received an
+//! event, so that it is neither sent twice nor reported as unrouted.
+//!
+//! A sink without a ledger stores a hash of its receiver with each filter (`receivers.rs`). A lane that gains a topic passes over what that
+//! receiver has settled and given up (`writers.rs`). Under `start = "continue"`, every such sink that gives the topic up counts as having
+//! the same receiver. If only the name differs, the relay renames the destination before it would register the new name. Housekeeping moves
+//! a removed sink's cursor up to the first event that its filter takes (`removed.rs`).
+//!
+//! A change of lanes keeps the filter (`operations/lanes.rs`). It pauses the destination, copies the rows of single events to their new
+//! lanes, switches the cursors in one transaction, and deletes the originals.
+//!
 //! A function that takes a lease, or that housekeeping calls, begins its own transactions. The others run in the caller's.
 
 mod change;

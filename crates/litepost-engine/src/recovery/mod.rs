@@ -5,6 +5,14 @@
 //! 3. **Act** on the [`Verdict`]: a lane stops or delivers, and a command reports.
 //!
 //! Only `gather` and `act` do I/O. `litepost-sql` has the statements that read and write a ledger.
+//!
+//! The relay and the commands share all three steps. `stored.rs` alone decodes ledger rows, and [`litepost_core::Stop`] alone reads a stored
+//! stop, so no message's wording affects recovery.
+//!
+//! Each side records what a restore of the other would lose. The ledger has the positions that it passed without applying them, and the
+//! adoption that began each epoch. The outbox has each watermark, and each transaction out of log order ([`litepost_store::out_of_order`]).
+//! If a destination lacks events that it had confirmed, the outbox stores that loss ([`litepost_store::loss`]), so that a later outage
+//! cannot hide it.
 
 mod act;
 mod cleanup;
