@@ -1,7 +1,8 @@
 """Measures delivery over a simulated mobile link: 64 kbit/s each way, with a round trip of 600 ms. Linux only.
 
-Needs PostgreSQL, Mosquitto, nats-server and openssl. Every destination has default settings and a link of its own, and all run
-at once. The link limits the rates, so a debug build will do. Exits with status 1 if a target is missed.
+Needs PostgreSQL, Mosquitto, nats-server and openssl. Every destination has default settings and a link of its own,
+and all run at once. The link limits the rates, so a debug build will do.
+Exits with status 1 if a target is missed.
 
 rates:   events per second of a backlog, with and without a reset of all connections every 30 seconds.
 connect: seconds from opening a connection to PostgreSQL until one event is delivered.

@@ -1,6 +1,6 @@
 //! `cargo xtask plots`: draws the figures of `target/bench` into docs/images.
 //!
-//! Called by people after `cargo xtask bench`, for docs/reference/performance.md. Invariant: what is drawn stands in the JSON;
+//! Called by people after `cargo xtask bench`, for docs/contribute/benchmarks.md. Invariant: what is drawn stands in the JSON;
 //! figures of a quick run are refused, since they say nothing.
 
 use std::path::Path;

@@ -73,7 +73,9 @@ class Relay:
         with closing(sqlite3.connect(self.files[index % len(self.files)], timeout=60)) as connection, connection:
             connection.execute("INSERT INTO t0 (name) VALUES ('')")
             self.sent.append(repr(time.time()))
-            connection.execute("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', ?, '{}')", self.sent[-1:])
+            connection.execute(
+                "INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', ?, '{}')", self.sent[-1:]
+            )
 
     def wait_for_events(self) -> None:
         deadline = time.monotonic() + TIMEOUT_S
@@ -141,7 +143,7 @@ class Bench:
                     receiver.shutdown()
 
     def load(self, relays: list[Relay], per_second: int) -> list[tuple[float, float]]:
-        """Gives each relay the same events. Returns its cores and its median latency in ms, after a warm-up of equal length."""
+        """Sends each relay the same events after a warm-up. Returns its cores and its median latency in ms."""
         choose, count = random.Random(1).randrange, per_second * self.options.seconds
         for _ in ("warm-up", "measured"):
             began, before = time.monotonic(), [relay.cpu_seconds() for relay in relays]
@@ -156,7 +158,10 @@ class Bench:
         for relay, cpu in zip(relays, before, strict=True):
             used = relay.cpu_seconds() - cpu
             median = 1000 * statistics.median(latency for _, latency in relay.receiver.latencies[-count:])
-            print(f"{len(relay.files)} files: {count / took:.0f} events/s, {1000 * used / count:.1f} ms of CPU each,", end=" ")
+            print(
+                f"{len(relay.files)} files: {count / took:.0f} events/s, {1000 * used / count:.1f} ms of CPU each,",
+                end=" ",
+            )
             print(f"median latency {median:.0f} ms, {relay.megabytes():.0f} MB", flush=True)
             results.append((used / took, median))
         return results
@@ -200,7 +205,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=lambda text: Path(text).resolve(), help="an optimised litepost")
     parser.add_argument("--only", choices=PARTS, action="append", help="run only this part")
-    parser.add_argument("--files", type=int, default=1_000, help="busy files; the other parts have 0.3 and 10 times as many")
+    parser.add_argument(
+        "--files", type=int, default=1_000, help="busy files; the other parts have 0.3 and 10 times as many"
+    )
     parser.add_argument("--seconds", type=int, default=30, help="duration of each load, and of its warm-up")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:

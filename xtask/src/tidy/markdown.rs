@@ -55,7 +55,10 @@ pub fn check_hints(source: &Source, sources: &[Source], problems: &mut Vec<Probl
             let (before, rest) = line.split_at(start);
             let name = rest.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c)).next().unwrap_or_default();
             let name = name.trim_end_matches('.');
-            if Path::new(name).extension().is_none_or(|extension| extension != "md") {
+            // The pages of other projects are not checked; ours have names in lower case.
+            if Path::new(name).extension().is_none_or(|extension| extension != "md")
+                || name.contains(char::is_uppercase)
+            {
                 continue;
             }
             let heading =

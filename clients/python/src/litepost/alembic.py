@@ -28,7 +28,7 @@ def include_name(name: str | None, type_: str, parent_names: object = None) -> b
     return not (name in ours or name.startswith(_LATER_PREFIX) or postgres.PARTITION.fullmatch(name))
 
 
-def include_object(object: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:  # noqa: ARG001
+def include_object(object: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:
     """The same filter as an ``include_object`` hook. It also keeps each inbox table that no model describes."""
     if type_ == "table" and reflected and compare_to is None and (name == "litepost_inbox" or _is_inbox(object)):
         return False

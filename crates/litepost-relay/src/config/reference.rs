@@ -55,6 +55,29 @@ pub fn reference() -> String {
     );
     let about = "See [Recurring events](../write-events/recurring-events.md).";
     table(&mut page, "Keys of `[app.NAME.recurring.R]`", about, super::keys::RecurringKeys::KEYS);
+    inherited_keys(&mut page);
+    table(
+        &mut page,
+        "Keys of `retry`",
+        "Set `retry` at any level, for example `retry = { first = \"1s\", cap = \"1m\" }`. Each key is inherited \
+         separately. With any of them, a handler's [failure to connect](../deliver-events/handlers.md#outages) counts as an attempt.",
+        RetryKeys::KEYS,
+    );
+    heading(
+        &mut page,
+        "##",
+        "Keys of `[admin]`",
+        "These keys configure the [dashboard](../operate/dashboard.md), API and health checks of `litepost run`. A reload \
+         changes only the [heartbeat](../operate/monitoring.md#heartbeat).",
+    );
+    rows(&mut page, AdminKeys::KEYS.iter().chain(AdminLimitKeys::KEYS).chain(HeartbeatKeys::KEYS));
+    page.push_str(
+        "\n## Destination types\n\n[Destinations](destinations.md) lists each `type` and its `connection` keys.\n",
+    );
+    page
+}
+
+fn inherited_keys(page: &mut String) {
     let groups = [
         (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
         (
@@ -75,28 +98,9 @@ pub fn reference() -> String {
          wins.\n",
     );
     for (scope, title, about) in groups {
-        heading(&mut page, "###", title, about);
-        rows(&mut page, Delivery::KEYS.iter().filter(|key| key.scope == scope));
+        heading(page, "###", title, about);
+        rows(page, Delivery::KEYS.iter().filter(|key| key.scope == scope));
     }
-    table(
-        &mut page,
-        "Keys of `retry`",
-        "Set `retry` at any level, for example `retry = { first = \"1s\", cap = \"1m\" }`. Each key is inherited \
-         separately. With any of them, a handler's [failure to connect](../deliver-events/handlers.md#outages) counts as an attempt.",
-        RetryKeys::KEYS,
-    );
-    heading(
-        &mut page,
-        "##",
-        "Keys of `[admin]`",
-        "These keys configure the [dashboard](../operate/dashboard.md), API and health checks of `litepost run`. A reload \
-         changes only the [heartbeat](../operate/monitoring.md#heartbeat).",
-    );
-    rows(&mut page, AdminKeys::KEYS.iter().chain(AdminLimitKeys::KEYS).chain(HeartbeatKeys::KEYS));
-    page.push_str(
-        "\n## Destination types\n\n[Destinations](destinations.md) lists each `type` and its `connection` keys.\n",
-    );
-    page
 }
 
 fn heading(page: &mut String, level: &str, title: &str, about: &str) {
