@@ -135,7 +135,7 @@ function querySync(db, { sql, args, reuse }) {
 /**
  * @param {any} db
  * @param {string[]} statements
- * @returns {void}
+ * @returns {Row[]}
  */
 function atomicSync(db, statements) {
   const nested = inTransaction(db);
@@ -143,6 +143,7 @@ function atomicSync(db, statements) {
   try {
     for (const statement of statements) db.exec(statement);
     db.exec(nested ? "RELEASE litepost" : "COMMIT");
+    return [];
   } catch (error) {
     // After a full disk, SQLite may have rolled back already.
     if (inTransaction(db)) db.exec(nested ? "ROLLBACK TO litepost; RELEASE litepost" : "ROLLBACK");
