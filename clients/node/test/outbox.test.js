@@ -69,7 +69,8 @@ for (const driver of drivers) {
     assert.deepEqual(result, { duplicate: false, seq: 1, id: "e1", version: 3 });
     const [{ createdAt, payload, ...event }] = await readEvents(app.db);
     const json = { at: "2099-01-02T03:04:05.678Z" };
-    assert.deepEqual(event, { ...fields, seq: 1, topic: "t", json, deliverAfter, expiresAt: new Date(5e12) });
+    const times = { deliverAfter, expiresAt: new Date(5e12) };
+    assert.deepEqual(event, { ...fields, ...times, seq: 1, topic: "t", json, cancelled: false });
     const payloads = ["", "it's ? \u00e9\u{10348}", Buffer.alloc(0), new Uint8Array([9, 0, 255]).subarray(1)];
     for (const value of payloads) await app.add("raw", value);
     const stored = (await readEvents(app.db, { topic: "raw" })).map((e) => e.payload);
