@@ -35,8 +35,9 @@ for (const driver of drivers) {
     const prepare = app.db.prepare && t.mock.method(app.db, "prepare");
     const round = (id) =>
       app.transaction(async (tx) => {
-        await assert.rejects(async () => enqueue(tx, "t", "{}", { ...scheduled, id: "x".repeat(9_999) }));
-        await enqueue(tx, "t", "{}", { ...scheduled, id });
+        const options = { ...scheduled, id, key: id, version: 1 };
+        await enqueue(tx, "t", "{}", options);
+        await assert.rejects(async () => enqueue(tx, "t", "{}", { ...options, id: "x", dedupKey: "x" }), /version/);
         assert.equal(await cancel(tx, { id }), true);
       });
     await round("a");
