@@ -35,7 +35,8 @@ payload = { arguments = ["recurring"] }`;
 async function jobs(t, database, outbox) {
   const app = application(t);
   const rails = (code) => app.run("ruby", "-E", "UTF-8", "-r", "./config/environment", "-e", code);
-  const rows = async (sql) => JSON.parse(await rails(`puts ActiveRecord::Base.connection.select_rows("${sql}").to_json`));
+  const rows = async (sql) =>
+    JSON.parse(await rails(`puts ActiveRecord::Base.connection.select_rows("${sql}").to_json`));
   const calls = () => (fs.existsSync(app.file("calls")) ? app.read("calls").trimEnd().split("\n").sort() : []);
   // A run does not wait for retries; it exits with status 1.
   const drain = () => app.litepost("run", "--until-idle").catch((error) => assert.equal(error.code, 1, error.message));
@@ -60,7 +61,7 @@ async function jobs(t, database, outbox) {
   await app.litepost("migrate");
 
   await rails(ENQUEUE);
-  while ((await drain(), calls().filter((name) => name === "exhausted").length < 2));
+  while (calls().filter((name) => name === "exhausted").length < 2) await drain();
   assert.deepEqual([...new Set(calls())], ["committed", "exhausted", "permanent", "refused", "älone"]);
   assert.deepEqual(await rows("SELECT error_code, attempts FROM litepost_dead ORDER BY 1"), [
     ["ArgumentError", 1],
@@ -72,7 +73,7 @@ async function jobs(t, database, outbox) {
   ]);
 
   app.write("litepost.toml", `${config}\n${RECURRING}`);
-  while ((await drain(), !calls().includes("recurring")));
+  while (!calls().includes("recurring")) await drain();
 
   const [program, ...args] = JSON.parse(config.match(/command = (.*)/)[1]);
   const worker = spawn(program, args, { cwd: app.dir, env: app.env, stdio: ["pipe", "ignore", "ignore"] });
@@ -83,7 +84,9 @@ async function jobs(t, database, outbox) {
 }
 
 const limit = { timeout: 300_000 };
-test("Active Job on SQLite", limit, (t) => jobs(t, { adapter: "sqlite3", database: "shop.db", timeout: 5000 }, "shop.db"));
+test("Active Job on SQLite", limit, (t) =>
+  jobs(t, { adapter: "sqlite3", database: "shop.db", timeout: 5000 }, "shop.db"),
+);
 test("Active Job on PostgreSQL", limit, (t) =>
   jobs(t, { adapter: "postgresql", ...server }, `postgres://test@${encodeURIComponent(server.host)}/postgres`),
 );
