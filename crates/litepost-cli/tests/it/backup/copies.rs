@@ -175,15 +175,15 @@ mod system {
             let skipped = format!(
                 "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.{name}' ORDER BY seq"
             );
-            assert_eq!(column(&staging.path("shop.db"), &skipped), [2, 3]);
+            // A destination that the original lacks gets none of its events, so it has nothing to skip.
+            assert_eq!(column(&staging.path("shop.db"), &skipped), if name == "copy" { &[2, 3][..] } else { &[] });
             write(&staging, &[("a", 5)]);
             write(&place, &[("a", 6)]);
             for outbox in [&staging, &place] {
                 run(outbox);
                 outbox.good(&["verify", "--remote"]);
             }
-            // A destination that the original lacks also gets what `retain` has kept.
-            assert_eq!(applied(&place), if name == "copy" { "1 2 3 4 5 6" } else { "1 2 3 4 1 5 6" });
+            assert_eq!(applied(&place), "1 2 3 4 5 6");
         }
     }
 
