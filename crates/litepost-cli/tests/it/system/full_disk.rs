@@ -209,6 +209,7 @@ fn a_closed_database_is_delivered_when_another_file_has_filled_the_disk() {
 #[test]
 fn the_reserve_is_synced_when_it_has_grown_and_only_then() {
     let Some(Shop { place, .. }) = &Shop::open("WAL", "") else { return };
+    std::fs::remove_file(place.path("data/.litepost-reserve")).unwrap();
     let is_synced = || {
         let mut strace = Command::new("strace");
         strace.args(["-f", "-y", "-e", "trace=fsync,fdatasync", env!("CARGO_BIN_EXE_litepost"), "run", "--until-idle"]);
