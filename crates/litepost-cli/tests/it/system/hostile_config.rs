@@ -74,7 +74,7 @@ fn values_beyond_every_measure_are_refused_with_their_limits() {
         ("max_batch_bytes = '99999999999GiB'", "expected a size from 1 byte"),
         ("max_batch_bytes = -1", "expected a size from 1 byte"),
         ("retry = { factor = 1e308 }", "expected a number from 1 to 100"),
-        ("start = '2026-13-41T99:00:00Z'", "expected \"earliest\", \"now\" or a time"),
+        ("start = '2026-13-41T99:00:00Z'", "expected \"earliest\", \"continue\", \"now\" or a time"),
     ] {
         let stderr = refused(GOOD.replace("'shop.db'\n", &format!("'shop.db'\n{line}\n")));
         assert!(stderr.contains(says) && stderr.contains("[litepost.toml:3:"), "{line}: {stderr}");
