@@ -400,7 +400,9 @@ fn nothing_is_reported_as_exact_that_the_target_changes(server: &Server) {
     assert_eq!(app.unfit("UPDATE t SET r = '{0.123456789012}'"), "t 1 r");
     assert_eq!(app.unfit(r#"UPDATE t SET r = NULL, at = '{"2024-01-01 10:00:00+02"}'"#), "t 1 at");
     app.sync("UPDATE t SET at = NULL, twice = 3");
-    assert!(app.replication().repair().unwrap_err().to_string().contains("still differs"));
+    // The target's own value of a generated column is not compared.
+    assert!(app.replication().verify().unwrap().is_equal());
+    assert_eq!(server.sql("SELECT twice FROM t"), "2");
 }
 
 /// The column, number of rows and severity of each problem.
