@@ -10,7 +10,7 @@ use crate::summary::Summary;
 /// Options of `cargo xtask model`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// How many random plans to run. A tenth as many restore plans follow, and as many edit plans
+    /// How many random plans to run. A tenth as many of each other kind follow
     #[arg(long, default_value_t = 2_000)]
     seeds: u64,
     /// The first seed; a failure prints its seed and its shortest plan
@@ -27,7 +27,7 @@ pub struct Args {
     postgres: bool,
 }
 
-#[derive(Clone, Copy, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum Plans {
     /// Any of the model's steps
     Random,
@@ -35,19 +35,20 @@ enum Plans {
     Restore,
     /// Sinks with one receiver that are renamed, split and rolled back
     Edit,
+    /// The same edits between sinks with `start = "continue"` and different receivers
+    Successor,
+    /// A SQL destination with a paused key that drops a table and regains it
+    Regain,
 }
 
 /// Runs one search after the other.
 pub fn run(args: &Args) -> Result<()> {
-    let searches = match args.plans {
-        None => vec![("random", args.seeds), ("restore", args.seeds.div_ceil(10)), ("edit", args.seeds.div_ceil(10))],
-        Some(Plans::Random) => vec![("random", args.seeds)],
-        Some(Plans::Restore) => vec![("restore", args.seeds)],
-        Some(Plans::Edit) => vec![("edit", args.seeds)],
-    };
+    let kinds = args.plans.as_ref().map_or(Plans::value_variants(), std::slice::from_ref);
     let store = if args.postgres { "postgres" } else { "sqlite" };
     let mut summary = Summary::default();
-    for (plans, seeds) in searches {
+    for kind in kinds {
+        let seeds = if *kind == args.plans.unwrap_or(Plans::Random) { args.seeds } else { args.seeds.div_ceil(10) };
+        let plans = format!("{kind:?}").to_lowercase();
         let mut model = Build::Usual.cargo(&["test", "--test", "model"]);
         model.args(["--", "--nocapture", "--exact", &format!("extended::search_{plans}_plans_in_{store}")]);
         let settings = [("MODEL_SEED", args.seed), ("MODEL_SEEDS", seeds), ("MODEL_SHRINK", args.shrink)];

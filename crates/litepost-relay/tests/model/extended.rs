@@ -50,8 +50,14 @@ fn search_successor_plans_in_postgres() {
 }
 
 #[test]
-fn search_regained_tables_in_sqlite() {
+fn search_regain_plans_in_sqlite() {
     search(Plan::with_regained_table, 8, None);
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+fn search_regain_plans_in_postgres() {
+    search(Plan::with_regained_table, 4, Some(&crate::postgres()));
 }
 
 /// With over 1,000 scheduled events, lanes change and a destination is forgotten in several transactions.
