@@ -289,12 +289,8 @@ impl StoreError {
             Self::ForeignObject { .. } => "rename that object, or use a separate database for litepost",
             Self::SchemaDamaged { .. } => "run `litepost migrate` to repair it, or restore a backup",
             Self::BadState { .. } => "restore a backup, and do not edit litepost's state tables",
-            Self::LaneCount { .. } => "restart all relays with the new configuration to apply it, or revert `lanes`",
-            Self::LaneOrdering { .. } => {
-                "restart all relays with the new configuration to apply it, or revert `ordering`"
-            }
-            Self::LanePriority { .. } => {
-                "restart all relays with the new configuration to apply it, or revert `priority`"
+            Self::LaneCount { .. } | Self::LaneOrdering { .. } | Self::LanePriority { .. } => {
+                "restart all relays with the configuration that should apply, also after a rollback"
             }
             Self::UnknownLane { .. } => "start the relay once to register this destination",
             Self::UnknownDestination { .. } => {
