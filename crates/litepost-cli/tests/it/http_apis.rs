@@ -224,3 +224,13 @@ fn check_notes_a_request_that_drops_the_rule_for_2xx() {
         assert_eq!(place.litepost(&["check"]).says("any 2xx counts as delivered"), is_noted, "{own}");
     }
 }
+
+#[test]
+fn check_warns_of_requests_that_never_apply() {
+    let (place, entry) = (Place::new(), "[[app.shop.sink.api.connection.requests]]");
+    for (first, is_noted) in [("", true), ("when = 'key IS NULL'", false)] {
+        let sink = format!("type = 'http'\nconnection.url = 'https://api.example'\n{entry}\n{first}\n{entry}");
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}"));
+        assert_eq!(place.litepost(&["check"]).says("has no `when`"), is_noted, "{first}");
+    }
+}

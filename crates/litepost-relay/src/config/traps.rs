@@ -27,6 +27,7 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
     }
     if is_webhook(target) {
         problems.extend(trusting_requests(&path, &target.connection));
+        problems.extend(unreachable_requests(&path, &target.connection));
     }
 }
 
@@ -109,4 +110,13 @@ fn trusting_requests(path: &str, connection: &[Entry]) -> Vec<Problem> {
         })
     };
     requests.iter().flat_map(|request| [warning(request), dropped(request)]).flatten().collect()
+}
+
+fn unreachable_requests(path: &str, connection: &[Entry]) -> Option<Problem> {
+    let Value::Array(requests) = &find(connection, "requests")?.value else { return None };
+    let (_, earlier) = requests.split_last()?;
+    let at = earlier.iter().position(|request| find(request.entries().unwrap_or_default(), "when").is_none())?;
+    let key = format!("{path}.requests[{at}]");
+    let warning = Problem::advice(&key, format!("{key} has no `when`, so the entries after it never apply"));
+    Some(warning.at(requests[at].span.clone()).hint("give it a `when`, or make it the last entry"))
 }
