@@ -17,9 +17,11 @@ import sys
 import tempfile
 import threading
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -102,9 +104,15 @@ class Relay:
         return int(Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1000
 
     def scrape(self) -> float:
-        began = time.monotonic()
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}/metrics") as answer:
-            series = answer.read().count(b"\nlitepost_log_head{")
+        """Seconds until a scrape succeeds. One that times out is repeated, as Prometheus would."""
+        began, series = time.monotonic(), None
+        while series is None:
+            try:
+                with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}/metrics") as answer:
+                    series = answer.read().count(b"\nlitepost_log_head{")
+            except urllib.error.HTTPError as error:
+                if error.code != HTTPStatus.GATEWAY_TIMEOUT or time.monotonic() - began > TIMEOUT_S:
+                    raise
         if series != len(self.files):
             sys.exit(f"/metrics has {series} files instead of {len(self.files)}")
         return time.monotonic() - began
