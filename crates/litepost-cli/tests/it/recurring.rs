@@ -97,7 +97,7 @@ fn a_copy_enqueues_nothing_until_it_is_adopted_and_then_repeats_the_id() {
     drain(&place, "01-01T12:00");
     assert_ne!(drain(&copy, "01-01T12:00").code, 0);
     assert!(crate::support::column(&copy.path("shop.db"), "SELECT seq FROM litepost_outbox").is_empty());
-    copy.good(&["adopt", "--yes"]);
+    copy.good(&["adopt"]);
     drain(&copy, "01-01T13:00");
     assert_eq!(events(&copy)[0]["id"], events(&place)[0]["id"]);
 }
