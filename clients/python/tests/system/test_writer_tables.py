@@ -16,7 +16,8 @@ CREATE TABLE t (v INTEGER NOT NULL REFERENCES users ON DELETE CASCADE, seen INTE
 CREATE TRIGGER progress AFTER INSERT ON t BEGIN UPDATE t SET seen = (SELECT max(n) FROM users) WHERE rowid = new.rowid; END;
 INSERT INTO users (id) VALUES (1), (2);
 """
-BUSY = [("UPDATE users SET n = n + ?, at = ? WHERE id = ?", [1, str(at), 1]) for at in range(130)]
+# The later table can wait for a batch of up to 40 statements at each step: connecting, its setup, and its own wait.
+BUSY = [("UPDATE users SET n = n + ?, at = ? WHERE id = ?", [1, str(at), 1]) for at in range(250)]
 NEW_USER = ("INSERT INTO users (id) VALUES (?)", [3])
 INSERT = "INSERT INTO t (v) VALUES (?)"
 
