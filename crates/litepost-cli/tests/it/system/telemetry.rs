@@ -1,12 +1,14 @@
 //! Traces and metrics, from the real program to a receiver on OpenTelemetry's own types, and through a real collector.
 
+mod collector;
+
 use std::process::Stdio;
 
-use litepost_testkit::collector::{Collector, Data, Metric, Number, Span, text};
 use litepost_testkit::servers::Rotel;
 use litepost_testkit::until;
 use serde_json::Value;
 
+use self::collector::{Collector, Data, Metric, Number, Span, text};
 use crate::support::Place;
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.audit]\ntype = 'file'\n\

@@ -1,7 +1,6 @@
 //! A receiver of OpenTelemetry data over HTTP (OTLP), on the official types: keeps the spans and metrics it got.
 //!
-//! Called by tests of telemetry: sent to directly, and behind a real collector ([`crate::servers::Rotel`]). Invariant: what
-//! cannot be decoded by the official types is answered with 400 and kept as refused.
+//! Invariant: a request that the official types cannot decode is answered with 400, and counted as refused.
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -16,28 +15,28 @@ use opentelemetry_proto::tonic::collector::metrics::v1::ExportMetricsServiceRequ
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
-pub use opentelemetry_proto::tonic::metrics::v1::{Metric, metric::Data, number_data_point::Value as Number};
+pub(super) use opentelemetry_proto::tonic::metrics::v1::{Metric, metric::Data, number_data_point::Value as Number};
 use opentelemetry_proto::tonic::resource::v1::Resource;
-pub use opentelemetry_proto::tonic::trace::v1::Span;
+pub(super) use opentelemetry_proto::tonic::trace::v1::Span;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 /// What was received.
 #[derive(Debug, Default)]
-pub struct Received {
+pub(super) struct Received {
     /// Spans, each with the name of the service that sent it.
-    pub spans: Vec<(String, Span)>,
+    pub(super) spans: Vec<(String, Span)>,
     /// Metrics, as often as they were sent.
-    pub metrics: Vec<Metric>,
+    pub(super) metrics: Vec<Metric>,
     /// Every body as it came, headers of the request before it.
-    pub raw: Vec<u8>,
+    pub(super) raw: Vec<u8>,
     /// Bodies that are no such requests.
-    pub refused: usize,
+    pub(super) refused: usize,
 }
 
 /// The collector.
 #[derive(Debug)]
-pub struct Collector {
+pub(super) struct Collector {
     address: SocketAddr,
     received: Arc<Mutex<Received>>,
     _runtime: Runtime,
@@ -45,13 +44,7 @@ pub struct Collector {
 
 impl Collector {
     /// Starts one on a free port.
-    ///
-    /// # Panics
-    ///
-    /// When this machine gives no port or no thread: there is nothing to test with then.
-    #[must_use]
-    #[allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
-    pub fn start() -> Self {
+    pub(super) fn start() -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let received = Arc::new(Mutex::new(Received::default()));
         let routes = Router::new().route("/v1/traces", post(traces)).route("/v1/metrics", post(metrics));
@@ -63,13 +56,12 @@ impl Collector {
     }
 
     /// For `OTEL_EXPORTER_OTLP_ENDPOINT`.
-    #[must_use]
-    pub fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
     /// What was received so far.
-    pub fn received(&self) -> MutexGuard<'_, Received> {
+    pub(super) fn received(&self) -> MutexGuard<'_, Received> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -122,8 +114,7 @@ fn service(resource: Option<&Resource>) -> String {
 }
 
 /// An attribute as text.
-#[must_use]
-pub fn text(attributes: &[KeyValue], key: &str) -> Option<String> {
+pub(super) fn text(attributes: &[KeyValue], key: &str) -> Option<String> {
     let found = attributes.iter().find(|attribute| attribute.key == key)?;
     match &found.value {
         Some(AnyValue { value: Some(Value::StringValue(text)) }) => Some(text.clone()),
