@@ -10,7 +10,7 @@ use anyhow::Result;
 use crate::runners::{ADAPTERS, Build};
 use crate::shell::{cargo, command, run as sh};
 use crate::summary::Summary;
-use crate::{drivers, laws, node, setup, tidy, unused};
+use crate::{drivers, laws, locks, node, setup, tidy, unused};
 
 /// Installs the tools and runs every check.
 pub fn run() -> Result<()> {
@@ -23,6 +23,8 @@ pub fn run() -> Result<()> {
 
 /// The checks that compile nothing, as steps of `summary`.
 pub fn without_clippy(summary: &mut Summary) {
+    // First, because other Cargo commands update a stale lock file.
+    summary.step("lock files", locks::check);
     summary.step("rustfmt", rustfmt);
     summary.step("house rules", tidy::run);
     summary.step("link laws", laws::check);

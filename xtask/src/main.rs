@@ -26,6 +26,7 @@ mod kafka;
 mod laws;
 mod lint;
 mod load;
+mod locks;
 mod model;
 mod mutants;
 mod mysql;
