@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 
 use crate::runners::Build;
+use crate::shell::run as sh;
 use crate::summary::Summary;
-use crate::{Finding, lint, setup, test};
+use crate::{Finding, demo, installs, lint, setup, test};
 
 /// Runs every step.
 pub fn run() -> Result<()> {
@@ -21,6 +22,8 @@ pub fn run() -> Result<()> {
     summary.step("every test has a tier", || check_tiers(&base_tests?, &Build::Usual.base_test_names()?));
     test::system(&mut summary, &lint::clippy_commands());
     summary.step("clippy", lint::clippy);
+    summary.step("install commands", installs::check);
+    summary.step("the demo's features", || sh(&mut demo::check_command()));
     summary.close()
 }
 

@@ -21,6 +21,7 @@ mod dist;
 mod docs;
 mod drivers;
 mod fuzz;
+mod installs;
 mod instructions;
 mod kafka;
 mod laws;
