@@ -77,7 +77,7 @@ enum Command {
     /// Compare the libraries' Rust API with the last release
     Semver,
     /// Run the linters and the system tier; `.ci/run` calls it after `test`
-    Ci,
+    Ci(ci::Args),
     /// The slow checks: packages, applications, adapters, AWS, long seeds, benchmarks, semver, licences, instruction budgets
     Release(release::Args),
     /// Measure side by side with the peers; the figures go to target/bench/*.json
@@ -157,7 +157,7 @@ fn main() -> ExitCode {
         Command::Test(args) => test::run(&args),
         Command::Lint => lint::run(),
         Command::Semver => semver::run(),
-        Command::Ci => ci::run(),
+        Command::Ci(args) => ci::run(&args),
         Command::Release(args) => release::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Instructions(args) => instructions::run(&args),

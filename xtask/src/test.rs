@@ -5,7 +5,9 @@
 use std::process::Command;
 
 use anyhow::{Result, anyhow};
+use clap::ValueEnum as _;
 
+use crate::ci::Part;
 use crate::runners::{Build, Servers, base_targets, building_meanwhile, cores, litepost};
 use crate::shell::{command, root, run as sh, tee};
 use crate::summary::Summary;
@@ -46,7 +48,7 @@ pub fn run(args: &Args) -> Result<()> {
     }
     match (&args.filter, args.system) {
         (None, false) => base(&mut summary),
-        (None, true) => system(&mut summary, &[]),
+        (None, true) => system(&mut summary, Part::value_variants(), &[]),
         (Some(filter), false) => summary.tests("Rust tests", || tee(base_rust_tests()?.arg(filter))),
         (Some(filter), true) => summary.tests("Rust system tests", || tee(Build::Usual.nextest("system")?.arg(filter))),
     }
@@ -94,23 +96,42 @@ fn base(summary: &mut Summary) {
     );
 }
 
-/// The system tier, as steps of `summary`. `builds` run meanwhile, for later steps.
-pub fn system(summary: &mut Summary, builds: &[Command]) {
-    summary.tests("doc tests", || tee(&mut Build::Usual.cargo(&["test", "--doc"])));
-    building_meanwhile(summary, builds, |summary| {
-        let rust_tests = || {
-            let shared = Servers::start(&["shared-rabbitmq".to_owned()])?;
-            tee(Build::Usual.nextest("system")?.envs(shared.variables.clone()))
-        };
-        let rust = |summary: &mut Summary| summary.tests("Rust system tests", rust_tests);
-        summary.beside(rust, "Python system tests", || Build::Usual.pytest(&["tests/system"]));
-        summary.tests("quick starts", quickstart::test);
-        let others = |summary: &mut Summary| {
+/// These `parts` of the system tier, as steps of `summary`. `builds` run meanwhile, for later steps.
+pub fn system(summary: &mut Summary, parts: &[Part], builds: &[Command]) {
+    let rust = |summary: &mut Summary| {
+        if parts.contains(&Part::Rust) {
+            summary.tests("Rust system tests", || {
+                let shared = Servers::start(&["shared-rabbitmq".to_owned()])?;
+                tee(Build::Usual.nextest("system")?.envs(shared.variables.clone()))
+            });
+        }
+    };
+    let node_and_manual = |summary: &mut Summary| {
+        if parts.contains(&Part::Node) {
             node::test(summary);
+        }
+        if parts.contains(&Part::Manual) {
+            summary.tests("quick starts", quickstart::test);
             summary.tests("the manual's examples", blocks::test);
-        };
-        summary.beside(others, "the dashboard in Chromium", browser_tests);
-        summary.step("alert rules, Dockerfile, unit", contrib::check);
+        }
+    };
+    if parts.contains(&Part::Rust) {
+        summary.tests("doc tests", || tee(&mut Build::Usual.cargo(&["test", "--doc"])));
+    }
+    building_meanwhile(summary, builds, |summary| {
+        if parts.contains(&Part::Python) {
+            summary.beside(rust, "Python system tests", || Build::Usual.pytest(&["tests/system"]));
+        } else {
+            rust(summary);
+        }
+        if parts.contains(&Part::Browser) {
+            summary.beside(node_and_manual, "the dashboard in Chromium", browser_tests);
+        } else {
+            node_and_manual(summary);
+        }
+        if parts.contains(&Part::Contrib) {
+            summary.step("alert rules, Dockerfile, unit", contrib::check);
+        }
     });
 }
 
