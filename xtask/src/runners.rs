@@ -43,7 +43,9 @@ impl Build {
         match self {
             Self::Base if std::env::var_os(DEBUG_INFORMATION).is_some() => cargo.args(BASE_SELECTION),
             Self::Base => cargo.args(BASE_SELECTION).env(DEBUG_INFORMATION, "false"),
-            Self::Usual if has_openssl() => cargo.arg(USUAL_FEATURES).env("OPENSSL_NO_VENDOR", "1"),
+            Self::Usual if has_openssl() => {
+                cargo.arg(USUAL_FEATURES).envs([("OPENSSL_NO_VENDOR", "1"), UNOPTIMISED_KAFKA])
+            }
             Self::Usual => cargo.arg(USUAL_FEATURES),
             Self::Full => cargo.arg("--all-features"),
             Self::Adapters => {
@@ -112,6 +114,10 @@ const BASE_SELECTION: [&str; 4] = [
 const DEBUG_INFORMATION: &str = "CARGO_PROFILE_DEV_DEBUG";
 
 const USUAL_FEATURES: &str = "--features=litepost-cli/failpoints,litepost-inbox/amqp,litepost-inbox/kafka,litepost-inbox/nats,litepost-inbox/redis";
+
+/// Replaces librdkafka's `-O2`, which quadruples its compile time. `CFLAGS` would reach SQLite too. The vendored OpenSSL is also built
+/// with `make`, and must not get these flags.
+const UNOPTIMISED_KAFKA: (&str, &str) = ("GNUMAKEFLAGS", "CPPFLAGS=-fPIC CPPFLAGS+=-I.");
 
 fn has_openssl() -> bool {
     static FOUND: OnceLock<bool> = OnceLock::new();
