@@ -6,7 +6,7 @@
 #[path = "../../../crates/litepost-testkit/src/clock.rs"]
 mod clock;
 #[path = "../../../crates/litepost-testkit/src/patience.rs"]
-#[allow(unreachable_pub, reason = "a part of another crate")]
+#[allow(dead_code, unreachable_pub, reason = "a part of another crate")]
 mod patience;
 #[path = "../../../crates/litepost-testkit/src/servers/mod.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, clippy::pedantic, reason = "a part of another crate")]

@@ -13,11 +13,11 @@ import sqlite3
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
 import sqloutbox as peer
 
+import waiting
 from litepost import compat
 from litepost.compat import _runner, cli
 
@@ -68,9 +68,10 @@ def run(coroutine):
 
 
 async def until(condition, task):
+    pause = waiting.pauses()
     while not condition():
         assert not task.done(), task.result()
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(next(pause))
 
 
 async def drain(running):
@@ -335,13 +336,6 @@ def turso():
         server.shutdown()
 
 
-def wait_for(condition):
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL])
 def test_the_scaffold_delivers_to_turso_and_its_relay_ends_with_it(tmp_path, turso, ending):
     url, db = turso
@@ -354,13 +348,13 @@ def test_the_scaffold_delivers_to_turso_and_its_relay_ends_with_it(tmp_path, tur
     variables = {**os.environ, "TURSO_URL": url, "TURSO_TOKEN": "token", "TMPDIR": str(tmp_path)}
     with subprocess.Popen([sys.executable, "outbox/run_service.py"], cwd=tmp_path, env=variables) as process:
         try:
-            wait_for(lambda: outbox.pending_count() == 0 or process.poll() is not None)
+            waiting.until(lambda: outbox.pending_count() == 0 or process.poll() is not None)
         finally:
             process.send_signal(ending)
     assert process.returncode == (0 if ending == signal.SIGTERM else -ending)
     with contextlib.closing(sqlite3.connect(file)) as connection:
         # A relay releases its lease when it stops.
-        wait_for(lambda: connection.execute("SELECT owner FROM litepost_cursor").fetchall() == [(None,)])
+        waiting.until(lambda: connection.execute("SELECT owner FROM litepost_cursor").fetchall() == [(None,)])
     assert db.execute("SELECT * FROM events").fetchall() == [(2**62, 0.5, "x", 1)]
 
 

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import pytest
 
+from waiting import until
+
 JOBS = """
 import asyncio, logging, os, sqlite3, sys, time
 from litepost.handler import Retry
@@ -80,14 +82,6 @@ SHARED = "connection.processes = 1"
 modes = pytest.mark.parametrize(
     ("function", "processes"), [("work", ""), ("work_async", ""), ("work", SHARED), ("work_async", SHARED)]
 )
-
-
-def until(condition, seconds=100):
-    deadline = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    return found
 
 
 class Jobs:

@@ -20,7 +20,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from litepost._handler_outage import is_connect_failure
-from test_handler_jobs import SHARED, jobs, until  # noqa: F401
+from test_handler_jobs import SHARED, jobs  # noqa: F401
+from waiting import until
 
 HOST = "127.0.0.1"
 

@@ -7,7 +7,8 @@ import json
 
 import pytest
 
-from test_handler_jobs import SHARED, jobs, until  # noqa: F401
+from test_handler_jobs import SHARED, jobs  # noqa: F401
+from waiting import until
 
 # ruff: noqa: F811
 
@@ -84,7 +85,7 @@ def test_children_end_with_the_process_of_a_failed_call(jobs, keys, payload, cod
     jobs.enqueue("a", payload)
     jobs.spawn("run")
     assert until(jobs.dead) == [("a", code, 1)]
-    until(lambda: is_unlocked(jobs), 30)
+    until(lambda: is_unlocked(jobs))
 
 
 @modes
@@ -95,7 +96,7 @@ def test_children_do_not_outlive_a_crashed_relay(jobs, keys):
     relay = jobs.spawn("run")
     until((jobs.folder / "started").exists)
     relay.kill()
-    until(lambda: is_unlocked(jobs), 30)
+    until(lambda: is_unlocked(jobs))
 
 
 LOGGING = """

@@ -20,7 +20,7 @@ pub mod store_conformance;
 pub mod tls;
 pub mod tls_front;
 
-pub use patience::{Patience, until};
+pub use patience::{Patience, until, until_transient};
 
 /// The SQL that creates an outbox of storage format 1.
 pub const FORMAT_1: &str = concat!(

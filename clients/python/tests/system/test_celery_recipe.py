@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import servers
+from waiting import until
 from test_django_app import Project
 from test_django_tasks import block, example, lines, shell
 
@@ -54,13 +54,6 @@ def running(project: Project, log: str, arguments: str) -> Iterator[None]:
         process.terminate()
         process.wait(60)
         print((project.directory / log).read_text())
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 def test_committed_tasks_reach_a_worker_despite_an_outage(tmp_path, program):

@@ -9,8 +9,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import pytest
 import sqloutbox
 
 from litepost import compat
+from waiting import until
 
 INSERT = "INSERT INTO t (v) VALUES (?)"
 WRITER_CLASS = "writer_class = 'w:Writer'"
@@ -45,13 +45,6 @@ class Writer:
             await asyncio.sleep(0.01)
         return results
 """
-
-
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 class Site:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from decimal import Decimal
 
 import pytest
-from test_writer_relay import WRITER, Site, dead_letters, site, until  # noqa: F401
+from test_writer_relay import WRITER, Site, dead_letters, site  # noqa: F401
+from waiting import until
 
 from litepost import compat
 

@@ -179,7 +179,7 @@ fn recreates_a_table_that_is_renamed_while_running(site: &Site) {
     for rename in [true, false] {
         site.enqueue([text("3")]);
         while !delivered() && patience.is_left() {
-            std::thread::sleep(std::time::Duration::from_millis(20));
+            std::thread::sleep(patience.pause());
         }
         if rename {
             site.target.execute(&site.sql("ALTER TABLE @ RENAME TO older"));

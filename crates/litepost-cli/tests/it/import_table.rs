@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use litepost_testkit::until;
+use litepost_testkit::until_transient;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
@@ -306,7 +306,9 @@ mod system {
                 });
                 for goal in [1, 500, 1_000, BACKLOG] {
                     let mut import = place.command(&IMPORT).stdout(Stdio::null()).spawn().unwrap();
-                    until("rows are imported", || number(&app, "SELECT count(PublishedAt) FROM OutboxEvents") >= goal);
+                    until_transient("rows are imported", || {
+                        number(&app, "SELECT count(PublishedAt) FROM OutboxEvents") >= goal
+                    });
                     import.kill().unwrap();
                     import.wait().unwrap();
                 }

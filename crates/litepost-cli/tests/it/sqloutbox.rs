@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use litepost_testkit::until;
+use litepost_testkit::{until, until_transient};
 use rusqlite::Connection;
 use serde_json::Value;
 
@@ -298,7 +298,9 @@ mod system {
         // (The file is there before the table is.)
         let begun =
             || number(&place.path("data/orders.db"), "SELECT count(*) FROM sqlite_schema WHERE name = 'outbox_queue'");
-        until("it writes", || place.path("data/orders.db").exists() && begun() == 1 && rows_of_queue(&place) > 100);
+        until_transient("it writes", || {
+            place.path("data/orders.db").exists() && begun() == 1 && rows_of_queue(&place) > 100
+        });
         for _ in 0..5 {
             let answer = place.litepost(&["run", "--config", "litepost.toml", "--until-idle"]);
             assert_eq!(answer.code, 0, "{answer:#?}");
@@ -359,7 +361,7 @@ mod system {
             .spawn()
             .unwrap();
         let old = daemon(&place);
-        until("the old daemon's delivery", || arrived() > COUNT / 5);
+        until_transient("the old daemon's delivery", || arrived() > COUNT / 5);
         let import = ["import", "--from", "data", "--config", "litepost.toml"];
         for refused in [place.bad(1, &["run", "--config", "litepost.toml"]), place.bad(1, &import)] {
             assert!(refused.contains(&format!("process {}", old.id())), "{refused}");
@@ -371,7 +373,7 @@ mod system {
         let relay = place.command(&["run", "--config", "litepost.toml"]).stderr(Stdio::piped()).spawn().unwrap();
         let handed_over = arrived();
         assert!(handed_over < COUNT, "the switch happened under load");
-        until("the new relay's delivery", || arrived() > handed_over + COUNT / 10);
+        until_transient("the new relay's delivery", || arrived() > handed_over + COUNT / 10);
         let late = daemon(&place).wait_with_output().unwrap();
         assert_eq!(late.status.code(), Some(1), "the old daemon may not run beside the relay");
         place.bad(1, &import);
@@ -419,7 +421,7 @@ mod system {
         push(&script("producer.py"), 101);
         let old = daemon(&place);
         let arrived = || number(&place.path("warehouse.db"), "SELECT count(*) FROM orders");
-        until("the old daemon's delivery", || arrived() >= 150);
+        until_transient("the old daemon's delivery", || arrived() >= 150);
         terminate(&old);
         let output = old.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

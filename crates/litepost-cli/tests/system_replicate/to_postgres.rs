@@ -103,7 +103,7 @@ fn a_copy_that_is_killed_beside_live_writes_resumes() {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| transfer(&place, &stop));
         let mut running = Running::start(&place, &command);
-        running.until("a part is copied", |_| !first_row().is_empty());
+        litepost_testkit::until_transient("a part is copied", || !first_row().is_empty());
         running.until_printed("copying: ");
         assert_eq!(running.stop("-KILL"), None);
         let copied_by = first_row();

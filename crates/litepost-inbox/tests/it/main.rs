@@ -47,6 +47,6 @@ async fn eventually<F: Future<Output = bool>>(what: &str, mut ready: impl FnMut(
     let patience = Patience::new();
     while !ready().await {
         assert!(patience.is_left(), "never happened: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(patience.pause()).await;
     }
 }

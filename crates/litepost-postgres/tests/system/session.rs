@@ -1,9 +1,7 @@
 //! A blocking connection that can keep a transaction open.
 
-use std::time::Duration;
-
 use litepost_core::Seq;
-use litepost_store::{LogRead, clock};
+use litepost_store::LogRead;
 use tokio::runtime::Runtime;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
@@ -64,12 +62,8 @@ impl Session {
 }
 
 #[track_caller]
-pub(crate) fn eventually(mut holds: impl FnMut() -> bool) {
-    let deadline = clock::instant() + Duration::from_secs(60);
-    while !holds() {
-        assert!(clock::instant() < deadline, "the condition did not come true");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+pub(crate) fn eventually(holds: impl FnMut() -> bool) {
+    litepost_testkit::until("the condition holds", holds);
 }
 
 pub(crate) fn events(log: &mut dyn LogRead) -> Vec<litepost_core::Event> {

@@ -163,10 +163,18 @@ impl Desk {
 
     /// Waits until `holds`.
     pub(crate) async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let patience = Patience::new();
+        self.poll(Patience::new(), what, holds).await;
+    }
+
+    /// As [`Desk::until`], for a state that soon passes.
+    pub(crate) async fn until_transient(&self, what: &str, holds: impl Fn(&Self) -> bool) {
+        self.poll(Patience::transient(), what, holds).await;
+    }
+
+    async fn poll(&self, patience: Patience, what: &str, holds: impl Fn(&Self) -> bool) {
         while !holds(self) {
             assert!(patience.is_left(), "never happened: {what}; {}", self.states());
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(patience.pause()).await;
         }
     }
 

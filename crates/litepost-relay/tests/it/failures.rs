@@ -69,7 +69,7 @@ async fn a_target_that_repeats_all_that_it_was_given_does_not_fill_the_outbox() 
     desk.statement("missing", &format!("INSERT INTO {name} VALUES (?)"), &[1]);
     desk.statement("wrong", &format!("INSERT INTO stock (a{name}) VALUES (?)"), &[1]);
     let relay = desk.start();
-    desk.until("one waits", |d| d.number("SELECT count(*) FROM litepost_blocked") > 0).await;
+    desk.until_transient("one waits", |d| d.number("SELECT count(*) FROM litepost_blocked") > 0).await;
     desk.until("the other is told of, too", |d| {
         let told = "SELECT error FROM litepost_blocked UNION ALL SELECT error FROM litepost_dead";
         d.number(&format!("SELECT count(*) FROM ({told}) WHERE length(error) BETWEEN 100 AND 2000")) == 2

@@ -301,7 +301,7 @@ async fn what_is_committed_within_a_flush_interval_leaves_together() {
     let mut desk = desk(&server.url(), "flush_interval = \"3s\"", "batch = \"array\"");
     let relay = desk.start();
     desk.event("orders", "1", "1");
-    desk.until("the first, after a quiet time, leaves at once", |_| server.seen().len() == 1).await;
+    desk.until_transient("the first, after a quiet time, leaves at once", |_| server.seen().len() == 1).await;
     for n in 2..5 {
         desk.event("orders", "1", &n.to_string());
         // Longer than a delivery takes: without the interval each would be alone.

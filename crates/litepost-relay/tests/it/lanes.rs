@@ -135,7 +135,7 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
         ahead += i64::from(target.ledger() > settled && settled > 0);
         let before = desk.number("SELECT coalesce(max(generation), 0) FROM litepost_cursor");
         let relay = desk.start();
-        desk.until("it is split", |d| {
+        desk.until_transient("it is split", |d| {
             let lanes = d.number("SELECT count(*) FROM litepost_cursor");
             lanes == split["lanes = ".len()..].parse::<i64>().unwrap()
         })
@@ -193,7 +193,7 @@ async fn another_order_splits_anew_and_is_refused_while_a_line_waits() {
         loop {
             let relay = desk.start();
             let through = |d: &Desk| d.number("SELECT coalesce(sum(delivered + dead), 0) FROM litepost_cursor");
-            desk.until("some of it is through, and no line waits", |d| {
+            desk.until_transient("some of it is through, and no line waits", |d| {
                 through(d) >= round * 29 + 10 && d.number(blocked) == 0
             })
             .await;

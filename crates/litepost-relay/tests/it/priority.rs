@@ -158,10 +158,10 @@ async fn change_again_and_again(mut desk: Desk, target: &dyn Target) {
         let settled = desk.number("SELECT coalesce(min(acked), 0) FROM litepost_cursor");
         ahead += i64::from(target.ledger() > settled && settled > 0);
         let relay = desk.start();
-        desk.until("it is split", |d| d.number("SELECT count(*) FROM litepost_cursor") == lanes).await;
+        desk.until_transient("it is split", |d| d.number("SELECT count(*) FROM litepost_cursor") == lanes).await;
         // On a slow machine the other rounds may end before the relay has applied anything.
         if round % 4 == 1 {
-            desk.until("it applies this round's events", |_| target.ledger() > round * EVENTS).await;
+            desk.until_transient("it applies this round's events", |_| target.ledger() > round * EVENTS).await;
         }
         let from = target.ledger();
         for _ in 0..target.looks() {

@@ -30,8 +30,8 @@ async fn a_schedule_survives_a_restart_and_needs_no_commit_to_fire() {
     desk.insert("key", "'now', 'k'");
     let began = now();
     let relay = desk.start();
-    desk.until("the second is delivered", |d| d.audit() == ["now"]).await;
-    desk.until("the schedule is on disk", |d| d.number("SELECT count(*) FROM litepost_blocked") == 1).await;
+    desk.until_transient("the second is delivered", |d| d.audit() == ["now"]).await;
+    desk.until_transient("the schedule is on disk", |d| d.number("SELECT count(*) FROM litepost_blocked") == 1).await;
     relay.kill().await;
     desk.outbox.execute_batch("UPDATE litepost_cursor SET owner = NULL").unwrap();
     let relay = desk.start();

@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 use super::outbox::Outbox;
 use crate::Patience;
 
-const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// How long a relay may be late with its sign of life. With less, one that a busy machine holds up for that long gives its lanes
 /// up and sends what was under way again: nothing is wrong then, and a case that wants every event once fails.
 const LEASE: &str = "20s";
@@ -220,10 +219,18 @@ impl Desk {
 
     /// Waits until `holds`.
     pub fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let patience = Patience::new();
+        self.poll(&Patience::new(), what, holds);
+    }
+
+    /// As [`Desk::until`], for a state that soon passes.
+    pub fn until_transient(&self, what: &str, holds: impl Fn(&Self) -> bool) {
+        self.poll(&Patience::transient(), what, holds);
+    }
+
+    fn poll(&self, patience: &Patience, what: &str, holds: impl Fn(&Self) -> bool) {
         while !holds(self) {
             assert!(patience.is_left(), "never happened: {what} ({})", self.state());
-            sleep(LOOK_EVERY);
+            sleep(patience.pause());
         }
     }
 

@@ -192,7 +192,7 @@ pub fn acknowledgement_lost(mut harness: impl Harness) {
         let before = proxy.sent();
         desk.write_many(100, 5);
         // One event of each key at least may leave before an answer, and the smallest packets have 20 bytes.
-        desk.until("the batch has left", |_| proxy.sent() >= before + 100);
+        desk.until_transient("the batch has left", |_| proxy.sent() >= before + 100);
         // Time for the server to store it and to say so, to nobody.
         pause(300);
         proxy.cut();
@@ -214,7 +214,7 @@ pub fn shutdown_mid_batch(mut harness: impl Harness) {
         let relay = desk.start();
         let before = desk.delivered();
         if round % 2 == 1 {
-            desk.until("it delivers", |desk| desk.delivered() > before);
+            desk.until_transient("it delivers", |desk| desk.delivered() > before);
         } else {
             pause(15 * (round + 1));
         }

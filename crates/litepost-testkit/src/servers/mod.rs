@@ -87,10 +87,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::clock;
+use crate::patience::Patience;
 
-/// How long a server may take to come up. In time and not in polls: one that listens and does not answer takes a second for each.
-const UP_WITHIN: Duration = Duration::from_secs(120);
 /// How often a process is polled that is to end or to begin (times `POLL_MS` milliseconds).
 const POLLS_MAX: u32 = 1_200;
 /// Milliseconds between two polls.
@@ -316,15 +314,15 @@ pub(crate) fn is_root() -> bool {
 
 /// Waits until `ready` says so, or panics with the server's log.
 pub(crate) fn wait_until(server: &Supervised, mut ready: impl FnMut() -> bool) -> bool {
-    let late = clock::now() + UP_WITHIN;
-    while clock::now() < late {
+    let patience = Patience::new();
+    while patience.is_left() {
         if ready() {
             return true;
         }
         if server.log().contains("Address already in use") {
             return false;
         }
-        sleep(Duration::from_millis(POLL_MS));
+        sleep(patience.pause());
     }
     panic!("the server did not come up: {}", server.log());
 }

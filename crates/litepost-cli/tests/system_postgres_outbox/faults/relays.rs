@@ -1,6 +1,6 @@
 //! Relays that are killed and frozen.
 
-use litepost_testkit::until;
+use litepost_testkit::{until, until_transient};
 
 use super::bank::Bank;
 use super::producers::{Producers, Random};
@@ -95,10 +95,10 @@ fn start_and_freeze_with_the_state_lock(bank: &mut Bank) -> Relay {
     let relay = bank.shop.relay("frozen");
     bank.shop.url = url;
     until("the relay is frozen with the lock", || {
-        until("it waits for the lock", || has("NOT granted"));
+        until_transient("it waits for the lock", || has("NOT granted"));
         relay.signal("STOP");
         gate.run("COMMIT");
-        until("its statement ends", || !has("state = 'active'"));
+        until_transient("its statement ends", || !has("state = 'active'"));
         let holds = has("granted AND state = 'idle in transaction'");
         if !holds {
             gate.run(&format!("BEGIN; {STATE_LOCK}"));

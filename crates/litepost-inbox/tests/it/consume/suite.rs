@@ -325,7 +325,7 @@ pub(super) async fn until(client: &Client, table: &str, ready: impl Fn(&[String]
             return;
         }
         assert!(patience.is_left(), "these are all the effects that came: {found:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(patience.pause()).await;
     }
 }
 

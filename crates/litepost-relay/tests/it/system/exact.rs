@@ -122,7 +122,7 @@ async fn mysql_notices_ddl_that_comes_while_a_batch_is_open() {
     desk.values("INSERT INTO stock VALUES (?)", vec![text("1.239")]);
     let relay = desk.start();
     let waiting = "SELECT count(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE gate%'";
-    desk.until("the batch waits for the lock", |_| target.rows(waiting) == "1").await;
+    desk.until_transient("the batch waits for the lock", |_| target.rows(waiting) == "1").await;
     target.sql("ALTER TABLE stock MODIFY v decimal(9,2)");
     gate.query_drop("COMMIT").await.unwrap();
     desk.until("both are settled", |d| d.number("SELECT sum(delivered + dead) FROM litepost_cursor") == 2).await;
@@ -306,7 +306,7 @@ async fn mysql_notices_ddl_between_preparing_and_executing() {
     let relay = desk.start();
     let waiting =
         "SELECT count(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE stock%' AND state LIKE 'Waiting%'";
-    desk.until("the statement waits for the lock", |_| target.rows(waiting) == "1").await;
+    desk.until_transient("the statement waits for the lock", |_| target.rows(waiting) == "1").await;
     let ddl = "ALTER TABLE stock MODIFY v varchar(9); INSERT INTO stock VALUES ('007', 0), ('7', 0); UNLOCK TABLES";
     migration.query_drop(ddl).await.unwrap();
     desk.until("it is delivered", |d| d.number("SELECT sum(delivered) FROM litepost_cursor") == 1).await;

@@ -404,7 +404,7 @@ async fn a_transaction_whose_relay_has_vanished_is_ended_by_the_server() {
     desk.statement("k", "UPDATE stock SET n = n + 1 + sleep(?) WHERE id = 1", &[2]);
     let relay = desk.start();
     let busy = "SELECT count(*) FROM information_schema.processlist WHERE state = 'User sleep'";
-    desk.until("the batch is under way", |_| server.sql(busy) == "1").await;
+    desk.until_transient("the batch is under way", |_| server.sql(busy) == "1").await;
     proxy.lose();
     relay.kill().await;
     desk.outbox.execute_batch("UPDATE litepost_cursor SET owner = NULL").unwrap();

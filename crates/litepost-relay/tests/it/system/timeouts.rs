@@ -131,7 +131,7 @@ async fn a_lock_wait_costs_no_attempt_in_libsql() {
     let relay = desk.start();
     let error = "SELECT coalesce(max(state_error), '') FROM litepost_cursor";
     for seen in [true, false, true, false, true] {
-        desk.until("a trial meets the lock", |d| d.text(error).contains("write lock") == seen).await;
+        desk.until_transient("a trial meets the lock", |d| d.text(error).contains("write lock") == seen).await;
     }
     assert_eq!((desk.number(BLOCKED), desk.number(DEAD)), (0, 0));
     relay.stop().await;
@@ -144,7 +144,7 @@ async fn waits_for_the_lock(target: &Target, mut desk: Desk, code: &str, unlock:
     let relay = desk.start();
     let error = "SELECT coalesce(max(state_error), '') FROM litepost_cursor";
     for seen in [true, false, true] {
-        desk.until("a trial meets the lock", |d| d.text(error).contains(code) == seen).await;
+        desk.until_transient("a trial meets the lock", |d| d.text(error).contains(code) == seen).await;
     }
     assert_eq!((desk.number(BLOCKED), desk.number(DEAD)), (0, 0));
     unlock.await;

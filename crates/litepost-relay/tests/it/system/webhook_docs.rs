@@ -84,7 +84,7 @@ fn exchange(receiver: &Receiver, desk: &mut Desk) {
     proxy.swallow_replies(true);
     let before = proxy.sent();
     let relay = desk.start();
-    desk.until("the first has left", |_| proxy.sent() > before + 400);
+    desk.until_transient("the first has left", |_| proxy.sent() > before + 400);
     sleep(Duration::from_millis(300));
     proxy.cut();
     proxy.swallow_replies(false);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use litepost_replicate::progress;
-use litepost_testkit::until;
+use litepost_testkit::until_transient;
 
 use super::{Pair, fill, number, open, rows};
 
@@ -158,10 +158,10 @@ fn a_target_that_waits_holds_no_lock_on_the_source() {
     target.execute_batch("BEGIN IMMEDIATE").unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| replicator.catch_up().unwrap());
-        until("the rebuild is detected", || pair.generations() != before);
+        until_transient("the rebuild is detected", || pair.generations() != before);
         // With a rollback journal, these need every reader to leave. Otherwise the replicator's wait times out first.
         let mut rounds = 1..20;
-        until("the transfers are done", || rounds.next().map(|round| pair.run(&transfer(round))).is_none());
+        until_transient("the transfers are done", || rounds.next().map(|round| pair.run(&transfer(round))).is_none());
         target.execute_batch("ROLLBACK").unwrap();
     });
     // The waiting transaction lacks the transfers that followed its last read.

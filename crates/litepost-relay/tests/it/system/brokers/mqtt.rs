@@ -214,7 +214,7 @@ fn a_relay_that_waits_for_the_write_lock_beyond_its_lease_repeats_nothing() {
     std::fs::write(&path, text.replace(line, "lease = \"2s\"")).unwrap();
     desk.write_many(6_000, 40);
     let relay = desk.start();
-    desk.until("it delivers", |desk| desk.delivered() > 0);
+    desk.until_transient("it delivers", |desk| desk.delivered() > 0);
     desk.outbox().execute_batch("BEGIN IMMEDIATE").unwrap();
     std::thread::sleep(std::time::Duration::from_secs(4));
     desk.outbox().execute_batch("COMMIT").unwrap();

@@ -403,9 +403,9 @@ fn nothing_is_lost_doubled_or_reordered_when_the_number_of_lanes_changes() {
         desk.configure("redis", &format!("lanes = {lanes}\nbatch_size = 5"), &connection);
         desk.write_many(60, 7);
         let relay = desk.start();
-        desk.until("it is split", |desk| desk.number("SELECT count(*) FROM litepost_cursor") == lanes);
+        desk.until_transient("it is split", |desk| desk.number("SELECT count(*) FROM litepost_cursor") == lanes);
         // The cursor is saved late: what the server has by now it does not know.
-        desk.until("some of it is there", |desk| desk.delivered() > most);
+        desk.until_transient("some of it is there", |desk| desk.delivered() > most);
         relay.kill(&desk);
         most = desk.delivered();
     }

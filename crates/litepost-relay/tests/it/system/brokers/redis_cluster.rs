@@ -61,7 +61,7 @@ fn each_event_arrives_once_through_crashes_new_lanes_and_a_moving_slot() {
         desk.configure("redis", &format!("lanes = {lanes}\nbatch_size = 7"), &connection);
         desk.write_many(90, 6);
         let (before, relay) = (desk.delivered(), desk.start());
-        desk.until("it delivers", |desk| desk.delivered() > before);
+        desk.until_transient("it delivers", |desk| desk.delivered() > before);
         relay.kill(&desk);
     }
     let relay = desk.start();
