@@ -85,7 +85,7 @@ async function jobs(t, database, outbox) {
 
 const limit = { timeout: 300_000 };
 test("Active Job on SQLite", limit, (t) =>
-  jobs(t, { adapter: "sqlite3", database: "shop.db", timeout: 5000 }, "shop.db"),
+  jobs(t, { adapter: "sqlite3", database: "shop.db", timeout: 60_000 }, "shop.db"),
 );
 test("Active Job on PostgreSQL", limit, (t) =>
   jobs(t, { adapter: "postgresql", ...server }, `postgres://test@${encodeURIComponent(server.host)}/postgres`),

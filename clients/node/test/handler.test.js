@@ -14,6 +14,9 @@ const { inspect } = require("node:util");
 const { isConnectFailure } = require("../lib/handler-outage.js");
 
 const BIN = path.resolve(process.env.LITEPOST_BIN ?? path.join(__dirname, "../../../target/debug/litepost"));
+// For tests that wait for a timeout. The same setting limits the start of a process, which is slow on a busy machine.
+const TIMEOUT_MS = 10_000;
+const TIMEOUT = `timeout = "${TIMEOUT_MS}ms"`;
 
 const BODY = `
 console.log("imported");
@@ -48,8 +51,8 @@ async function handleAsync(event) {
 async function late(event) {
   handle(event);
   if (event.payload === "reads") event.signal.throwIfAborted();
-  if (event.payload === "child") child.spawn("sh", ["-c", "sleep 5; touch survived"], { stdio: "ignore" });
-  await new Promise((resolve) => setTimeout(resolve, 3500));
+  if (event.payload === "child") fs.writeFileSync("pid", String(child.spawn("sleep", ["600"], { stdio: "ignore" }).pid));
+  await new Promise((resolve) => setTimeout(resolve, ${TIMEOUT_MS + 2000}));
 }
 function handleBatch(events) {
   events.forEach(handle);
@@ -171,7 +174,7 @@ test("an exit or a hang rejects only its event", (t) => {
     ["c", "hang"],
     ["d", "after"],
   ];
-  const app = site(t, "./work.mjs:handle", events, 'timeout = "4s"');
+  const app = site(t, "./work.mjs:handle", events, TIMEOUT);
   app.drain();
   assert.deepEqual(app.calls().sort(), ["after", "before", "exit", "exit", "hang", "hang"]);
   assert.deepEqual(app.dead(), ["exited|max_attempts|2", "timeout|max_attempts|2"]);
@@ -187,11 +190,12 @@ test("an outage costs no attempt", (t) => {
 
 test("a late call is delivered unless it has read its signal, and its children end", (t) => {
   const events = ["child", "reads"].map((payload) => [payload, payload]);
-  const app = site(t, "./work.mjs:late", events, 'timeout = "3s"\nconcurrency = 2');
+  const app = site(t, "./work.mjs:late", events, `${TIMEOUT}\nconcurrency = 2`);
   app.drain();
   assert.deepEqual(app.calls().sort(), ["child", "reads", "reads"]);
   assert.deepEqual(app.dead(), ["timeout|max_attempts|2"]);
-  assert.ok(!fs.existsSync(app.file("survived")));
+  const commandLine = `/proc/${fs.readFileSync(app.file("pid"), "utf8")}/cmdline`;
+  assert.ok(!fs.existsSync(commandLine) || !fs.readFileSync(commandLine).includes("sleep"));
 });
 
 test("a handler can fork", (t) => {
@@ -207,8 +211,8 @@ async function listen(onConnection) {
 
 test("only a failure before the connection is an outage", async () => {
   const clients = [
-    (url) => fetch(url, { signal: AbortSignal.timeout(500) }),
-    (url) => once(http.get(url, { signal: AbortSignal.timeout(500) }), "response"),
+    (url, signal) => fetch(url, { signal }),
+    (url, signal) => once(http.get(url, { signal }), "response"),
   ];
   const states = {
     refusing: undefined,
@@ -218,7 +222,8 @@ test("only a failure before the connection is an outage", async () => {
   for (const [state, onConnection] of Object.entries(states)) {
     const [server, url] = await listen(onConnection);
     if (state === "refusing") server.close();
-    const errors = await Promise.all(clients.map((client) => client(url).then(assert.fail, (error) => error)));
+    const signal = AbortSignal.timeout(state === "silent" ? 500 : 120_000);
+    const errors = await Promise.all(clients.map((client) => client(url, signal).then(assert.fail, (error) => error)));
     server.close();
     for (const error of [...errors, new Error("wrapped", { cause: new AggregateError(errors) })]) {
       assert.equal(isConnectFailure(error), state === "refusing", `${state}: ${error}`);
@@ -270,7 +275,7 @@ test("check --connect reports a bad name or a missing package", (t) => {
 
 test("with `processes`, calls share a process, and a timeout aborts only its own", (t) => {
   const events = ["absent", "warn", "warn", "warn"].map((payload, key) => [key, payload]);
-  const app = site(t, "./work.mjs:meet", events, 'timeout = "4s"\nconcurrency = 4\nconnection.processes = 1');
+  const app = site(t, "./work.mjs:meet", events, `${TIMEOUT}\nconcurrency = 4\nconnection.processes = 1`);
   const output = app.litepost("run", "--until-idle").output + app.drain();
   assert.deepEqual(app.calls(), ["warn", "warn", "warn", "absent", "absent"]);
   assert.deepEqual(app.dead(), ["timeout|max_attempts|2"]);

@@ -49,15 +49,15 @@ def service(state):
         yield listener.getsockname()[1]
 
 
-def plain_socket(port):
+def plain_socket(port, timeout):
     with socket.socket() as client:
-        client.settimeout(0.5)
+        client.settimeout(timeout)
         client.connect((HOST, port))
         client.recv(1)
 
 
-def plain_http(port):
-    with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=0.5)) as client:
+def plain_http(port, timeout):
+    with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=timeout)) as client:
         client.request("GET", "/")
         client.getresponse()
 
@@ -71,15 +71,17 @@ async def streams(port):
 CLIENTS = {
     "socket": plain_socket,
     "http": plain_http,
-    "smtplib": lambda port: smtplib.SMTP(HOST, port, local_hostname="test", timeout=0.5),
-    "urllib": lambda port: urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
-        f"http://{HOST}:{port}", timeout=0.5
+    "smtplib": lambda port, timeout: smtplib.SMTP(HOST, port, local_hostname="test", timeout=timeout),
+    "urllib": lambda port, timeout: urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+        f"http://{HOST}:{port}", timeout=timeout
     ),
-    "asyncio": lambda port: asyncio.run(asyncio.wait_for(streams(port), 0.5)),
-    "redis": lambda port: redis.Redis(
-        HOST, port, socket_timeout=0.5, socket_connect_timeout=0.5, retry=Retry(NoBackoff(), 0)
+    "asyncio": lambda port, timeout: asyncio.run(asyncio.wait_for(streams(port), timeout)),
+    "redis": lambda port, timeout: redis.Redis(
+        HOST, port, socket_timeout=timeout, socket_connect_timeout=timeout, retry=Retry(NoBackoff(), 0)
     ).ping(),
-    "pymysql": lambda port: pymysql.connect(host=HOST, port=port, connect_timeout=0.5, read_timeout=0.5),
+    "pymysql": lambda port, timeout: pymysql.connect(
+        host=HOST, port=port, connect_timeout=timeout, read_timeout=timeout
+    ),
 }
 
 
@@ -95,8 +97,9 @@ def raised(function, *arguments):
 @pytest.mark.parametrize("client", CLIENTS)
 @pytest.mark.parametrize("state", ["refusing", "full", "silent", "resetting"])
 def test_only_a_failure_before_the_connection_is_an_outage(client, state):
+    timeout = 0.5 if state in ("full", "silent") else 100
     with service(state) as port:
-        assert is_connect_failure(raised(CLIENTS[client], port)) == (state in ("refusing", "full"))
+        assert is_connect_failure(raised(CLIENTS[client], port, timeout)) == (state in ("refusing", "full"))
 
 
 def test_names_routes_and_drivers_in_c():

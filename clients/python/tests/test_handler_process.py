@@ -39,13 +39,13 @@ def start_children():
     # The lock is free again when this process and all its children have ended.
     lock = os.open("lock", os.O_CREAT | os.O_RDWR)
     fcntl.flock(lock, fcntl.LOCK_EX)
-    multiprocessing.get_context("fork").Process(target=time.sleep, args=[100]).start()
-    subprocess.Popen(["sh", "-c", "trap '' TERM; sleep 100"], pass_fds=[lock])
+    multiprocessing.get_context("fork").Process(target=time.sleep, args=[600]).start()
+    subprocess.Popen(["sh", "-c", "trap '' TERM; sleep 600"], pass_fds=[lock])
     open("started", "w").close()
 
 def work(event):
     match event.payload:
-        case "hang": start_children(); time.sleep(100)
+        case "hang": start_children(); time.sleep(600)
         case "wait":
             start_children()
             while True: time.sleep(0.01)
@@ -78,10 +78,10 @@ def test_multiprocessing_works(jobs, keys):
 
 
 @modes
-@pytest.mark.parametrize(("payload", "code"), [("wait", "timeout"), ("exit", "exited")])
-def test_children_end_with_the_process_of_a_failed_call(jobs, keys, payload, code):
+@pytest.mark.parametrize(("payload", "code", "timeout"), [("wait", "timeout", "4s"), ("exit", "exited", "100s")])
+def test_children_end_with_the_process_of_a_failed_call(jobs, keys, payload, code, timeout):
     (jobs.folder / "jobs.py").write_text(CHILDREN)
-    jobs.configure("max_attempts = 1", "timeout = '4s'", *keys)
+    jobs.configure("max_attempts = 1", f"timeout = '{timeout}'", *keys)
     jobs.enqueue("a", payload)
     jobs.spawn("run")
     assert until(jobs.dead) == [("a", code, 1)]

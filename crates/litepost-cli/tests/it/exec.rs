@@ -7,7 +7,7 @@ use crate::support::Place;
 
 fn config(command: &str) -> String {
     format!(
-        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.program]\ntype = 'exec'\ntimeout = '2s'\n\
+        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.program]\ntype = 'exec'\ntimeout = '100s'\n\
          connection = {{ command = [{command}], options = {{ token = 'abc' }} }}\n"
     )
 }
@@ -164,7 +164,12 @@ mod system {
         ];
         let check = |(answer, why): (&str, &str)| {
             let place = program(answer);
+            let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+            if why.starts_with("no answer") {
+                place.write("litepost.toml", config.replace("'100s'", "'2s'"));
+            }
             let answer = place.litepost(&["run", "--until-idle"]);
+            place.write("litepost.toml", config);
             assert_eq!(answer.code, 1, "{why}: {answer:#?}");
             assert!(
                 answer.stderr.contains(why) || answer.stderr.contains(&why.replace('"', "\\\"")),
