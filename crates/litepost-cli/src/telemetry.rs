@@ -69,7 +69,8 @@ impl Telemetry {
         #[cfg(not(feature = "otlp"))]
         {
             if traces || metrics {
-                tracing::warn!("this program was built without OpenTelemetry (feature otlp): nothing is sent");
+                let hint = litepost_connect::rebuild_hint("otlp");
+                tracing::warn!("this program was built without OpenTelemetry (feature otlp): nothing is sent; {hint}");
             }
             Self::default()
         }

@@ -25,5 +25,5 @@ pub fn one_line(error: &dyn std::error::Error) -> String {
 /// How to get a build that has `feature`.
 #[must_use]
 pub fn rebuild_hint(feature: &str) -> String {
-    format!("in the source directory, run: cargo install --locked --path crates/litepost-cli --features {feature}")
+    format!("add {feature} to --features in your install command; see docs/start/install.md")
 }

@@ -28,7 +28,7 @@ pub(crate) mod sqs;
 /// else that there is no client.
 #[cfg(any(test, not(feature = "aws")))]
 fn without_a_client(settings: &crate::sink::SinkSettings, kind: &keys::Kind) -> crate::sink::SinkConfigError {
-    let message = "this build has no AWS support; rebuild with: cargo build --release -p litepost-cli --features aws";
+    let message = format!("this build has no AWS support; {}", litepost_connect::rebuild_hint("aws"));
     match keys::read(settings, kind) {
         Ok(_) => crate::sink::SinkConfigError::new("type", message),
         Err(error) => error,
@@ -60,7 +60,10 @@ mod tests {
         for (kind, connection) in [(&sqs::KIND, queue), (&sns::KIND, topic)] {
             let built = said(kind, connection);
             assert!(built.starts_with("type: this build has no AWS support"), "{built}");
-            assert!(built.ends_with("cargo build --release -p litepost-cli --features aws"), "{built}");
+            assert!(
+                built.ends_with("add aws to --features in your install command; see docs/start/install.md"),
+                "{built}"
+            );
             let wrong = said(kind, &format!("{connection}\nparallel = 65"));
             assert_eq!(wrong, "connection.parallel: must be between 1 and 64");
         }

@@ -111,10 +111,7 @@ impl Bucket {
         let key = AccessKey::read(TABLE, id, secret, given.session_token.clone())?;
         access::one_login(TABLE, key.as_ref(), given.profile.as_deref())?;
         if given.profile.is_some() && !cfg!(feature = "aws") {
-            return Err(error(
-                "profile",
-                "requires AWS support; rebuild with: cargo build --release -p litepost-cli --features aws",
-            ));
+            return Err(error("profile", &format!("requires AWS support; {}", litepost_connect::rebuild_hint("aws"))));
         }
         #[cfg(feature = "aws")]
         let chain = key.is_none().then(|| {
