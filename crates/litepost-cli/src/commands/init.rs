@@ -2,10 +2,12 @@
 //!
 //! Asks on a terminal for what no flag says. Invariant: an existing file is never overwritten without `--force`.
 
+mod compose;
 mod handler;
+mod paths;
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use litepost_relay::config::{Config, Purpose};
@@ -106,11 +108,9 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     if command.systemd {
         files.push(("litepost.service", unit(&command.folder, &answers)?));
     }
-    if command.compose {
-        files.push(("compose.yaml", compose(&answers)));
-    }
+    let mut names = files.iter().map(|(name, _)| *name).chain(command.compose.then_some(compose::FILE));
     if !command.force
-        && let Some((name, _)) = files.iter().find(|(name, _)| command.folder.join(name).exists())
+        && let Some(name) = names.find(|name| command.folder.join(name).exists())
     {
         return Err(Failure::user(
             format!("{} already exists", command.folder.join(name).display()),
@@ -124,6 +124,9 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
         let written = if is_private { platform::write_private(&path, text) } else { std::fs::write(&path, text) };
         written.map_err(|error| cannot_write(&path, &error))?;
         out.line(format_args!("wrote {}", path.display()))?;
+    }
+    if command.compose {
+        compose::write(&command.folder, &answers, &mut out)?;
     }
     // What is written must pass, whatever was answered.
     Config::load(&command.folder.join("litepost.toml"), Purpose::Deliver)?;
@@ -281,30 +284,10 @@ fn systemd_word(path: &Path) -> String {
 
 /// The folders that the relay writes to: a path with `..` in it is none for systemd.
 fn writable(folder: &Path, answers: &Answers) -> Vec<PathBuf> {
-    let (kind, place) = &answers.outbox;
-    let outbox = folder.join(place);
-    let mut folders = vec![folder.to_owned()];
-    if !answers.is_postgres {
-        folders.extend(if *kind == "db_dir" { Some(outbox) } else { outbox.parent().map(Path::to_owned) });
-    }
-    if answers.sink == SinkKind::File {
-        folders.extend(folder.join(&answers.to).parent().map(Path::to_owned));
-    }
-    let mut found: Vec<PathBuf> = Vec::new();
-    for folder in folders {
-        let mut plain = PathBuf::new();
-        for part in folder.components() {
-            match part {
-                Component::ParentDir => _ = plain.pop(),
-                Component::CurDir => {}
-                part => plain.push(part),
-            }
-        }
-        if !found.iter().any(|known| plain.starts_with(known)) {
-            found.push(plain);
-        }
-    }
-    found
+    let written = paths::written_files(answers);
+    paths::outermost(
+        std::iter::once(paths::normalize(folder)).chain(written.iter().map(|file| paths::directory(folder, file))),
+    )
 }
 
 fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
@@ -367,25 +350,4 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
         // Node.js and Python's foreign function calls generate machine code.
         deny_execute = if answers.sink == SinkKind::Handler { "no" } else { "yes" },
     ))
-}
-
-fn compose(answers: &Answers) -> String {
-    format!(
-        "# The relay beside the application {app}. Both must see the same files through the same kernel: a volume on this\n\
-         # host, never a network file system.\n\
-         services:\n\
-         \x20 litepost:\n\
-         \x20   image: litepost:{version}\n\
-         \x20   command: [\"run\", \"--config\", \"/data/litepost.toml\"]\n\
-         \x20   working_dir: /data\n\
-         \x20   volumes:\n\
-         \x20     - .:/data\n\
-         \x20   restart: on-failure\n\
-         \x20   stop_grace_period: 60s  # the longest `timeout` plus 30 seconds\n\
-         \x20   read_only: true\n\
-         \x20   cap_drop: [ALL]\n\
-         \x20   security_opt: [\"no-new-privileges:true\"]\n",
-        app = answers.app,
-        version = env!("CARGO_PKG_VERSION"),
-    )
 }

@@ -21,6 +21,14 @@ pub(crate) enum Request {
     Verify,
 }
 
+/// The numeric ids of a file's owner.
+#[derive(Clone, Copy)]
+#[cfg_attr(windows, allow(dead_code, reason = "Windows has no such ids"))]
+pub(crate) struct Owner {
+    pub(crate) user: u32,
+    pub(crate) group: u32,
+}
+
 /// The login name from the environment.
 pub(crate) fn user_name() -> Option<String> {
     let names: &[&str] = if cfg!(windows) { &["USERNAME"] } else { &["USER", "LOGNAME"] };

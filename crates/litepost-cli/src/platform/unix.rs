@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-use super::Request;
+use super::{Owner, Request};
 use crate::filesystem::Mounted;
 
 /// Allows `wanted` open files, or as many as the system does.
@@ -154,6 +154,18 @@ pub(crate) fn notify_service_manager(state: &str) -> io::Result<()> {
 pub(crate) fn watchdog_timeout() -> Option<Duration> {
     let mut micros = 0;
     (sd_notify::watchdog_enabled(false, &mut micros) && micros > 0).then(|| Duration::from_micros(micros))
+}
+
+/// `None` if the file does not exist.
+pub(crate) fn owner(path: &Path) -> Option<Owner> {
+    path.metadata().ok().map(|file| Owner { user: file.uid(), group: file.gid() })
+}
+
+/// Creates a directory and its parents. If root does so, the directory gets this owner.
+pub(crate) fn create_directory_for(path: &Path, owner: Option<Owner>) -> io::Result<()> {
+    litepost::ownership::create_directories(path)?;
+    let owner = owner.filter(|_| rustix::process::geteuid().is_root());
+    owner.map_or(Ok(()), |Owner { user, group }| std::os::unix::fs::lchown(path, Some(user), Some(group)))
 }
 
 /// A file's permission bits and its owner's user id.

@@ -15,7 +15,7 @@ use tokio::net::windows::named_pipe::ServerOptions;
 use tokio::signal::windows::{self, CtrlBreak, CtrlC, CtrlClose, CtrlShutdown};
 use tokio::sync::mpsc;
 
-use super::Request;
+use super::{Owner, Request};
 use crate::filesystem::{Mounted, NETWORK_SHARE};
 
 /// Writes a file, which inherits the access rights of its directory.
@@ -128,6 +128,16 @@ pub(crate) fn notify_service_manager(_state: &str) -> io::Result<()> {
 /// Windows has no systemd watchdog.
 pub(crate) fn watchdog_timeout() -> Option<Duration> {
     None
+}
+
+/// Windows has no numeric user ids.
+pub(crate) fn owner(_path: &Path) -> Option<Owner> {
+    None
+}
+
+/// Creates a directory and its parents, which inherit their access rights.
+pub(crate) fn create_directory_for(path: &Path, _owner: Option<Owner>) -> io::Result<()> {
+    std::fs::create_dir_all(path)
 }
 
 /// Windows has access control lists instead of permission bits.

@@ -3,6 +3,7 @@
 mod bench;
 mod broken_configs;
 mod bulk;
+mod compose;
 mod escaping;
 #[cfg(feature = "failpoints")]
 mod failpoints;
