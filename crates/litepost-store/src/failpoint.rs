@@ -123,6 +123,13 @@ pub fn closes_idle_files() -> bool {
     cfg!(feature = "failpoints") && std::env::var_os("LITEPOST_CLOSE_IDLE").is_some()
 }
 
+/// With failpoints, `LITEPOST_SLOW_PROBES` holds back the result of each check of a closed file for three seconds. Blocks.
+pub fn delay_probe() {
+    if cfg!(feature = "failpoints") && std::env::var_os("LITEPOST_SLOW_PROBES").is_some() {
+        std::thread::sleep(std::time::Duration::from_secs(3));
+    }
+}
+
 /// Fails with an I/O error when armed so.
 pub fn pass(point: Point, doing: &'static str) -> Result<(), crate::StoreError> {
     // SQLITE_IOERR, which a full or failing disk gives, and which may pass.

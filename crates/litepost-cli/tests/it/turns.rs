@@ -1,5 +1,7 @@
 //! A pattern with more files than may be open.
 
+#[cfg(feature = "failpoints")]
+mod deadlines;
 mod handlers;
 mod outages;
 mod warm;
@@ -31,7 +33,7 @@ struct Hook {
 }
 
 impl Hook {
-    /// `answer` gets an event's id. A 503 asks for a pause of ten minutes.
+    /// `answer` gets an event's id. A 503 asks for a pause of ten minutes, and a 502 for six seconds.
     fn start(answer: impl Fn(&str) -> u16 + Send + Sync + 'static) -> Self {
         let (listener, answer) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(answer));
         let sink = format!(
@@ -60,7 +62,11 @@ impl Hook {
             let id = serde_json::from_slice::<Value>(&body).ok()?["id"].as_str()?.to_owned();
             let status = answer(&id);
             self.answered.lock().unwrap().push((id, status));
-            let pause = if status == 503 { "retry-after: 600\r\n" } else { "" };
+            let pause = match status {
+                502 => "retry-after: 6\r\n",
+                503 => "retry-after: 600\r\n",
+                _ => "",
+            };
             client.write_all(format!("HTTP/1.1 {status} X\r\n{pause}content-length: 0\r\n\r\n").as_bytes()).ok()?;
         }
     }

@@ -137,7 +137,8 @@ impl Source {
         let (mut recheck_ms, mut queued) = (RECHECK_MS, self.between.queued.take());
         self.memory.follow(&self.destinations);
         while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {
-            let seen = Stamps::of(&self.config.path);
+            // The probe leaves out the lanes that are not due yet, and one of them may fall due before it returns.
+            let (seen, probed_at) = (Stamps::of(&self.config.path), clock::mono());
             let Some(work) = self.probe(&seen).await else { break };
             let (demand, now) = (work.demand, clock::mono());
             if work.has_only_events() && !self.woken.has_failed {
@@ -148,7 +149,8 @@ impl Source {
             if demand.ready || work.is_outdated || now >= open_at {
                 break;
             }
-            let attempt_at = self.memory.next_attempt(if demand.obstructed { self.between.retried_at } else { now });
+            let attempt_at =
+                self.memory.next_attempt(if demand.obstructed { self.between.retried_at } else { probed_at });
             let retry_at = attempt_at.into_iter().chain(demand.obstructed.then_some(again_at)).min();
             let is_due = demand.obstructed && retry_at.is_some_and(|at| at <= now);
             queued = is_due.then(|| queued.take().unwrap_or_else(|| self.turns.retrying.take()));
@@ -164,6 +166,8 @@ impl Source {
                 Woken::Changed => RECHECK_MS,
                 // Without a -wal, a read waits for a commit in progress.
                 Woken::Due if seen.wal.is_none() => RECHECK_MS_MAX,
+                // Another deadline has cut the pause short, so a slow commit may still be invisible.
+                Woken::Due if until < now.plus(recheck_ms) => recheck_ms,
                 Woken::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
             };
         }

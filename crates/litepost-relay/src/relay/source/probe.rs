@@ -81,6 +81,7 @@ impl Probe {
         if !demand.ready && !has_chores && store.replicated_log_rows().ok()? >= Backlogs::EVENTS_MIN {
             has_chores = Backlogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
         }
+        litepost_store::failpoint::delay_probe();
         Some(Work { demand, is_outdated, has_chores, opened: None })
     }
 }
