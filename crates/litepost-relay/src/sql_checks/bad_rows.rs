@@ -1,14 +1,13 @@
-//! Recognises the rows that sqloutbox's `INSERT OR IGNORE` would have dropped, and those whose values the database refuses.
-//! Retrying one would stop its table for hours.
+//! Recognises the rows that sqloutbox's `INSERT OR IGNORE` would have dropped. Retrying one would stop its table for hours.
+//!
+//! A value that its column refuses is not among them. A migration may be about to allow it, and the row's later UPDATEs must wait.
 
 use litepost_core::{Event, Rejection, RetryHint, Statement};
 use litepost_sql::dialect::{SEQ_COLUMN, lexer};
 
-/// Makes the rejection permanent if a plain INSERT has violated a NOT NULL, CHECK or unique constraint, or has a value
-/// that does not fit.
+/// Makes the rejection permanent if a plain INSERT has violated a NOT NULL, CHECK or unique constraint.
 pub(super) fn reject_for_good(event: &Event, rejection: &mut Rejection) {
-    let is_bad_row = is_ignored_constraint(rejection) || is_refused_value(&rejection.code);
-    if rejection.retry == RetryHint::Policy && is_bad_row && is_plain_insert(event) {
+    if rejection.retry == RetryHint::Policy && is_ignored_constraint(rejection) && is_plain_insert(event) {
         rejection.retry = RetryHint::Never;
     }
 }
@@ -22,13 +21,6 @@ fn is_ignored_constraint(Rejection { code, message, .. }: &Rejection) -> bool {
         POSTGRES.contains(&&**code) || MYSQL.contains(&&**code) || SQLITE.iter().any(|s| message.contains(s));
     // A conflict of the relay's own numbers is not the row's fault.
     is_known && !message.contains(SEQ_COLUMN)
-}
-
-/// SQL's class 22, which litepost's own checks use too, or one of MySQL's numbers for the same errors.
-fn is_refused_value(code: &str) -> bool {
-    const MYSQL: [&str; 12] =
-        ["1264", "1265", "1292", "1300", "1365", "1366", "1367", "1406", "1411", "1416", "1690", "3140"];
-    (code.len() == 5 && code.starts_with("22")) || MYSQL.contains(&code)
 }
 
 fn is_plain_insert(event: &Event) -> bool {
@@ -50,8 +42,8 @@ mod tests {
             (INSERT, "BATCH_STEP_ERROR", "Runtime error: CHECK constraint failed: v > 0 (19)", true),
             (INSERT, "23505", "duplicate key value violates unique constraint \"t_pkey\"", true),
             (INSERT, "1048", "Column 'v' cannot be null", true),
-            (INSERT, "22P02", "invalid input syntax for type integer", true),
-            (INSERT, "1366", "Incorrect integer value: '' for column 'v'", true),
+            (INSERT, "22P02", "invalid input syntax for type integer", false),
+            (INSERT, "1366", "Incorrect integer value: '' for column 'v'", false),
             ("UPDATE t SET v = ''", "22P02", "invalid input syntax for type integer", false),
             (INSERT, "23503", "violates foreign key constraint", false),
             (INSERT, "SQLITE_MISMATCH", "datatype mismatch", false),

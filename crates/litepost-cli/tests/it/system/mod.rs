@@ -1,5 +1,6 @@
 //! The tests of the system tier, which need servers, root or other programs.
 
+mod bad_rows;
 mod bench;
 mod broken_configs;
 mod bulk;
