@@ -12,40 +12,44 @@ from litepost import compat
 
 SCHEMA = """
 DROP TABLE t;
-CREATE TABLE users (id INTEGER PRIMARY KEY, n INTEGER DEFAULT 0, at TEXT);
-CREATE TABLE t (v INTEGER NOT NULL REFERENCES users ON DELETE CASCADE, seen INTEGER);
-CREATE TRIGGER progress AFTER INSERT ON t BEGIN UPDATE t SET seen = (SELECT max(n) FROM users) WHERE rowid = new.rowid; END;
-INSERT INTO users (id) VALUES (1), (2);
+CREATE TABLE users (id INTEGER PRIMARY KEY, mail TEXT UNIQUE, credit INTEGER DEFAULT 0, n INTEGER DEFAULT 0, at TEXT);
+CREATE TABLE t (mail TEXT REFERENCES users (mail) ON UPDATE CASCADE, v INTEGER);
+CREATE TRIGGER pay AFTER INSERT ON t BEGIN UPDATE users SET credit = credit - new.v WHERE mail = new.mail; END;
+INSERT INTO users (id, mail) VALUES (1, 'busy'), (2, 'old');
 """
-# The later table can wait for a batch of up to 40 statements at each step: connecting, its setup, and its own wait.
-BUSY = [("UPDATE users SET n = n + ?, at = ? WHERE id = ?", [1, str(at), 1]) for at in range(250)]
-NEW_USER = ("INSERT INTO users (id) VALUES (?)", [3])
-INSERT = "INSERT INTO t (v) VALUES (?)"
+# Each needs a call of its own.
+BUSY = [("UPDATE users SET n = n + ?, at = ? WHERE id = ?", [1, str(at), 1]) for at in range(100)]
+INSERT = "INSERT INTO t (mail, v) VALUES (?, ?)"
 
 
 @pytest.mark.parametrize(
-    ("last", "later", "goes_ahead"),
+    ("last", "later", "expected"),
     [
-        (NEW_USER, (INSERT, [2]), True),
-        (NEW_USER, (INSERT, [3]), False),
-        (NEW_USER, ("INSERT INTO t (v) VALUES ((SELECT max(id) FROM users))", []), False),
-        (("REPLACE INTO users (id) VALUES (?)", [2]), (INSERT, [2]), False),
+        (
+            ("UPDATE users SET mail = ? WHERE id = ?", ["new", 2]),
+            ("UPDATE t SET v = v + ? WHERE mail = ?", [7, "new"]),
+            (0, 7),
+        ),
+        (("UPDATE users SET credit = ? WHERE id = ?", [100, 2]), (INSERT, ["old", 7]), (93, 7)),
     ],
-    ids=["unrelated", "foreign key", "subquery", "cascade"],
+    ids=["cascaded key", "trigger"],
 )
-def test_only_a_plain_statement_goes_ahead_of_a_slow_table(site: Site, last, later, goes_ahead) -> None:  # noqa: F811
+def test_no_statement_goes_ahead_of_a_busy_table(site: Site, last, later, expected) -> None:  # noqa: F811
     site.remote.executescript(SCHEMA)
-    site.configure("batch_size = 500\nmax_attempts = 1", tables=("users", "t"))
+    site.configure("batch_size = 500", tables=("users", "t"))
     slow = WRITER.replace("results = []", "results = await asyncio.sleep(0.1, [])")
     (site.folder / "w.py").write_text(slow.replace("synchronous = OFF", "foreign_keys = ON"))
     producer = compat.SQLMiddleware()
     producer._config = compat.OutboxConfig(db_dir=site.folder / "q")
-    producer._push_many("users", [*BUSY, last])
-    producer._push("t", *later)
+    producer._push("users", *BUSY[0])
+    producer._push("t", INSERT, ["old", 0])
     with site.daemon():
+        until(site.rows)
+        producer._push_many("users", [*BUSY, last])
+        producer._push("t", *later)
         until(lambda: not any(health.depth for health in compat.health_all(site.folder / "q")))
-    [(seen,)] = site.remote.execute("SELECT seen FROM t").fetchall()
-    assert (seen < len(BUSY), dead_letters(site)) == (goes_ahead, 0)
+    found = site.remote.execute("SELECT credit, sum(v) FROM users JOIN t USING (mail)").fetchone()
+    assert (found, dead_letters(site)) == (expected, 0)
 
 
 def test_a_built_in_type_stores_what_sqlite_makes_of_a_value(site: Site) -> None:  # noqa: F811

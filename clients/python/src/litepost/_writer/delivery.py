@@ -120,7 +120,6 @@ class Delivery:
         order, takeover = self._destination.order, self._destination.takeover
         for part in self._parts.values():
             self._read(part)
-        order.examine([part.entries for part in self._parts.values()])
         is_idle = True
         try:
             await takeover.skip_applied(self._entries)
@@ -177,22 +176,20 @@ class Delivery:
     def _next_call(self) -> Call:
         """The next pending statements, in order, as far as they can share a call."""
         call = Call(self._context, self._destination.is_searching)
-        order = self._destination.order
         reached: dict[str, float] = {}
         for part in self._parts.values():
             entries = part.entries
             while part.start < len(entries) and entries[part.start].is_settled:
                 part.start += 1
             topic, last = entries[0].event["topic"], 0
-            if has_turn := part.start < len(entries) and part.seconds < _BATCH_S / len(self._parts):
-                last = order.admitted(entries[part.start], entries[-1], reached)
+            if part.start < len(entries) and part.seconds < _BATCH_S / len(self._parts):
+                last = self._destination.order.admitted(entries[part.start], entries[-1], reached)
             reached[topic] = entries[-1].event["seq"]
             for at in range(part.start, len(entries)):
                 entry = entries[at]
                 if entry.done or entry.dropped:
                     continue
-                entry.is_ahead = entry.event["seq"] > last
-                if entry.failure or part.refusal or (entry.is_ahead and not (has_turn and order.may_go_ahead(entry))):
+                if entry.failure or part.refusal or entry.event["seq"] > last:
                     reached[topic] = math.inf if entry.failure or part.refusal else entry.event["seq"] - 1
                     break
                 if len(call.entries) >= self._destination.call_size or not call.add(entry):
@@ -226,7 +223,6 @@ class Delivery:
         self._note_updates(call)
         # The journal describes the state in case the answer never comes.
         self._journal.record(sent, sending=True)
-        began = time.monotonic()
         try:
             results = await self._target.write(statements)
         except Raised as error:
@@ -240,7 +236,6 @@ class Delivery:
                     entry.done = True
                 self._journal.record(sent)
                 self._context.confirmed.extend(call.statements)
-                destination.order.worked += time.monotonic() - began
                 destination.call_size = min(destination.call_size * 2, _CALL_MAX)
                 return
             is_known = not any(may_be_lost_answer(error_of(result)) for result in results if not result.get("ok"))
@@ -316,7 +311,7 @@ class Delivery:
         self._target.conflict_in(error)
         if self._is_repeat(entry, error):
             entry.done = True
-        elif not entry.is_ahead and self._may_drop(entry) and self._is_bad_row(entry, error):
+        elif self._may_drop(entry) and self._is_bad_row(entry, error):
             self._fail(entry, result)
         return entry.is_settled
 
@@ -349,10 +344,7 @@ class Delivery:
         return entry.inherited or entry.has_twin or (entry.doubtful and error != entry.batch_error)
 
     def _fail(self, entry: Entry, result: Result) -> None:
-        """Rejects the entry, unless it went ahead or the error is about its number."""
-        if entry.is_ahead:
-            self._destination.order.hold_back(entry)
-            return
+        """Rejects the entry, unless the error is about its number."""
         error = error_of(result)
         if _collides(entry, error) and _is_unproven(entry):
             entry.reject_as_ambiguous()

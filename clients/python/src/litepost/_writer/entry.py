@@ -51,8 +51,6 @@ class Entry:
     """sqloutbox may have executed it."""
     history: Literal["fresh", "unproven", "attempted"] = "fresh"
     """Whether sqloutbox's daemon worked on the queue while the row was in it: no, unknown or yes."""
-    is_ahead: bool = False
-    """It is sent before the statements of an earlier table that it may need, so its failure proves nothing."""
     failed: bool = False
     """It was rejected before, and is sent alone."""
     raised: int = 0

@@ -1,8 +1,7 @@
 """Keeps the tables of a ``db_dir`` in their configured order, although the relay reads each file on its own.
 
 Invariant: a table's statements are sent after those that an earlier table had pending at the time, up to one batch of
-them. An earlier table that fails, is paused or does not come holds up no other. A slow one holds up only the
-statements that could give a wrong result without an error.
+them. An earlier table that fails, is paused or does not come holds up no other.
 """
 
 from __future__ import annotations
@@ -23,8 +22,6 @@ __all__ = ["TableOrder"]
 
 # Well above the relay's longest pause after an outage.
 _ABSENT_AFTER_S = 60.0
-# After the writer has worked successfully for this long, a waiting table's plain statements may go ahead.
-_PATIENCE_S = 3.0
 # A file that was written this recently may be written again within the same modification time.
 _MTIME_STEP_S = 2.0
 _PROGRESS = (
@@ -44,8 +41,6 @@ class _Ticket:
     since: float
     complete_before: int
     """The targets include everything that was committed before this Unix time, in milliseconds."""
-    patience_ends: float
-    """The value of ``TableOrder.worked`` from which statements may go ahead."""
 
 
 class TableOrder:
@@ -64,9 +59,6 @@ class TableOrder:
         self._heads: dict[str, int | None] = {}
         self._began_at = 0
         self._unchanged: dict[str, tuple[object, int, int]] = {}
-        self._harmless_upto: dict[str, int] = {}
-        self.worked = 0.0
-        """The seconds that the writer has spent on successful calls."""
         self.outage = ""
         """The error of the last batch that reached the writer, if it was an outage. Waiting tables report it."""
 
@@ -81,17 +73,6 @@ class TableOrder:
                 self._offered[table] = time.monotonic()
                 self._absent.discard(table)
         return sorted(parts, key=lambda part: self._ranks.get(part[0].event["topic"], 0))
-
-    def examine(self, parts: list[list[Entry]]) -> None:
-        """Notes how far each table's next statements are known to be plain, and unable to cascade."""
-        for part in parts:
-            table, upto = part[0].event["topic"], part[0].event["seq"] - 1
-            for entry in part:
-                is_harmless = _is_plain(entry) and entry.effect.shape.kind not in ("delete", "replace")
-                if entry.event["seq"] != upto + 1 or not (is_harmless or entry.is_settled):
-                    break
-                upto += 1
-            self._harmless_upto[table] = upto
 
     def end(self, parts: list[list[Entry]]) -> None:
         """Notes how far each table has come."""
@@ -112,9 +93,7 @@ class TableOrder:
         ticket = self._tickets.get(table)
         if ticket is None or ticket.last < pending.event["seq"]:
             targets: dict[str, float | None] = dict.fromkeys(self._tables[:rank])
-            ticket = self._tickets[table] = _Ticket(
-                last.event["seq"], targets, time.monotonic(), self._began_at, self.worked + _PATIENCE_S
-            )
+            ticket = self._tickets[table] = _Ticket(last.event["seq"], targets, time.monotonic(), self._began_at)
         elif ticket.targets and last.event.get("created_at", math.inf) < ticket.complete_before:
             # The relay has read more of a backlog meanwhile.
             ticket.last = last.event["seq"]
@@ -122,20 +101,6 @@ class TableOrder:
             if self._has_arrived(earlier, ticket, reached.get(earlier, 0)):
                 del ticket.targets[earlier]
         return 0 if ticket.targets else ticket.last
-
-    def may_go_ahead(self, entry: Entry) -> bool:
-        """Whether a statement that was not admitted may be sent all the same."""
-        ticket = self._tickets.get(entry.event["topic"])
-        if ticket is None or self.worked < ticket.patience_ends or entry.event["seq"] > ticket.last:
-            return False
-        return _is_plain(entry) and all(
-            target is not None and target <= self._harmless_upto.get(table, 0)
-            for table, target in ticket.targets.items()
-        )
-
-    def hold_back(self, entry: Entry) -> None:
-        """A statement that went ahead has failed, so its table waits until it is admitted."""
-        self._tickets[entry.event["topic"]].patience_ends = math.inf
 
     def pause(self) -> float:
         """Seconds to wait before answering a batch of which nothing was admitted."""
@@ -180,9 +145,3 @@ class TableOrder:
                 self._unchanged[table] = stamp, head, acked
         self._positions[table] = max(self._positions.get(table, 0), acked)
         return head
-
-
-def _is_plain(entry: Entry) -> bool:
-    """Whether it is understood, and touches only the table that it was pushed to."""
-    shape = entry.effect.shape
-    return shape.kind != "other" and not shape.has_subquery and shape.name == entry.event["topic"].lower()
