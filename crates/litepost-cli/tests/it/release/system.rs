@@ -233,3 +233,16 @@ fn sources_keep_their_rows_and_names_in_shared_tables() {
     server.psql("UPDATE orders SET total = 40 WHERE id = 1");
     place.good(&["replicate", "--verify"]);
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_recurring_event_in_postgres_continues_from_its_stored_time() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    super::fifth::check_recurring(|| outbox_in_postgres(&server, "0.1.4/postgres-recurring"));
+}
+
+#[test]
+fn a_moved_topic_in_postgres_repeats_and_strands_nothing() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    super::fifth::check_moved_topic(|| outbox_in_postgres(&server, "0.1.4/postgres-moved-topic"));
+}
