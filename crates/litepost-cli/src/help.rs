@@ -32,7 +32,7 @@ pub(crate) fn command() -> Command {
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{style}{heading}:{style:#}");
         for found in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let about = found.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = found.get_about().map(|text| text.ansi().to_string()).unwrap_or_default();
             let _ = writeln!(template, "  {:width$}  {about}", found.get_name());
         }
     }
@@ -43,7 +43,8 @@ pub(crate) fn command() -> Command {
 /// The source wraps the text below the options, and clap would wrap each of those lines again.
 fn reflowed(command: Command) -> Command {
     let command = command.mut_subcommands(reflowed);
-    let Some(text) = command.get_after_help().map(ToString::to_string) else { return command };
+    // The texts have no styles, and `to_string` would search them for some at every start.
+    let Some(text) = command.get_after_help().map(|text| text.ansi().to_string()) else { return command };
     let paragraph = |text: &str| match text.split_once('\n') {
         Some((heading @ ("Example:" | "Examples:"), lines)) => {
             lines.lines().fold(heading.to_owned(), |all, line| all + &example(line))
