@@ -41,7 +41,7 @@ enum Part {
     Pythons,
     /// The Debian, npm and Python packages, with a debug binary
     Packages,
-    /// The tests in `extended` modules: AWS, MQTT's other modes, long seeds and load
+    /// The tests in `extended` modules: AWS, MQTT's other modes, long seeds and load; and costly tests at their full size
     Extended,
     /// Clippy and the other Rust tests again, with AWS and the vendored OpenSSL
     AllFeatures,
@@ -94,7 +94,11 @@ fn steps(part: Part, summary: &mut Summary) {
             summary.tests("more histories beside sqloutbox", || {
                 tee(Build::Full.pytest(&differential)?.env("LITEPOST_SEEDS", "5..20"))
             });
-            summary.tests("extended Rust tests", || tee(&mut Build::Full.nextest("extended")?));
+            summary.tests("more histories through the writer", || {
+                tee(Build::Full.pytest(&[differential[0], "-k", "test_the_host_ends"])?.env("LITEPOST_SEEDS", "0..400"))
+            });
+            summary
+                .tests("extended Rust tests", || tee(Build::Full.nextest("extended")?.env("LITEPOST_FULL_SIZE", "1")));
         }
         Part::AllFeatures => {
             summary.step("clippy, all features", || sh(&mut lint::clippy_on(Build::Full)));

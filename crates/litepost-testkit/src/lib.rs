@@ -28,3 +28,10 @@ pub const FORMAT_1: &str = concat!(
     include_str!("../../litepost/sql/0001_log.sql"),
     "INSERT INTO litepost_schema VALUES (1, 0, 'ddl');"
 );
+
+/// The size of a costly test's input: `full` if `LITEPOST_FULL_SIZE` is set, and otherwise `usual`.
+///
+/// List the test in the profile `extended` of `.config/nextest.toml`, which runs with that variable.
+pub fn sized<T>(usual: T, full: T) -> T {
+    if std::env::var_os("LITEPOST_FULL_SIZE").is_some() { full } else { usual }
+}

@@ -176,7 +176,7 @@ def through_the_host(history: History, folder: Path) -> Path:
 
 
 def test_the_host_ends_in_order_unless_an_answer_is_lost(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    for history in map(histories.generate, seeds(400)):
+    for history in map(histories.generate, seeds(100)):
         caplog.clear()
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
             if not is_in_order(history, through_the_host(history, Path(folder, "litepost"))):

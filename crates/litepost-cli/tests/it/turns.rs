@@ -201,7 +201,7 @@ mod system {
         let tenants = Tenants::new(&hook.sink);
         let mut relays = vec![tenants.start(&[]), tenants.start(&[]), tenants.start(&[])];
         let (mut random, mut sent) = (StdRng::seed_from_u64(7), Vec::new());
-        for step in 0..400 {
+        for step in 0..litepost_testkit::sized(150, 400) {
             let tenant = random.random_range(0..TENANTS);
             match random.random_range(0..100_u8) {
                 0..10 => _ = is_down[tenant].fetch_not(Ordering::Relaxed),

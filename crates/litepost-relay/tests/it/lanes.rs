@@ -120,13 +120,13 @@ fn check(written: i64, got: &[i64]) {
 
 /// Relays die at any moment, the next one splits into another number of lanes, or by another order where that is possible.
 async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
-    const ROUNDS: i64 = 14;
     const EVENTS: i64 = 120;
     /// Written when the relay is at work.
     const LATER: i64 = 40;
+    let rounds: i64 = litepost_testkit::sized(8, 14);
     let splits = ["lanes = 1", "lanes = 3", "lanes = 2", "lanes = 5", "lanes = 3", "lanes = 4"];
     let (mut ahead, mut changed) = (0, 0);
-    for round in 0..ROUNDS {
+    for round in 0..rounds {
         let end = (round + 1) * EVENTS + 1;
         write(&mut desk, round * EVENTS + 1..end - LATER);
         let split = splits[usize::try_from(round).unwrap() % splits.len()];
@@ -170,15 +170,15 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
         }
         desk.outbox.execute_batch("UPDATE litepost_cursor SET owner = NULL").unwrap();
     }
-    assert!(changed > ROUNDS / 2, "it was split {changed} times");
+    assert!(changed > rounds / 2, "it was split {changed} times");
     assert!(ahead > 0, "the ledger never knew more than the file");
     desk.drain().await;
     desk.until("the poisoned are through", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
-    let poisoned = ROUNDS * EVENTS / POISONED;
+    let poisoned = rounds * EVENTS / POISONED;
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), poisoned);
-    check(ROUNDS * EVENTS, &target.rows());
+    check(rounds * EVENTS, &target.rows());
     let settled = desk.number("SELECT sum(delivered) FROM litepost_cursor");
-    assert_eq!(settled, ROUNDS * EVENTS - poisoned, "delivered as often as applied");
+    assert_eq!(settled, rounds * EVENTS - poisoned, "delivered as often as applied");
     desk.verify();
 }
 

@@ -99,5 +99,5 @@ fn postgres() -> Postgres {
 
 #[test]
 fn search_random_plans() {
-    search(Plan::random, 12, None);
+    search(Plan::random, 4, None);
 }

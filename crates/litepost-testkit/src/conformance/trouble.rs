@@ -42,7 +42,7 @@ fn nobody_was_blamed(desk: &Desk) {
 pub fn server_restarted(mut harness: impl Harness) {
     harness.keep();
     let mut desk = direct(&harness, IMPATIENT, Target::Ready);
-    for round in 0..3 {
+    for round in 0..crate::sized(2, 3) {
         desk.write_many(200, 10);
         let relay = desk.start();
         if round == 0 {
@@ -62,9 +62,8 @@ pub fn server_restarted(mut harness: impl Harness) {
 
 /// The connection is cut in the middle of a batch, at many places.
 pub fn connection_cut_mid_batch(mut harness: impl Harness) {
-    const CUTS: u32 = 8;
     let (proxy, mut desk) = behind_proxy(&mut harness, "batch_size = 200");
-    for round in 1..=CUTS {
+    for round in 1..=crate::sized(4_u32, 8) {
         proxy.cut_after(2_111 * round);
         // More bytes than the last cut lets through, however small a broker's packets are.
         desk.write_many(harness.many(700), 10);
@@ -209,7 +208,8 @@ pub fn acknowledgement_lost(mut harness: impl Harness) {
 pub fn shutdown_mid_batch(mut harness: impl Harness) {
     let traits = harness.traits();
     let mut desk = direct(&harness, traits.in_flight, Target::Ready);
-    for round in 0..6 {
+    // The last three rounds stop during a delivery, stop after a pause, and kill during a delivery.
+    for round in crate::sized(3, 0)..6 {
         desk.write_many(harness.many(1_500), 10);
         let relay = desk.start();
         let before = desk.delivered();

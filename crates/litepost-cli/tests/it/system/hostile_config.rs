@@ -98,12 +98,16 @@ fn nesting_and_repetition_without_end_have_one() {
     }
 }
 
-/// Appends entries until the text is as large as a file may be, so that comparing each with every other would never end.
-fn apps(mut text: String, each: &dyn Fn(usize) -> String) -> String {
+/// A very large file. At full size, it is the largest that is accepted.
+fn apps(text: String, each: &dyn Fn(usize) -> String) -> String {
+    filled(text, litepost_testkit::sized(1 << 17, 1 << 20), each)
+}
+
+fn filled(mut text: String, bytes: usize, each: &dyn Fn(usize) -> String) -> String {
     for n in 0.. {
         let one = each(n);
         // A few bytes for what closes it.
-        if text.len() + one.len() > (1 << 20) - 16 {
+        if text.len() + one.len() > bytes - 16 {
             break;
         }
         text.push_str(&one);
@@ -114,7 +118,7 @@ fn apps(mut text: String, each: &dyn Fn(usize) -> String) -> String {
 #[test]
 fn very_many_apps_are_accepted() {
     let many = apps(String::new(), &|n| format!("[app.a{n}]\ndatabase='{n}'\n[app.a{n}.sink.s]\ntype='stdout'\n"));
-    assert!(accepted(&many)["destinations"].as_array().unwrap().len() > 10_000);
+    assert!(accepted(&many)["destinations"].as_array().unwrap().len() > litepost_testkit::sized(1_250, 10_000));
 }
 
 #[test]
@@ -135,7 +139,7 @@ fn very_many_tables_are_accepted() {
 
 #[test]
 fn very_many_topics_are_accepted() {
-    let topics = apps(format!("{GOOD}topics=["), &|n| format!("'{n}',")) + "]";
+    let topics = filled(format!("{GOOD}topics=["), 1 << 20, &|n| format!("'{n}',")) + "]";
     accepted(&topics);
 }
 

@@ -18,10 +18,13 @@ const KEYS: i64 = 6;
 const POISONED: i64 = 15;
 /// Each poisoned event holds its key until it is resumed. A slow machine writes more events, and must not get more of those.
 const LAST_POISONED: i64 = 450;
-/// Commands of each operator.
-const DEEDS: u32 = 90;
 const AUDIT: &str = "shop.audit";
 const COPY: &str = "shop.copy";
+
+/// Commands of each operator.
+fn commands() -> u32 {
+    litepost_testkit::sized(50, 90)
+}
 
 fn config(lanes: u32) -> String {
     format!(
@@ -126,7 +129,7 @@ fn command(place: &Place, dice: &mut Dice) -> Vec<String> {
 fn operate(place: &Place, seed: u64) -> u32 {
     let mut dice = Dice(seed);
     let mut done = 0;
-    for _ in 0..DEEDS {
+    for _ in 0..commands() {
         let words = command(place, &mut dice);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let mut process = place.command(&words);
@@ -220,8 +223,8 @@ fn two_operators_at_once_lose_double_and_reorder_nothing() {
         let done: Vec<u32> = done.into_iter().map(Result::unwrap).collect();
         (producer.join().unwrap(), done, lanes.join().unwrap())
     });
-    println!("{written} events, {done:?} commands of {DEEDS} done, lanes changed {changed} times");
-    assert!(done.iter().all(|done| *done > DEEDS / 6) && changed > 2, "{done:?}, {changed}");
+    println!("{written} events, {done:?} commands done, lanes changed {changed} times");
+    assert!(done.iter().all(|done| *done > commands() / 6) && changed > 2, "{done:?}, {changed}");
     settle(&place);
     drop(relay);
     place.good(&["verify", "--database", "shop.db"]);

@@ -18,7 +18,7 @@ fn three_relays_are_killed_and_frozen_at_random() {
     let mut relays = bank.relays::<3>();
     let producers = Producers::start(&bank.shop.url);
     bank.keeps_flowing();
-    for round in 0..14 {
+    for round in 0..litepost_testkit::sized(8, 14) {
         let chosen = random.below(3);
         match random.below(3) {
             0 => {
