@@ -85,6 +85,12 @@ impl PostgresOutbox {
         Ok(watcher.join().unwrap_or_default())
     }
 
+    /// The webhook's [`crate::stage::Stage::lease_steps`].
+    pub(crate) fn lease_steps(&self) -> Result<Vec<i64>, TortureError> {
+        let sql = "SELECT token + (owner IS NULL)::int FROM litepost_cursor WHERE destination = 'torture.webhook' ORDER BY lane";
+        self.connect()?.query(sql)?.iter().map(|row| Ok(row.try_get(0)?)).collect()
+    }
+
     /// The report of `litepost verify`, if it finds a problem.
     pub(crate) fn verify(&self) -> Result<Option<String>, TortureError> {
         let Output { status, stdout, stderr } = Command::new(&self.program)

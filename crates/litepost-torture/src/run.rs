@@ -339,8 +339,8 @@ impl<'a> Run<'a> {
     }
 
     fn lease_steps(&self) -> Vec<i64> {
-        if self.stage.server.is_some() {
-            return Vec::new();
+        if let Some(outbox) = &self.stage.server {
+            return outbox.lease_steps().unwrap_or_default();
         }
         self.stage.lease_steps("torture.webhook").unwrap_or_default()
     }
