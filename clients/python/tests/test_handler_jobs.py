@@ -491,3 +491,36 @@ def test_a_search_without_a_result_says_how_to_keep_history(jobs):
     jobs.cli("prune")
     for search in (("tail", "--key", "25"), ("where", order), ("where", "unknown")):
         assert 'set retain = "1d"' in jobs.cli(*search)
+
+
+UNCOMMITTED = """
+import gc, sqlite3
+gc.disable()
+buffered, kept = open("buffered", "a"), []
+
+def work(event):
+    db = sqlite3.connect("shop.db", timeout=60)
+    db.execute("INSERT INTO notes VALUES (?)", (event.key,))
+    buffered.write(event.key)
+    match event.payload:
+        case "fail": raise ValueError("no total")
+        case "keep": kept.append(db)
+        case _: db.commit()
+
+async def work_async(event):
+    work(event)
+"""
+LOCK_WARNING = "replacing the handlers' processes"
+
+
+@modes
+def test_a_failed_call_releases_the_write_lock_and_keeps_its_process(jobs, function, processes):
+    (jobs.folder / "jobs.py").write_text(UNCOMMITTED)
+    jobs.configure("max_attempts = 1", processes, function=function)
+    jobs.sql("CREATE TABLE notes (key)")
+    jobs.enqueue("a", "fail")
+    jobs.enqueue("b")
+    assert jobs.spawn("run", "--until-idle").wait(100) == 0
+    assert (jobs.sql("SELECT * FROM notes"), jobs.dead()) == ([("b",)], [("a", "ValueError", 1)])
+    assert LOCK_WARNING not in jobs.log()
+    assert (jobs.folder / "buffered").read_text() == "ab"

@@ -97,11 +97,12 @@ class Function:
             result = self._function(event)
         else:
             context = contextvars.copy_context()
-            result, error = await self.loop.run_in_executor(
+            result, errors = await self.loop.run_in_executor(
                 self._threads, lambda: context.run(self._call_in_thread, event, cancellation)
             )
-            if error is not None:
-                raise error
+            if errors:
+                # The thread may still refer to the list, which must not keep the call's frames alive.
+                raise errors.pop()
         if not inspect.isawaitable(result):
             return
         # As in Django's ASGI handler, each call gets its own thread for the ORM.
@@ -138,20 +139,20 @@ class Function:
             self._in_main_thread = None
             raise Timeout
 
-    def _call_in_thread(self, event: Argument, cancellation: Cancellation) -> tuple[object, BaseException | None]:
+    def _call_in_thread(self, event: Argument, cancellation: Cancellation) -> tuple[object, list[BaseException]]:
         """Returns the exception, because a future cannot carry every kind."""
         thread = threading.get_ident()
         self._reset_django()
         try:
             try:
                 cancellation.allow(lambda: _raise_in_thread(thread, Timeout))
-                return self._invoke(event), None
+                return self._invoke(event), []
             finally:
                 cancellation.forbid()
                 if cancellation.is_requested:
                     _raise_in_thread(thread, None)
         except BaseException as error:
-            return None, error
+            return None, [error]
         finally:
             self._reset_django()
 

@@ -11,6 +11,7 @@ import asyncio
 import base64
 import contextlib
 import dataclasses
+import gc
 import json
 import logging
 import math
@@ -117,6 +118,11 @@ def _event(sent: dict[str, Any], attempt: int) -> Event:
     return event
 
 
+def _close_abandoned_connections() -> None:
+    """A failed call's connection is in a reference cycle, and may hold the write lock. Drop the exception first."""
+    gc.collect()
+
+
 class _Host:
     def __init__(self, source: IO[bytes], out: IO[bytes], options: dict[str, Any]) -> None:
         self._source = source
@@ -147,6 +153,8 @@ class _Host:
                 self._answer(call, error)
             else:
                 self._answer(call, None)
+                continue
+            _close_abandoned_connections()
 
     async def serve_concurrently(self, function: Function) -> None:
         """Runs each call in its own task, until stdin is closed."""
@@ -170,6 +178,7 @@ class _Host:
             await function.call_concurrently(_read_argument(call.line), call.cancellation)
         except BaseException as error:
             self._answer(call, error)
+            function.loop.call_soon(_close_abandoned_connections)
         else:
             self._answer(call, None)
 
@@ -269,6 +278,8 @@ def main() -> int:
         sys.stderr.write(traceback.format_exc())
         host.send({"error": f"{options['handler']}: {_describe(error)}"})
         return 1
+    # Collections then skip the imported application.
+    gc.freeze()
     try:
         if options.get("concurrent"):
             function.loop.run_until_complete(host.serve_concurrently(function))
@@ -276,6 +287,8 @@ def main() -> int:
             host.serve(function)
     finally:
         host.kill_if_abandoned()
+        # Frozen objects are not finalised at exit, so a module's open file would lose its buffer.
+        gc.unfreeze()
     return 0
 
 
