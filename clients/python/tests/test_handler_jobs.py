@@ -524,3 +524,27 @@ def test_a_failed_call_releases_the_write_lock_and_keeps_its_process(jobs, funct
     assert (jobs.sql("SELECT * FROM notes"), jobs.dead()) == ([("b",)], [("a", "ValueError", 1)])
     assert LOCK_WARNING not in jobs.log()
     assert (jobs.folder / "buffered").read_text() == "ab"
+
+
+def test_the_relay_replaces_a_process_that_keeps_the_write_lock(jobs):
+    (jobs.folder / "jobs.py").write_text(UNCOMMITTED)
+    jobs.configure()
+    jobs.sql("CREATE TABLE notes (key)")
+    jobs.enqueue("a", "keep")
+    jobs.spawn("run")
+    until(lambda: jobs.delivered() == 1)
+    jobs.enqueue("b")
+    until(lambda: jobs.delivered() == 2)
+    assert jobs.sql("SELECT * FROM notes") == [("b",)]
+
+
+def test_a_call_that_outlasts_the_busy_timeout_ends_in_its_process(jobs):
+    jobs.configure("timeout = '5m'", "concurrency = 2", SHARED)
+    jobs.enqueue("import", "lock")
+    jobs.spawn("run")
+    until(lambda: LOCK_WARNING in jobs.log())
+    jobs.release()
+    jobs.enqueue("next")
+    until(lambda: jobs.delivered() == 2)
+    assert jobs.keys("begin") == ["import", "next"]
+    assert len({call[1] for call in jobs.calls("done")}) == 2

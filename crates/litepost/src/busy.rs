@@ -6,9 +6,11 @@
 //! without knowing of the others. Invariant: a longer pause is a small part of the wait so far, so a short wait stays short.
 
 use std::cell::Cell;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use crate::clock;
+use crate::connection::DEFAULT_BUSY_TIMEOUT_MS;
 
 /// Polls before the first sleep: most transactions are over by then.
 const YIELDS: i32 = 4;
@@ -22,6 +24,14 @@ const LATE: Duration = Duration::from_micros(120);
 const AGEING: Duration = Duration::from_millis(500);
 /// A pause above the shortest is at most one such part of the wait so far.
 const PART_OF_WAIT: u32 = 12;
+
+static ON_TIMEOUT: OnceLock<fn()> = OnceLock::new();
+
+/// Calls `callback` whenever a connection of this process has waited out the default busy timeout, or a longer one. Only the first
+/// callback is kept. It runs inside SQLite, so it must not use a connection.
+pub fn on_busy_timeout(callback: fn()) {
+    ON_TIMEOUT.get_or_init(|| callback);
+}
 
 /// The handler that gives up after `busy_timeout_ms`, rounded up to a power of two.
 pub(crate) fn handler(busy_timeout_ms: u32) -> fn(i32) -> bool {
@@ -67,7 +77,12 @@ fn wait_within(count: i32, timeout: Duration) -> bool {
         return true;
     }
     let waited = STARTED.get().map_or(Duration::ZERO, |started| now - started);
-    let Some(left) = timeout.checked_sub(waited) else { return false };
+    let Some(left) = timeout.checked_sub(waited) else {
+        if let Some(callback) = ON_TIMEOUT.get().filter(|_| timeout.as_millis() >= DEFAULT_BUSY_TIMEOUT_MS.into()) {
+            callback();
+        }
+        return false;
+    };
     let backoff = BACKOFF.get();
     // Half to one and a half times, without a random source: the time waited so far is as uneven as any.
     let pause = (backoff.pause(waited) * (50 + waited.subsec_nanos() % 101) / 100).min(left);

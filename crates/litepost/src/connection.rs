@@ -14,6 +14,9 @@ use rusqlite::{Connection, OpenFlags, ffi};
 use crate::error::{Doing as _, StoreError, code_and_message};
 use crate::{busy, clock};
 
+#[doc(hidden)]
+pub use crate::busy::on_busy_timeout;
+
 /// What the connection may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {

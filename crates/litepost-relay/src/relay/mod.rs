@@ -134,6 +134,7 @@ impl Relay {
         shutdown: impl Future<Output = ()> + Send,
         until_idle: bool,
     ) -> (RunReport, Vec<usize>) {
+        litepost::connection::on_busy_timeout(litepost_sinks::release_handler_locks);
         let stop = CancellationToken::new();
         let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
         fleet.final_drain = self.final_drain.filter(|_| until_idle);

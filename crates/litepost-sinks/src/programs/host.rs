@@ -29,6 +29,17 @@ pub fn reload_handlers() {
     RELOADS.send_replace(());
 }
 
+/// As [`reload_handlers`], after a long wait for SQLite's lock. A transaction that a finished call has left open ends with its process.
+pub fn release_handler_locks() {
+    if RELOADS.receiver_count() > 0 {
+        tracing::warn!(
+            "a database has been locked for a long time; replacing the handlers' processes after their running calls, in case a \
+             job has left a transaction open"
+        );
+        reload_handlers();
+    }
+}
+
 /// How a call has ended.
 pub(super) enum Reply {
     Outcome(Outcome),

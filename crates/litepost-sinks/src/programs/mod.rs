@@ -29,7 +29,7 @@ use serde::Deserialize;
 use crate::shared::encode::{self, Format};
 use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 pub(super) use handler::HANDLER;
-pub use host::reload_handlers;
+pub use host::{release_handler_locks, reload_handlers};
 use process::Program;
 #[cfg(any(test, fuzzing))]
 pub use wire::feed;
