@@ -9,6 +9,7 @@
 //! It knows no database driver and no destination. Programs use `litepost-relay`, which re-exports the stable parts; the rest is
 //! outside semantic versioning.
 
+mod call_gate;
 pub mod clock;
 mod coverage;
 mod destination;
@@ -43,6 +44,7 @@ pub mod transform;
 mod verdicts;
 mod writer;
 
+pub use call_gate::CallGate;
 pub use coverage::Coverage;
 pub use destination::{DestinationConfig, pipeline_of};
 pub use dispatcher::{Dispatcher, Settings, failed_lanes};

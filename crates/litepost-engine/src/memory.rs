@@ -11,6 +11,7 @@ use litepost_core::{Millis, Seq};
 use litepost_store::{LaneWrite, StoreError};
 use tokio::sync::Notify;
 
+use crate::call_gate::CallGate;
 use crate::clock;
 use crate::destination::DestinationConfig;
 use crate::lane::LoggedOutage;
@@ -79,6 +80,7 @@ struct Inner {
     takes_turns: Arc<AtomicBool>,
     state: Mutex<State>,
     settled: Notify,
+    gate: CallGate,
 }
 
 #[derive(Default)]
@@ -94,6 +96,12 @@ impl LaneMemory {
     #[must_use]
     pub fn new(takes_turns: Arc<AtomicBool>) -> Self {
         Self(Arc::new(Inner { takes_turns, ..Inner::default() }))
+    }
+
+    /// Holds calls back at the end of a turn.
+    #[must_use]
+    pub fn gate(&self) -> &CallGate {
+        &self.0.gate
     }
 
     /// How many events a lane's `where` has left out in this run.
@@ -129,6 +137,7 @@ impl LaneMemory {
 
     /// Unless `may_retry`, attempts that are due are postponed for a moment.
     pub fn begin_turn(&self, may_retry: bool) {
+        self.gate().set_closed(false);
         let mut state = self.state();
         state.outages.retain(|(_, outage)| outage.backoff.is_some());
         state.may_retry = may_retry;

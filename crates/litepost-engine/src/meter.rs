@@ -49,7 +49,7 @@ pub(crate) struct Meter {
 
 /// A delivery in flight.
 pub(crate) struct Underway {
-    began: Instant,
+    pub(crate) began: Instant,
     pub(crate) created: Vec<Millis>,
     /// Its last event, if that row is well-formed and so can be recognised by its id.
     pub(crate) witness: Option<Witness>,

@@ -3,6 +3,7 @@
 #[cfg(feature = "failpoints")]
 mod deadlines;
 mod handlers;
+mod long_calls;
 mod outages;
 mod warm;
 mod watching;

@@ -223,7 +223,7 @@ impl Pipeline {
         };
     }
 
-    /// Starts no delivery while `suspended`, because the lease is in doubt. Those in flight are answered as usual.
+    /// Starts no delivery while `suspended`, for example because the lease is in doubt. Those in flight are answered as usual.
     #[doc(hidden)]
     pub fn suspend(&mut self, suspended: bool) {
         self.suspended = suspended;

@@ -13,6 +13,7 @@ use futures_util::{FutureExt as _, future};
 use litepost_core::pipeline::{Action, Delivery, DeliveryId, Finish, Health, Settlement, SettlementId, Witness};
 use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, Stop, Unavailable, UnavailableKind};
 use litepost_store::lanes::{Lease, Settled};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::cancellations::{self, Fetched, Poller};
@@ -71,6 +72,7 @@ pub(crate) struct LeaseSession<'a> {
     stop_at: Option<Millis>,
     /// Withdraws the calls that have not begun.
     stopping: CancellationToken,
+    call_gate: watch::Receiver<bool>,
     /// The error that caused the stop.
     failure: Option<String>,
     /// Whether the stop is for a handover request.
@@ -122,6 +124,7 @@ impl<'a> LeaseSession<'a> {
             renewal: Renewal::new(task, lease.clone(), taken),
             stop_at: None,
             stopping: CancellationToken::new(),
+            call_gate: task.turns.enter(),
             failure: None,
             wanted: false,
             has_caught_up: false,
@@ -202,6 +205,7 @@ impl<'a> LeaseSession<'a> {
         let is_busy = is_calling || self.fetching.is_some() || self.settling.is_some();
         let has_read = self.reading.is_none() || self.pipeline.read_position() >= self.standing.head;
         self.task.turns.report(&self.pipeline, self.notices, is_busy, has_read);
+        self.task.turns.report_calls(self.underway.values().map(|call| call.began));
     }
 
     fn start(&mut self, action: Action) {
@@ -331,6 +335,7 @@ impl<'a> LeaseSession<'a> {
                     self.answered(answer);
                 }
             }
+            _ = self.call_gate.changed() => {}
             () = timer => {}
         }
         Ok(())
@@ -419,7 +424,7 @@ impl<'a> LeaseSession<'a> {
             tracing::warn!(destination = %self.task.destination, "in-flight deliveries did not finish in time and will be sent again");
             return Err(if self.wanted { End::Wanted } else { End::Stopped(Drained::Stopped) });
         }
-        self.pipeline.suspend(is_in_doubt);
+        self.pipeline.suspend(is_in_doubt || !self.task.turns.may_start_calls());
         self.renewal.request_if_due(now);
         Ok(())
     }

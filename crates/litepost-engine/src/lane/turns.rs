@@ -1,10 +1,12 @@
 //! A lane's part in the turns of its file: it reports its activity, and keeps its backoff for the next turn.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use litepost_core::pipeline::Health;
 use litepost_core::{Millis, Pipeline, Seq, Stop};
 use litepost_store::lanes::Lease;
+use tokio::sync::watch;
 
 use super::Standing;
 use super::notices::Notices;
@@ -70,6 +72,28 @@ impl LaneTurns {
         resumed
     }
 
+    /// The lane begins to deliver. It counts as calling until its first report, because a file can begin to take turns during a call.
+    pub(super) fn enter(&self) -> watch::Receiver<bool> {
+        self.memory.gate().admit(&self.lane);
+        self.memory.gate().subscribe()
+    }
+
+    fn may_be_closed(&self) -> bool {
+        self.sleeps || self.memory.takes_turns()
+    }
+
+    /// False while the turn is ending. [`LaneTurns::report_calls`] must follow.
+    pub(super) fn may_start_calls(&self) -> bool {
+        !self.may_be_closed() || self.memory.gate().admit(&self.lane)
+    }
+
+    /// Reports when each running call began. A replica's do not count, because a stop abandons them.
+    pub(super) fn report_calls(&self, starts: impl Iterator<Item = Instant>) {
+        if self.may_be_closed() {
+            self.memory.gate().report(&self.lane, starts.min().filter(|_| !self.settings.factory.is_long_running()));
+        }
+    }
+
     /// `is_busy`: a request or a write is in progress. `has_read`: the log is read to its known end, or as far as the window allows.
     pub(super) fn report(&self, pipeline: &Pipeline, notices: &Notices, is_busy: bool, has_read: bool) {
         if !self.memory.takes_turns() {
@@ -96,6 +120,7 @@ impl LaneTurns {
     /// The lane no longer holds its lease.
     pub(super) fn leave(&self) {
         self.memory.set_activity(&self.lane, None);
+        self.memory.gate().report(&self.lane, None);
     }
 
     /// Keeps the backoff of a lane that has stopped gracefully. A stop that needs an operator has none.

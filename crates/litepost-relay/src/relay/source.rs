@@ -11,6 +11,7 @@ mod server;
 mod session;
 #[cfg(feature = "postgres")]
 mod sleep;
+mod turn_end;
 mod turns;
 mod warm;
 

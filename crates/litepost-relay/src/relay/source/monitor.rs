@@ -11,6 +11,7 @@ use litepost_replicate::TOPIC;
 use litepost_store::failpoint::timer_ms;
 use tokio_util::sync::CancellationToken;
 
+use super::turn_end::TurnEnd;
 use super::turns::{Place, Turns};
 use crate::clock;
 use crate::relay::replaced::OpenFile;
@@ -63,7 +64,7 @@ struct Check {
 impl Monitor {
     /// True if the file, or the outbox in it, was replaced.
     pub(super) async fn run(&mut self) -> bool {
-        let mut soon = CHECK_SOON.0;
+        let (mut soon, mut end) = (CHECK_SOON.0, TurnEnd::default());
         let replaced = loop {
             self.pause(&mut soon).await;
             self.file.note_wal();
@@ -79,11 +80,18 @@ impl Monitor {
                 break true;
             }
             if !may_end {
+                end.advance(self.memory.gate(), false, None, clock::instant());
                 continue;
             }
             let awaits_replica = self.turn.awaits_replica(found.replicas) || is_connecting;
             let lanes = Lanes { demand: found.demand, has_waiting, is_trying: self.memory.is_trying() };
-            if self.turn.is_over(lanes, turns.as_deref(), clock::mono()) && !awaits_replica {
+            let is_over = self.turn.is_over(lanes, turns.as_deref(), clock::mono()) && !awaits_replica;
+            if end.is_in_overtime() && found.demand.ready {
+                // Overtime has no limit, and other files need this place to retry.
+                self.turn.retry = None;
+            }
+            let overtime = turns.as_deref().filter(|turns| self.turn.is_contended(turns)).map(|turns| &turns.overtime);
+            if end.advance(self.memory.gate(), is_over, overtime, clock::instant()) {
                 let holder = HolderInfo::current().to_json();
                 let watch = |lanes: &mut SqliteLanes| {
                     lanes.store().release_to_watcher(holder);
@@ -128,6 +136,7 @@ impl Monitor {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = settled, if self.turn.cause.is_some() => {}
+            () = self.memory.gate().drained() => {}
             () = contended, if !is_pressed => {}
         }
     }

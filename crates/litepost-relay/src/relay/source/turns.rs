@@ -16,6 +16,8 @@ use crate::relay::config::{OutboxConfig, SourceConfig, Unpacked};
 const OPEN_FILES_MAX: usize = 16;
 /// Those of the open files that only retry an unavailable destination.
 const RETRYING_MAX: usize = 4;
+/// Those of the open files that continue after their turn, because of a long call, while others wait.
+const OVERTIME_MAX: usize = 8;
 const WARM_FILES_MAX: usize = 1_000;
 /// Warm files take at most one such part of the descriptors.
 const DESCRIPTOR_PARTS: u64 = 4;
@@ -80,6 +82,8 @@ pub(in crate::relay) struct Turns {
     pub(super) open: Places,
     /// Taken before a place in `open`.
     pub(super) retrying: Places,
+    /// Taken in addition to a place in `open`.
+    pub(super) overtime: Places,
     files: AtomicUsize,
     limited: Arc<AtomicBool>,
     /// Each warm file holds a permit.
@@ -91,6 +95,7 @@ impl Turns {
         Self {
             open: Places::new(OPEN_FILES_MAX),
             retrying: Places::new(RETRYING_MAX),
+            overtime: Places::new(OVERTIME_MAX),
             files: AtomicUsize::new(0),
             limited: Arc::default(),
             warm: Arc::new(Semaphore::new(WARM_FILES_MAX)),
