@@ -137,22 +137,32 @@ mod descriptor {
 
         /// Whether another process has a shared lock on this database. In WAL mode, every connection that has read keeps one.
         pub(crate) fn has_other_reader(self) -> bool {
-            self.other_lock(SHARED_BYTES) == Some(libc::F_RDLCK)
+            self.other_reader().is_some()
+        }
+
+        /// The id of one such process. It is not positive if this process cannot see the holder.
+        pub(crate) fn other_reader(self) -> Option<i32> {
+            self.other_lock(SHARED_BYTES).filter(|(kind, _)| *kind == libc::F_RDLCK).map(|(_, holder)| holder)
+        }
+
+        /// Whether `path` leads to the open file.
+        pub(crate) fn is_at(self, path: &Path) -> bool {
+            file_id(path).is_ok_and(|found| found == self.file)
         }
 
         /// Whether another process is connected to this -shm.
         pub(crate) fn has_other_user(self) -> bool {
-            self.other_lock(SHM_BYTES).is_some_and(|kind| kind != libc::F_UNLCK)
+            self.other_lock(SHM_BYTES).is_some_and(|(kind, _)| kind != libc::F_UNLCK)
         }
 
         /// Unlike `/proc/locks`, this also finds processes in other containers.
-        fn other_lock(self, (start, length): (i32, i32)) -> Option<c_int> {
+        fn other_lock(self, (start, length): (i32, i32)) -> Option<(c_int, libc::pid_t)> {
             // SAFETY: `flock` is plain data. `F_GETLK` only fills it in, and changes no lock.
             let mut lock: libc::flock = unsafe { std::mem::zeroed() };
             (lock.l_type, lock.l_start, lock.l_len) = (libc::F_WRLCK.try_into().ok()?, start.into(), length.into());
             // SAFETY: as above.
             let code = unsafe { libc::fcntl(self.number, libc::F_GETLK, &raw mut lock) };
-            (code == 0 && self.is_open()).then_some(lock.l_type.into())
+            (code == 0 && self.is_open()).then_some((lock.l_type.into(), lock.l_pid))
         }
     }
 }
@@ -177,6 +187,14 @@ mod descriptor {
         }
 
         pub(crate) fn has_other_reader(self) -> bool {
+            match self {}
+        }
+
+        pub(crate) fn other_reader(self) -> Option<i32> {
+            match self {}
+        }
+
+        pub(crate) fn is_at(self, _: &std::path::Path) -> bool {
             match self {}
         }
 

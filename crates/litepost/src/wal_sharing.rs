@@ -3,7 +3,8 @@
 //! That happens when a container mounts the file without its directory. Neither side sees the other's commits, and a
 //! checkpoint corrupts the database. In such a container litepost only joins a -wal and -shm that are known to be shared.
 //! The evidence for another container is its mount, if that is visible, or a process that has a lock on the database while
-//! none has one on our -shm. Linux only; not a stable API.
+//! none has one on our -shm. A process that waits for an exclusive lock looks the same, so the lock is no evidence if its holder is
+//! known to see our files. Linux only; not a stable API.
 //!
 //! Invariant: once a conflict is found, litepost does not checkpoint this WAL. Only an operator removes the conflict file.
 
@@ -13,6 +14,10 @@ mod mounted;
 #[cfg(not(target_os = "linux"))]
 mod mounted {
     pub(super) const fn is_mount(_: &std::path::Path) -> bool {
+        false
+    }
+
+    pub(super) const fn has_one_link(_: &std::path::Path) -> bool {
         false
     }
 
@@ -27,9 +32,10 @@ use std::time::{Duration, Instant};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, ffi};
 
-use self::mounted::{is_in_use, is_mount};
+use self::mounted::{has_one_link, is_in_use, is_mount};
 use crate::error::StoreError;
 use crate::ownership::wal_files;
+use crate::platform::{FileId, file_id};
 use crate::vfs::Descriptor;
 use crate::{clock, durable};
 
@@ -82,8 +88,15 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
             database.shm(&shm).is_none_or(Descriptor::has_other_user)
         }
     };
-    if persists(|| database.has_other_reader() && !is_shared()) {
-        if wal.metadata().is_ok_and(|wal| wal.len() > 0) {
+    // The holder is judged while it has the lock, because it may exit right afterwards.
+    let mut explained_holder = None;
+    let has_unshared_lock = || {
+        let Some(holder) = database.other_reader().filter(|_| !is_shared()) else { return false };
+        explained_holder = (explained_holder == Some(holder) || shares_directory(holder, path)).then_some(holder);
+        true
+    };
+    if persists(has_unshared_lock) {
+        if explained_holder.is_none() && wal.metadata().is_ok_and(|wal| wal.len() > 0) {
             record_conflict(path);
         }
         return Err(refuse(connection, CONFLICT.to_owned()));
@@ -102,6 +115,11 @@ fn has_shared_files(connection: &Connection, database: Descriptor, [wal, shm]: [
             let _ = read();
             are_mounted()
         })
+}
+
+/// Whether the process `holder` is known to look for the -wal and -shm where this process does.
+fn shares_directory(holder: i32, path: &Path) -> bool {
+    !is_mount(path) && has_one_link(path) && elsewhere::is_mounted_here_or_by(holder, path) == Some(false)
 }
 
 fn is_mounted_elsewhere(path: &Path) -> bool {
@@ -153,9 +171,12 @@ fn record_conflict(database: &Path) {
 #[derive(Debug)]
 pub struct Watch {
     path: PathBuf,
+    wal_path: PathBuf,
     shm_path: PathBuf,
     is_mounted_alone: bool,
     database: Option<Descriptor>,
+    /// The -wal that this process has open.
+    wal: Option<FileId>,
     shm: Option<Descriptor>,
     mounts_due_at: Instant,
     /// Set by a conflict. SQLite checkpoints when the last connection closes; this one is the last, and does not.
@@ -164,13 +185,15 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) fn new(connection: &Connection, path: &Path) -> Self {
-        let [_, shm_path] = wal_files(path);
+        let [wal_path, shm_path] = wal_files(path);
         Self {
             path: path.to_owned(),
             is_mounted_alone: is_mounted_alone(connection, path),
             database: Descriptor::of(connection),
+            wal: file_id(&wal_path).ok(),
             shm: None,
             mounts_due_at: clock::mono(),
+            wal_path,
             shm_path,
             last_connection: None,
         }
@@ -208,6 +231,7 @@ impl Watch {
         // There is none with a rollback journal, but the application may switch to WAL mode.
         self.shm = self.shm.filter(|shm| shm.is_open()).or_else(|| database.shm(&self.shm_path));
         let Some(shm) = self.shm else { return false };
+        self.wal = self.wal.or_else(|| file_id(&self.wal_path).ok());
         // A mounted database has switched to WAL mode, and nothing shows that the application uses this -shm.
         if std::mem::take(&mut self.is_mounted_alone) && !shm.has_other_user() {
             return true;
@@ -218,7 +242,10 @@ impl Watch {
                 return true;
             }
         }
-        persists(|| database.has_other_reader() && !shm.has_other_user())
+        let has_own_files =
+            || shm.is_at(&self.shm_path) && file_id(&self.wal_path).is_ok_and(|id| Some(id) == self.wal);
+        let is_harmless = |holder| has_own_files() && shares_directory(holder, &self.path);
+        persists(|| database.other_reader().is_some_and(|holder| !shm.has_other_user() && !is_harmless(holder)))
     }
 
     fn connect_without_checkpoint(&self) -> rusqlite::Result<Connection> {

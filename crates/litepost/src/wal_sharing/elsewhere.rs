@@ -29,18 +29,38 @@ type Table = Vec<Mount>;
 /// Whether a process can write to the database through a mount that has another -shm beside it.
 pub(super) fn is_mounted_elsewhere(database: &Path) -> bool {
     static TABLES: Mutex<Option<(Instant, Vec<Table>)>> = Mutex::new(None);
-    let Ok(path) = database.canonicalize() else { return false };
-    let escape = |text: String, c: char| text.replace(c, &format!("\\{:03o}", u32::from(c)));
-    let path = ['\\', ' ', '\t', '\n'].into_iter().fold(path.to_string_lossy().into_owned(), escape);
+    let Some(path) = escaped(database) else { return false };
     let (mut cached, now) = (TABLES.lock().unwrap_or_else(PoisonError::into_inner), clock::mono());
     cached.take_if(|(read_at, _)| now >= *read_at + READ_EVERY);
     let (_, tables) = cached.get_or_insert_with(|| (now, read_tables()));
-    let Some((device, file)) = tables.first().and_then(|own| resolve(own, Path::new(&path))) else { return false };
+    let Some((device, file)) = tables.first().and_then(|own| resolve(own, &path)) else { return false };
     let is_it = |mount: &&Mount| mount.is_writable && mount.device == device && mount.root == file;
     let shm = Some((device, beside(&file, "-shm")));
     tables
         .iter()
         .any(|table| table.iter().filter(is_it).any(|mount| resolve(table, &beside(&mount.point, "-shm")) != shm))
+}
+
+/// Whether this process or the process `pid` mounts the database alone, by their tables as they are now. `None` if that is unknown.
+pub(super) fn is_mounted_here_or_by(pid: i32, database: &Path) -> Option<bool> {
+    // The `/proc` of another PID namespace has another process under this number.
+    if std::fs::read_link("/proc/self").ok()?.to_str()?.parse() != Ok(std::process::id()) {
+        return None;
+    }
+    let read = |process: &str| {
+        let text = std::fs::read(format!("/proc/{process}/mountinfo")).ok().filter(|text| !text.is_empty())?;
+        String::from_utf8_lossy(&text).lines().map(parse).collect::<Option<Table>>()
+    };
+    let (other, own) = (read(&pid.to_string())?, read("self")?);
+    let (device, file) = resolve(&own, &escaped(database)?)?;
+    Some(own.iter().chain(&other).any(|mount| mount.device == device && mount.root == file))
+}
+
+/// The real path, as a mount table writes it.
+fn escaped(path: &Path) -> Option<PathBuf> {
+    let escape = |text: String, c: char| text.replace(c, &format!("\\{:03o}", u32::from(c)));
+    let real = path.canonicalize().ok()?.to_string_lossy().into_owned();
+    Some(['\\', ' ', '\t', '\n'].into_iter().fold(real, escape).into())
 }
 
 /// The file system that has `path`, and the path within it.

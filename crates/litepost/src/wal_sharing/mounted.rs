@@ -18,6 +18,11 @@ pub(super) fn is_mount(path: &Path) -> bool {
         .is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) && found.stx_nlink > 0)
 }
 
+/// Whether the file has no other hard link.
+pub(super) fn has_one_link(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.nlink() == 1)
+}
+
 /// Whether a process in this container is connected to the -shm.
 pub(super) fn is_in_use(shm: &Path) -> bool {
     let Ok(inode) = shm.metadata().map(|found| format!(":{}", found.ino())) else { return false };

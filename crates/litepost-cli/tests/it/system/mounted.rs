@@ -195,3 +195,51 @@ fn a_relay_outside_refuses_a_database_that_an_idle_container_can_write_without_i
         place.good(&["run", "--until-idle"]);
     }
 }
+
+/// Has the lock of a script that waits for `locking_mode = EXCLUSIVE`: one on the database, and none on the -shm.
+fn waiting_script(place: &Place) -> Connection {
+    let script = Connection::open(place.path("shop.db")).unwrap();
+    script.busy_timeout(std::time::Duration::ZERO).unwrap();
+    script.execute_batch("PRAGMA locking_mode = EXCLUSIVE; DELETE FROM orders").unwrap_err();
+    script
+}
+
+#[test]
+fn a_lock_is_a_conflict_only_if_its_holder_may_have_another_wal() {
+    for doubt in ["none", "a second link", "a deleted -wal", "an unseen holder"] {
+        let place = shop();
+        let flags = if doubt == "an unseen holder" { "--pid --kill-child --mount-proc" } else { "" };
+        let command = in_namespace(&place, &format!("cd ..; exec unshare {flags} \"$0\" run --admin=127.0.0.1:0"));
+        let _relay = Daemon::spawn(&place, command, None);
+        let lines = || std::fs::read_to_string(place.path("audit.jsonl")).unwrap_or_default().lines().count();
+        until("the first event is delivered", || lines() == 1);
+        let (script, marker) = (waiting_script(&place), place.path("shop.db-wal-conflict"));
+        match doubt {
+            "a second link" => std::fs::hard_link(place.path("shop.db"), place.path("link.db")).unwrap(),
+            "a deleted -wal" => std::fs::remove_file(place.path("shop.db-wal")).unwrap(),
+            _ => {}
+        }
+        if doubt == "none" {
+            // The relay checks every second, and needs another one to confirm a conflict.
+            std::thread::sleep(std::time::Duration::from_secs(4));
+            drop(script);
+            assert!(!marker.exists());
+            place.good(&ENQUEUE);
+            until("the second event is delivered", || lines() == 2);
+        } else {
+            until(doubt, || marker.exists());
+        }
+    }
+}
+
+#[test]
+fn a_harmless_lock_refuses_a_command_only_while_it_is_held() {
+    let place = shop();
+    let relay = Daemon::start(&place, &["--admin=127.0.0.1:0"], &[], None);
+    until("the relay has written to the -wal", || place.path("audit.jsonl").exists());
+    let script = waiting_script(&place);
+    drop(relay);
+    assert!(place.bad(1, &ENQUEUE).contains("different -wal"));
+    drop(script);
+    place.good(&ENQUEUE);
+}
