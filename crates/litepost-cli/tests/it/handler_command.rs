@@ -80,3 +80,14 @@ fn a_crash_of_the_relay_ends_the_running_call() {
     drop(relay);
     litepost_testkit::until("its process has ended", || !is_running());
 }
+
+#[test]
+fn a_plain_script_is_told_to_speak_the_protocol() {
+    for (script, has_hint) in [("pass", true), ("print('backing up')", true), ("print({})", true), ("exit(1)", false)] {
+        let place = shop("", &["backup"]);
+        place.write("worker.py", script);
+        let answer = place.litepost(&["run", "--until-idle"]);
+        let hint = "must speak the exec protocol, and will be started again";
+        assert_eq!((answer.code, answer.says(hint)), (1, has_hint), "{answer:#?}");
+    }
+}

@@ -36,6 +36,7 @@ pub(super) struct Program {
     stdin: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
     last_words: Arc<Mutex<String>>,
+    has_greeted: bool,
 }
 
 impl Program {
@@ -63,12 +64,13 @@ impl Program {
         };
         let last_words = Arc::new(Mutex::new(String::new()));
         tokio::spawn(log(stderr, Arc::clone(destination), Arc::clone(&last_words)));
-        Ok(Self { name, child, stdin: Some(stdin), stdout: BufReader::new(stdout), last_words })
+        Ok(Self { name, child, stdin: Some(stdin), stdout: BufReader::new(stdout), last_words, has_greeted: false })
     }
 
     /// Says hello and waits for the program to be ready.
     pub(super) async fn hello(&mut self, line: &[u8]) -> Result<wire::Ready, Unavailable> {
         let answer = self.ask(line).await?;
+        self.has_greeted = true;
         wire::ready(&answer).map_err(|why| Unavailable::new(UnavailableKind::Connect, self.blame(&why)))
     }
 
@@ -128,6 +130,9 @@ impl Program {
             Ok(Ok(status)) => {
                 // What it said at the end is on its way through the other pipe.
                 tokio::time::sleep(LAST_WORDS_WITHIN).await;
+                if status.success() && !self.has_greeted {
+                    return format!("{}; {}", ended(status), wire::PROTOCOL_HINT);
+                }
                 ended(status)
             }
             Ok(Err(error)) => format!("closed its stdout, and its exit status is unknown: {error}"),

@@ -15,6 +15,9 @@ use crate::sink::SinkContext;
 
 /// The protocol's version.
 pub(super) const PROTOCOL: u32 = 1;
+/// For a program that may be a plain script. It may also be a wrapper that is not ready yet, so its destination does not stop.
+pub(super) const PROTOCOL_HINT: &str = "it must speak the exec protocol, and will be started again (for a plain script, see \
+    \"Run a script\" in docs/deliver-events/handlers.md)";
 /// The handler hosts' extension of the protocol: attempt numbers, tracebacks, cancellations and concurrent calls. Each side
 /// uses it only if the other one has named it in the first exchange.
 pub(super) const HANDLER_REVISION: u32 = 2;
@@ -138,15 +141,16 @@ pub(super) struct Ready {
 
 /// Reads the answer to the first line. The error is the program's own, or what is wrong with its line.
 pub(super) fn ready(line: &[u8]) -> Result<Ready, String> {
-    let greeting: Greeting = serde_json::from_slice(line)
-        .map_err(|error| format!("replied to the hello with {}: {}", shown(line), cut(&error.to_string())))?;
+    let greeting: Greeting = serde_json::from_slice(line).map_err(|error| {
+        format!("replied to the hello with {}: {}; {PROTOCOL_HINT}", shown(line), cut(&error.to_string()))
+    })?;
     match greeting {
         Greeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
         Greeting { ready: Some(ready @ Ready { protocol: PROTOCOL, .. }), .. } => Ok(ready),
         Greeting { ready: Some(Ready { protocol, .. }), .. } => {
             Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
         }
-        Greeting { .. } => Err(format!("replied to the hello with {}", shown(line))),
+        Greeting { .. } => Err(format!("replied to the hello with {}; {PROTOCOL_HINT}", shown(line))),
     }
 }
 
