@@ -59,6 +59,7 @@ pub use pulse::Pulse;
 pub use reader::{IDLE_POLL, Reader, Recheck};
 pub use report::{Drained, LaneReport, RunReport};
 pub use share::{Share, Shares};
+pub use slot::slow_start;
 pub use writer::{Writer, WriterHandle};
 
 /// An error and its hint, as one line.

@@ -122,8 +122,17 @@ pub(crate) async fn connect(
     match tokio::time::timeout(deadline, connecting).await {
         Ok(Ok(connected)) => connected,
         Ok(Err(_)) => Err(Unavailable::new(UnavailableKind::Server, PANICKED)),
+        Err(_) if factory.extra_settings().program.is_some() => Err(slow_start(deadline)),
         Err(_) => Err(Unavailable::new(UnavailableKind::Timeout, format!("no connection within {deadline:?}"))),
     }
+}
+
+/// The error for a program that was not ready within the destination's `timeout`.
+#[must_use]
+pub fn slow_start(timeout: Duration) -> Unavailable {
+    let message =
+        format!("the program did not start within {timeout:?}; raise `timeout` if importing its code takes longer");
+    Unavailable::new(UnavailableKind::Timeout, message)
 }
 
 /// Connects, and asks the destination what it has applied.

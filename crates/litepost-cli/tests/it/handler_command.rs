@@ -91,3 +91,17 @@ fn a_plain_script_is_told_to_speak_the_protocol() {
         assert_eq!((answer.code, answer.says(hint)), (1, has_hint), "{answer:#?}");
     }
 }
+
+#[test]
+fn a_slow_start_names_the_timeout() {
+    for database in ["shop.db", "sho*.db"] {
+        let place = shop("timeout = '200ms'", &["a"]);
+        place.write("worker.py", "import time; time.sleep(600)");
+        place.write(
+            "litepost.toml",
+            std::fs::read_to_string(place.path("litepost.toml")).unwrap().replace("shop.db", database),
+        );
+        let answer = place.litepost(&["run", "--until-idle"]);
+        assert!(answer.says("did not start within 200ms; raise `timeout`"), "{answer:#?}");
+    }
+}

@@ -122,7 +122,7 @@ impl Pool {
 
     /// As [`Pool::start`], within the destination's `timeout`.
     pub(super) async fn start_in_time(&self, context: &SinkContext) -> Result<Host, Unavailable> {
-        let late = |_| Err(Unavailable::new(UnavailableKind::Timeout, "the handler's process did not start in time"));
+        let late = |_| Err(litepost_engine::slow_start(context.deadline));
         tokio::time::timeout(context.deadline, self.start(context)).await.unwrap_or_else(late)
     }
 
