@@ -105,3 +105,22 @@ fn a_slow_start_names_the_timeout() {
         assert!(answer.says("did not start within 200ms; raise `timeout`"), "{answer:#?}");
     }
 }
+
+#[test]
+fn check_advises_freshness_for_a_long_timeout() {
+    let place = shop("", &[]);
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("PRAGMA journal_mode = WAL").unwrap();
+    for (app, sink, is_advised) in [
+        ("", "timeout = '301s'", true),
+        ("timeout = '1h'", "", true),
+        ("timeout = '1h'", "timeout = '5m'", false),
+        ("", "timeout = '1h'\nfreshness = '1m'", false),
+        ("freshness = '2h'", "timeout = '1h'", false),
+        ("", "timeout = '1h'\n[admin]\nlisten = '127.0.0.1:0'\nfreshness = '2h'", false),
+    ] {
+        let handler = "[app.shop.sink.jobs]\ntype = 'handler'\nconnection.command = ['true']";
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{app}\n{handler}\n{sink}"));
+        let answer = place.litepost(&["check", "--strict"]);
+        assert_eq!((answer.code, answer.says("set `freshness`")), (0, is_advised), "{answer:#?}");
+    }
+}

@@ -184,6 +184,9 @@ fn finish(
                     .hint("add [app.NAME] with database = \"…\", and a destination such as [app.NAME.sink.S]"),
             );
         }
+        if admin.as_ref().is_none_or(|admin| admin.freshness_ms.is_none()) {
+            problems.extend(specs.iter().flat_map(super::traps::long_timeouts));
+        }
         resolve::resolve(specs, &folder, masks, &variables.additions(), purpose == Purpose::Look, &mut problems)
     };
     problems.sort_by_key(|problem| problem.span.as_ref().map_or(usize::MAX, |span| span.start));

@@ -1,10 +1,11 @@
 //! Warns of a sink's settings that are valid, but can lose work unnoticed. They may be intended, so they pass `check --strict`.
 
 use litepost_sinks::traps::{compares_quoted_boolean, placeholder_as_fallback};
+use litepost_store::health::DEFAULT_FRESHNESS_MS;
 
 use super::problem::{Problem, Span};
 use super::reader::{Entry, Node, Value, join};
-use super::spec::TargetSpec;
+use super::spec::{AppSpec, TargetSpec};
 use super::webhook::is_webhook;
 
 /// The types whose settings are no templates.
@@ -29,6 +30,18 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
         problems.extend(trusting_requests(&path, &target.connection));
         problems.extend(unreachable_requests(&path, &target.connection));
     }
+}
+
+/// Warns of each destination whose deliveries may outlast the default `freshness`.
+pub(super) fn long_timeouts(app: &AppSpec) -> impl Iterator<Item = Problem> {
+    app.targets.iter().filter_map(|target| {
+        let (keys, path) = (target.level.delivery.clone().or(&app.level.delivery), &target.path);
+        let timeout = keys.timeout.filter(|given| given.value.0 > DEFAULT_FRESHNESS_MS && keys.freshness.is_none())?;
+        let message =
+            format!("{path}: `timeout` exceeds 5 minutes, but /ready fails when an event is pending for that long");
+        let hint = "set `freshness` for this destination to the longest time that a job may wait and run";
+        Some(Problem::advice(path, message).at(timeout.span).hint(hint))
+    })
 }
 
 /// Adds each string in `entry`, with its key.
