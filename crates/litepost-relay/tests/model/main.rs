@@ -10,6 +10,7 @@ mod extended;
 mod failover;
 mod holds;
 mod layout;
+mod liveness;
 mod observe;
 mod operators;
 mod oracle;

@@ -18,7 +18,7 @@ use crate::outbox::{MOMENT_MS, Outbox, key_of};
 use crate::places::Places;
 use crate::plan::{KEYS, Kind, OnReject, Plan, Step, TOPICS};
 use crate::relays::{Background, runtime};
-use crate::{edits, failover, observe, operators};
+use crate::{edits, failover, liveness, observe, operators};
 
 pub(crate) struct World<'a> {
     pub(crate) relays: Vec<Background>,
@@ -64,6 +64,9 @@ impl<'a> World<'a> {
         }
         if self.layout.with(Presence::Configured).is_empty() {
             return;
+        }
+        if !self.relays.is_empty() {
+            liveness::check(&mut self);
         }
         self.take(Step::Stop);
         self.take(Step::Migrate);
