@@ -32,6 +32,8 @@ pub(super) struct Former<'a> {
     lane: Option<LaneView<'a>>,
     /// Whether the heir has `start = "continue"`.
     is_continued: bool,
+    /// Whether its stored receiver is the heir's, which `start = "continue"` only assumes.
+    has_heirs_receiver: bool,
     /// The topics that another sink has taken over from it, and keeps. The heir is added beside that sink.
     taken_over: BTreeSet<String>,
 }
@@ -42,10 +44,12 @@ fn has_receiver_of(history: &History, route: &Route, heir: &Configured) -> bool 
 }
 
 /// Whether the heir of `former` passes over the event. Under `start = "continue"`, several sinks may each have had it, and it moves
-/// if any of them has it pending.
+/// if any of them has it pending. But once the heir's own receiver has settled it, only a sink with that receiver can hand it over.
 pub(super) fn is_settled(former: &[Former<'_>], event: &Event) -> bool {
-    former.iter().any(|old| old.has_settled(event))
-        && !former.iter().any(|old| old.is_continued && old.hands_over(event))
+    let is_at_receiver = || former.iter().any(|old| old.has_heirs_receiver && old.has_settled(event));
+    let hands_over =
+        |old: &Former<'_>| old.is_continued && old.hands_over(event) && (old.has_heirs_receiver || !is_at_receiver());
+    former.iter().any(|old| old.has_settled(event)) && !former.iter().any(hands_over)
 }
 
 /// Whether a table's move from `old` to the lane `at` follows these rules.
@@ -128,7 +132,8 @@ pub(super) fn former_where<'a>(
             && topics::overlap(&topics::only_in(&route.routing, &kept), gained)
         {
             let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
-            let is_assumed = is_same && !route.profile.has_receiver_of(&own.profile) && route.through.is_some();
+            let has_heirs_receiver = route.profile.has_receiver_of(&own.profile);
+            let is_assumed = is_same && !has_heirs_receiver && route.through.is_some();
             let keeps = |other: &&Route| {
                 let next = Configured::find(wanted, other.destination());
                 is_assumed
@@ -142,6 +147,7 @@ pub(super) fn former_where<'a>(
             let keepers: Vec<&Route> = history.open().map(|(_, other)| other).filter(keeps).collect();
             found.push(Former {
                 is_continued: own.continues,
+                has_heirs_receiver,
                 taken_over: taken_over(store, history, &keepers)?,
                 history,
                 route,

@@ -27,6 +27,7 @@ mod mounted;
 pub(crate) mod moved;
 mod pooler;
 mod portable;
+mod rollouts;
 pub(crate) mod secrets;
 mod secrets_admin;
 mod sqloutbox_codes;
