@@ -165,6 +165,12 @@ pub fn holder_that_cannot_start(holder_json: &str) -> String {
     serde_json::Value::from(described).to_string()
 }
 
+/// Whether the description is from [`holder_that_cannot_start`].
+#[must_use]
+pub fn cannot_start(holder_json: &str) -> bool {
+    serde_json::from_str::<serde_json::Value>(holder_json).is_ok_and(|holder| holder[CANNOT_START] == true)
+}
+
 /// Who has a lane.
 #[derive(Clone, Debug)]
 pub struct Holding {
@@ -177,8 +183,6 @@ pub struct Holding {
 /// Whether `me` may request `lane`, given all lanes of the destination: its holder has too many, or cannot start its handler.
 #[must_use]
 pub fn may_request(lanes: &[Holding], me: &str, lane: u32) -> bool {
-    let cannot_start =
-        |holder: &str| serde_json::from_str::<serde_json::Value>(holder).is_ok_and(|it| it[CANNOT_START] == true);
     let is_unserved = lanes.get(lane as usize).is_some_and(|Holding { owner, holder }| {
         owner.as_ref().is_some_and(|owner| owner != me) && holder.as_deref().is_some_and(cannot_start)
     });

@@ -62,7 +62,7 @@ pub(crate) use self::receivers::note_rename;
 pub use self::receivers::{Differences, Profile, Rename, compare, renames};
 pub use self::removed::{Removed, pass_removed};
 pub use self::replicas::{effective_retention, has_event_destination};
-pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
+pub use self::routes::{Era, filter, first_era, has_other_filter, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, last_change};
 pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
 pub use self::unsettled::Unsettled;

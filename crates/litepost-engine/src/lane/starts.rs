@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::{Millis, Outcome, Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
-use litepost_store::lease::{holder_that_cannot_start, may_request};
+use litepost_store::lease::{cannot_start, holder_that_cannot_start, may_request};
+use litepost_store::routing::has_other_filter;
 
 use super::LaneTask;
 use crate::extra::Program;
@@ -85,12 +86,20 @@ impl LaneTask {
         if self.until_idle || self.factory.is_exclusive() {
             return Ok(false);
         }
-        let Some(starts) = &self.shared.starts else { return Ok(true) };
-        let destination = Arc::clone(&self.destination);
-        let holdings = self.writer.call(move |store| store.holdings(&destination)).await?;
-        if !may_request(&holdings, &self.claim.owner, self.lane.index) {
+        let (destination, lane, owner) = (Arc::clone(&self.destination), self.lane.index, self.claim.owner.clone());
+        let configured = Arc::clone(&self.configured.borrow());
+        let is_wanted = self.writer.call(move |store| {
+            let holdings = store.holdings(&destination)?;
+            let is_unserved =
+                || holdings.get(lane as usize).and_then(|own| own.holder.as_deref()).is_some_and(cannot_start);
+            // With another filter, the lane could wait for the holder's other lanes, and deliver nothing meanwhile.
+            Ok(may_request(&holdings, &owner, lane)
+                && (is_unserved() || !has_other_filter(store.stored(), &configured, &destination, lane)?))
+        });
+        if !is_wanted.await? {
             return Ok(false);
         }
+        let Some(starts) = &self.shared.starts else { return Ok(true) };
         let (mut state, now) = (starts.state(), clock::mono());
         if state.started_at.is_some_and(|at| now.since(at) < TRIAL_VALID_MS) {
             return Ok(true);

@@ -236,6 +236,17 @@ pub fn filter(store: &dyn StoredState, destination: &str, lane: u32) -> Result<O
     Ok(open(store, destination, lane)?.map(|route| route.routing))
 }
 
+/// Whether a lane has recorded another filter than the one in `wanted`.
+pub fn has_other_filter(
+    store: &dyn StoredState,
+    wanted: &[Configured],
+    destination: &str,
+    lane: u32,
+) -> Result<bool, StoreError> {
+    let both = open(store, destination, lane)?.zip(Configured::find(wanted, destination));
+    Ok(both.is_some_and(|(route, own)| !route.has_filter_of(&own.routing)))
+}
+
 /// Whether the destination has taken the event or will; `None` if it has recorded no filter.
 pub fn has_taken(store: &dyn StoredState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
     let history = History::load(store)?;

@@ -110,3 +110,23 @@ fn a_move_repeats_nothing_that_is_pending_only_at_another_receiver() {
         shop.expect(7);
     }
 }
+
+#[test]
+fn a_release_that_moves_a_topic_asks_for_no_lane() {
+    let shop = Shop::new();
+    let relay_release = shop.release("lanes = 3", &[BOTH]);
+    let relay = start(&relay_release);
+    shop.wait_for_lanes(3);
+    shop.send("mail", 0..12);
+    shop.expect(12);
+    let releases =
+        ["lanes = 3"].map(|lanes| shop.release(lanes, &[MAIL, ("exports", "jobs", "topics = ['exports']\nlanes = 1")]));
+    let _canaries = releases.each_ref().map(start);
+    until("the move waits", || releases.iter().any(|release| log_of(release).contains("the change waits")));
+    shop.send("mail", 12..24);
+    shop.expect(24);
+    assert!(!log_of(&relay_release).contains("handover requested"));
+    stop(relay);
+    shop.send("exports", 24..30);
+    shop.expect(30);
+}
