@@ -3,24 +3,29 @@
 //! Invariant: a destination whose settings change settles its in-flight events and releases its lanes before it restarts. Other
 //! destinations are not interrupted.
 
+mod reassignment;
+mod registration;
 mod renames;
 mod tasks;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use litepost_core::{Lane, Millis};
-use litepost_store::LaneWrite;
 use litepost_store::lanes::{HolderInfo, LeaseClaim};
 use litepost_store::lease::holder_with_handover;
-use litepost_store::routing::{Configured, Differences, LanePosition};
+use litepost_store::routing::{Configured, Differences};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::reassignment::Reassignment;
+use self::registration::{Registration, RegistrationOutcome};
 use self::renames::{Renames, Waiting};
 pub use self::tasks::failed_lanes;
 use self::tasks::{Running, Tasks, unstarted_lanes};
-use crate::destination::{DestinationConfig, pipeline_of, split_of};
+use crate::assignment::{Assignment, AssignmentStep};
+use crate::destination::{DestinationConfig, pipeline_of};
 use crate::lane::{LaneTask, LaneTurns, Shared, filters_of, stop_within_ms};
 use crate::memory::LaneMemory;
 use crate::meter::Meter;
@@ -37,6 +42,9 @@ const REGISTER_AGAIN: Duration = Duration::from_millis(500);
 const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
 /// The longest wait to fill a batch while other files need a turn.
 const LINGER_MAX: Duration = Duration::from_secs(5);
+
+const FORGOTTEN: &str =
+    "it was forgotten; remove it from the configuration, or restart the relay to add it as a new destination";
 
 /// The settings that all lanes of an outbox share.
 pub struct Settings {
@@ -71,8 +79,10 @@ pub struct Dispatcher<'a> {
     tasks: Tasks,
     /// Registered and not started yet.
     ready: Vec<DestinationConfig>,
-    /// The sinks that are not registered, because their old names cannot be renamed yet.
+    /// The destinations that wait for a rename, or for their lane assignment.
     waiting: Vec<Waiting>,
+    /// The destinations that the outbox has had under their present settings.
+    known: Vec<DestinationConfig>,
     renames: Renames,
     /// The filters of `destinations`, for the lanes.
     configured: watch::Sender<Arc<[Configured]>>,
@@ -96,6 +106,7 @@ impl<'a> Dispatcher<'a> {
             tasks: Tasks::default(),
             ready: Vec::new(),
             waiting: Vec::new(),
+            known: Vec::new(),
             renames: Renames::default(),
             configured,
         };
@@ -142,23 +153,31 @@ impl<'a> Dispatcher<'a> {
 
     /// Delivers what is pending. Needs [`Settings::until_idle`].
     pub async fn drain(&mut self) {
-        if self.tasks.finish_changes().await {
-            self.ready = self.register_missing().await;
-        }
-        let ready = std::mem::take(&mut self.ready);
-        self.launch(ready);
-        while self.waiting.iter().any(|waiting| waiting.may_expire)
-            && self.settings.stop.run_until_cancelled(tokio::time::sleep(REGISTER_AGAIN)).await.is_some()
-        {
-            let ready = self.register_missing().await;
+        loop {
+            let ready = self.finish_changes().await;
             self.launch(ready);
+            if !self.waiting.iter().any(|waiting| waiting.may_expire)
+                || self.settings.stop.run_until_cancelled(tokio::time::sleep(REGISTER_AGAIN)).await.is_none()
+            {
+                break;
+            }
+            self.ready = self.register_missing().await;
         }
         self.tasks.all_ended().await;
     }
 
+    /// Waits for the reassignments, and returns the destinations that can start.
+    async fn finish_changes(&mut self) -> Vec<DestinationConfig> {
+        while self.tasks.finish_changes().await {
+            self.ready = self.register_missing().await;
+        }
+        std::mem::take(&mut self.ready)
+    }
+
     /// After [`Dispatcher::drain`], runs the `wanted` destinations once more.
     pub async fn drain_again(&mut self, wanted: impl Fn(&str) -> bool + Send) {
-        let mut ready = self.register_missing().await;
+        self.ready = self.register_missing().await;
+        let mut ready = self.finish_changes().await;
         ready.retain(|destination| wanted(&destination.name));
         self.launch(ready);
         self.tasks.all_ended().await;
@@ -171,10 +190,12 @@ impl<'a> Dispatcher<'a> {
 
     /// All reports, in the order of the configuration.
     #[must_use]
-    pub fn finish(self) -> Vec<LaneReport> {
+    pub fn finish(mut self) -> Vec<LaneReport> {
+        for report in self.waiting.iter().flat_map(|waiting| unstarted_lanes(&waiting.destination, &waiting.reason)) {
+            self.tasks.record(report);
+        }
         let mut reports = self.tasks.reports;
         reports.extend(self.tasks.unknown.iter().flat_map(|(destination, error)| failed_lanes(destination, error)));
-        reports.extend(self.waiting.iter().flat_map(|waiting| unstarted_lanes(&waiting.destination, &waiting.reason)));
         let order = |name: &str| self.destinations.iter().position(|destination| *destination.name == *name);
         reports.sort_by_key(|report| (order(&report.destination), report.lane));
         reports
@@ -185,6 +206,10 @@ impl<'a> Dispatcher<'a> {
     }
 
     fn apply(&mut self, order: Order) {
+        if order.is_reload {
+            self.settings.memory.reload_assignments(&order.destinations);
+        }
+        self.known.retain(|known| order.destinations.iter().any(|destination| destination.is_same(known)));
         self.orders.apply(order, self.destinations);
         self.tasks.failed.clear();
         self.open.coverage.set(self.destinations);
@@ -224,9 +249,9 @@ impl<'a> Dispatcher<'a> {
     /// Registers the configured destinations that are not running.
     async fn register_missing(&mut self) -> Vec<DestinationConfig> {
         let (mut ready, writer) = (Vec::new(), self.open.writer.handle());
-        let before = std::mem::take(&mut self.tasks.unknown);
-        let compared = self.follow_configuration().await;
-        for destination in &*self.destinations {
+        let (before, waited) = (std::mem::take(&mut self.tasks.unknown), std::mem::take(&mut self.waiting));
+        let compared = self.follow_configuration(&waited).await;
+        for destination in &self.destinations.clone() {
             let name = &destination.name;
             if !self.tasks.misses(name) || self.waiting.iter().any(|waiting| waiting.destination.name == *name) {
                 continue;
@@ -234,13 +259,18 @@ impl<'a> Dispatcher<'a> {
             let registered = match &compared {
                 // The destination may have been renamed, so it must not be registered as new.
                 Err(error) if !Self::is_known(&writer, destination).await => Err(error.clone()),
-                _ => Self::register_one(&writer, destination).await,
+                _ => self.register_one(destination).await,
             };
             match registered {
-                Ok(true) => ready.push(destination.clone()),
-                Ok(false) => self.tasks.change_lanes(&self.open.outbox, destination, None, &self.settings.stop),
+                Ok(RegistrationOutcome::Step(AssignmentStep::Join)) => ready.push(destination.clone()),
+                Ok(RegistrationOutcome::Step(AssignmentStep::StandBy)) => self.stand_by(destination),
+                Ok(RegistrationOutcome::Step(step)) => {
+                    self.change_lanes(destination, step == AssignmentStep::AskHolders);
+                }
+                Ok(RegistrationOutcome::Refused(error)) => self.tasks.fail(destination, &error),
+                Ok(RegistrationOutcome::Forgotten) => self.retry_later(destination, FORGOTTEN, &waited),
                 Err(error) if Self::is_known(&writer, destination).await => {
-                    self.tasks.change_lanes(&self.open.outbox, destination, Some(error), &self.settings.stop);
+                    self.retry_later(destination, &error, &waited);
                 }
                 Err(error) => {
                     if !before.iter().any(|(told, _)| told.name == *name) {
@@ -255,8 +285,8 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Makes the renames that the configuration implies, and lists those that must wait.
-    async fn follow_configuration(&mut self) -> Result<(), String> {
-        let (before, wanted) = (std::mem::take(&mut self.waiting), Arc::clone(&self.configured.borrow()));
+    async fn follow_configuration(&mut self, before: &[Waiting]) -> Result<(), String> {
+        let wanted = Arc::clone(&self.configured.borrow());
         let missing = || self.destinations.iter().filter(|destination| self.tasks.misses(&destination.name));
         if missing().next().is_none() {
             return Ok(());
@@ -266,6 +296,7 @@ impl<'a> Dispatcher<'a> {
             self.open.writer.handle().call(move |store| store.compare(&all)).await?;
         for rename in &renames {
             let Some(destination) = missing().find(|destination| *destination.name == *rename.to) else { continue };
+            self.known.retain(|known| known.name != destination.name);
             if self.tasks.is_active(&rename.from) {
                 self.waiting.push(Waiting {
                     destination: destination.clone(),
@@ -289,19 +320,62 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
-    /// Creates the destination's lanes. False if its stored lane assignment differs, or is still being changed.
-    async fn register_one(writer: &WriterHandle, destination: &DestinationConfig) -> Result<bool, String> {
-        let ledger = destination.factory.remembers();
-        let (name, split, start) = (Arc::clone(&destination.name), split_of(destination), destination.start);
-        let register = move |lanes: &mut dyn LaneWrite| {
-            let differs = |at: &LanePosition| *at.destination == *name && (at.split != split || at.is_changing_lanes());
-            if lanes.lane_positions()?.iter().any(differs) {
-                return Ok(false);
-            }
-            lanes.register(&name, split, start)?;
-            lanes.note_ledger(&name, ledger).map(|()| true)
+    async fn register_one(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
+        let was_known = self.known.iter().any(|known| known.name == destination.name);
+        let mut registration = Registration {
+            destination: destination.clone(),
+            assignment: self.assignment(destination),
+            configured: Arc::clone(&self.configured.borrow()),
+            is_drain: self.settings.until_idle,
+            was_known,
         };
-        writer.call(register).await
+        let (outcome, assignment) = self
+            .open
+            .writer
+            .handle()
+            .call(move |store| Ok((registration.attempt(store)?, registration.assignment)))
+            .await?;
+        self.settings.memory.with_assignment(destination, |known| *known = assignment);
+        self.known.extend((!was_known).then(|| destination.clone()));
+        Ok(outcome)
+    }
+
+    fn assignment(&self, destination: &DestinationConfig) -> Assignment {
+        self.settings.memory.with_assignment(destination, |assignment| assignment.clone())
+    }
+
+    fn change_lanes(&mut self, destination: &DestinationConfig, asks_holders: bool) {
+        let (Assignment { usage, starts, .. }, stop) = (self.assignment(destination), self.settings.stop.clone());
+        let lane = || self.lane(destination, Lane::ONLY, Shared::new(destination), stop.child_token());
+        let trial = starts.filter(|_| asks_holders).map(|starts| lane().trial(starts).boxed());
+        let change = Reassignment {
+            outbox: Arc::clone(&self.open.outbox),
+            destination: destination.clone(),
+            memory: self.settings.memory.clone(),
+            stop,
+            unused_lanes: (!asks_holders).then_some(usage.lanes),
+        };
+        self.tasks.change_lanes(change, trial);
+    }
+
+    fn stand_by(&mut self, destination: &DestinationConfig) {
+        if !self.settings.memory.with_assignment(destination, |own| std::mem::replace(&mut own.is_logged, true)) {
+            tracing::warn!(destination = %destination.name, "standing by: the outbox has other `lanes`, `ordering` or `priority`; \
+                 this relay applies its own when no relay uses the lanes");
+        }
+        let assignment = self.assignment(destination);
+        let (reason, may_expire) =
+            (assignment.standby_reason(), assignment.may_become_unused(self.settings.final_drain));
+        self.waiting.push(Waiting { destination: destination.clone(), reason, may_expire });
+    }
+
+    /// Logs the error unless it is among those that were `waited` for.
+    fn retry_later(&mut self, destination: &DestinationConfig, error: &str, waited: &[Waiting]) {
+        let reason = Drained::Failed { error: error.to_owned() };
+        if !waited.iter().any(|old| old.destination.name == destination.name && old.reason == reason) {
+            tracing::warn!(destination = %destination.name, error, "cannot register the destination; retrying");
+        }
+        self.waiting.push(Waiting { destination: destination.clone(), reason, may_expire: false });
     }
 
     fn lane(&self, destination: &DestinationConfig, lane: Lane, shared: Shared, stop: CancellationToken) -> LaneTask {

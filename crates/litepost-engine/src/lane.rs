@@ -38,7 +38,7 @@ pub(crate) use self::notices::LoggedOutage;
 use self::notices::Notices;
 pub use self::routing::filters_of;
 use self::standing::Standing;
-use self::starts::Starts;
+pub(crate) use self::starts::Starts;
 pub(crate) use self::turns::LaneTurns;
 use crate::coverage::Coverage;
 use crate::destination::DestinationConfig;
@@ -134,6 +134,7 @@ pub(crate) struct LaneTask {
     pub(crate) reader: ReaderHandle,
     pub(crate) writer: WriterHandle,
     pub(crate) coverage: Coverage,
+    /// Shared by the lanes of the destination.
     pub(crate) stop: CancellationToken,
     pub(crate) until_idle: bool,
     /// See [`crate::Settings::final_drain`].
@@ -289,6 +290,11 @@ impl LaneTask {
                     LOOK_EVERY
                 }
                 Ok(Asked::Wanted) => WISH_EVERY,
+                Err(_) if self.is_reassigned().await => {
+                    // Ends the destination's other lanes too. The dispatcher then stands by.
+                    self.stop.cancel();
+                    return Err(Drained::HeldElsewhere { by: "a relay with other lanes".to_owned() });
+                }
                 Err(error) if self.until_idle => return Err(Drained::Failed { error }),
                 Err(_) if self.has_lost_name().await => return Err(Drained::Stopped),
                 // A destination that was forgotten fails in the same way until the relay stops.

@@ -9,6 +9,7 @@
 //! It knows no database driver and no destination. Programs use `litepost-relay`, which re-exports the stable parts; the rest is
 //! outside semantic versioning.
 
+mod assignment;
 mod call_gate;
 pub mod clock;
 mod coverage;
@@ -19,6 +20,7 @@ mod heartbeat;
 mod housekeeping;
 pub mod inspect;
 mod lane;
+mod lane_usage;
 mod lease;
 pub mod loss;
 mod memory;

@@ -1,4 +1,4 @@
-//! What the lanes of a file that takes turns are doing, and the outages and counts that they remember between turns.
+//! What the lanes of a file that takes turns are doing, and the outages, counts and lane assignments that they remember between turns.
 //!
 //! Invariant: this state only delays attempts. It is never stored, and an operator's command or a changed setting ends a pause.
 
@@ -7,13 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::pipeline::Backoff;
-use litepost_core::{Millis, Seq};
+use litepost_core::{Millis, Seq, Split};
+use litepost_store::lanes::Routing;
 use litepost_store::{LaneWrite, StoreError};
 use tokio::sync::Notify;
 
+use crate::assignment::Assignment;
 use crate::call_gate::CallGate;
 use crate::clock;
-use crate::destination::DestinationConfig;
+use crate::destination::{DestinationConfig, split_of};
 use crate::lane::LoggedOutage;
 
 /// How long an attempt is postponed in a turn that may not retry.
@@ -89,6 +91,7 @@ struct State {
     activities: Vec<(LaneId, Activity)>,
     may_retry: bool,
     left_out: HashMap<LaneId, usize>,
+    assignments: HashMap<Arc<str>, Assignment>,
 }
 
 impl LaneMemory {
@@ -112,6 +115,46 @@ impl LaneMemory {
 
     pub(crate) fn count_left_out(&self, lane: &LaneId, events: usize) {
         *self.state().left_out.entry(lane.clone()).or_default() += events;
+    }
+
+    /// Reads or changes the state of the destination's lane assignment.
+    pub(crate) fn with_assignment<T>(
+        &self,
+        destination: &DestinationConfig,
+        with: impl FnOnce(&mut Assignment) -> T,
+    ) -> T {
+        let (mut state, new) = (self.state(), || Assignment::new(destination));
+        let known = state.assignments.entry(Arc::clone(&destination.name)).or_insert_with(new);
+        if known.split != split_of(destination) {
+            *known = new();
+        }
+        with(known)
+    }
+
+    /// After a reload, the relay tries again to apply each lane assignment that is not in effect. Returns whether there is one.
+    pub fn reload_assignments(&self, destinations: &[DestinationConfig]) -> bool {
+        let is_configured = |name: &Arc<str>| destinations.iter().any(|destination| destination.name == *name);
+        self.state().assignments.extract_if(|name, known| !known.is_in_effect() || !is_configured(name)).count() > 0
+    }
+
+    /// `wanted` without the changes of lanes for which this relay stands by. Those are no reason for a turn, or two relays would keep
+    /// changing an idle file. Blocks.
+    pub fn without_standby(
+        &self,
+        store: &dyn LaneWrite,
+        mut wanted: Vec<(Routing, Split)>,
+    ) -> Result<Vec<(Routing, Split)>, StoreError> {
+        let is_standing_by = |name: &str| self.state().assignments.get(name).is_some_and(Assignment::is_standing_by);
+        if !wanted.iter().any(|(routing, _)| is_standing_by(&routing.destination)) {
+            return Ok(wanted);
+        }
+        let lanes = store.lane_positions()?;
+        wanted.retain_mut(|(routing, split)| {
+            let stored =
+                lanes.iter().find(|at| at.destination == routing.destination && is_standing_by(&at.destination));
+            stored.inspect(|at| split.clone_from(&at.split)).is_none_or(|at| !at.is_changing_lanes())
+        });
+        Ok(wanted)
     }
 
     /// Ends the pauses of the destinations whose settings have changed.

@@ -13,6 +13,8 @@ use crate::destination::DestinationConfig;
 pub struct Order {
     /// All destinations of the outbox.
     pub destinations: Vec<DestinationConfig>,
+    /// False if the relay has only found other files.
+    pub is_reload: bool,
     /// Sent, or dropped, once these destinations run and the others have stopped.
     pub done: oneshot::Sender<()>,
 }

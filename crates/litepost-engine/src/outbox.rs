@@ -4,7 +4,6 @@ use std::any::Any;
 use std::sync::Arc;
 
 use litepost_core::Seq;
-use litepost_store::operations::{Operator, Who};
 use litepost_store::{LaneWrite, Store, StoreError};
 
 use crate::coverage::Coverage;
@@ -47,20 +46,6 @@ pub trait Outbox: Send + Sync {
     /// Fails, with instructions, if a destination with one of these names may have applied events after `settled` without
     /// recording them in its ledger. May block.
     fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String>;
-
-    /// Changes a registered destination's lane assignment, once its holders have released it or are known to be dead. Returns the
-    /// old and new number of lanes if anything changed. May block.
-    fn change_lanes(
-        &self,
-        destination: &str,
-        split: litepost_core::Split,
-        given_up: Box<dyn Fn() -> bool + Send>,
-    ) -> Result<Option<(u32, u32)>, StoreError> {
-        let who = Who { actor: "relay".into(), reason: Some("configuration change".into()) };
-        let operator = Operator::open(self.store(), who)?.outlast_leases(destination)?;
-        let changed = operator.until(given_up).change_lanes(destination, split)?;
-        Ok((changed.from != changed.to || changed.reordered).then_some((changed.from, changed.to)))
-    }
 }
 
 /// The relay's writing connection, with the maintenance that its kind of database needs.

@@ -8,7 +8,7 @@ use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
 use serde_json::Value as Json;
 
 use crate::StoreError;
-use crate::lanes::CursorRow;
+use crate::lanes::{CursorRow, holder_is_gone};
 use crate::operations::Who;
 
 /// An open transaction of a [`StoredState`], which is rolled back when dropped.
@@ -50,6 +50,10 @@ pub struct LanePosition {
     pub split: Split,
     /// Its fencing token.
     pub token: i64,
+    /// Grows with each renewal of its lease.
+    pub beat: i64,
+    /// The last holder's lease time in milliseconds.
+    pub lease_ms: i64,
     /// Where its holder runs, if it is held.
     pub holder: Option<String>,
     /// Whether the destination keeps a ledger.
@@ -63,6 +67,18 @@ pub struct LanePosition {
 }
 
 impl LanePosition {
+    /// Whether it has a holder that is not known to have exited.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.holder.as_deref().is_some_and(|holder| !holder_is_gone(holder))
+    }
+
+    /// Changes whenever the lane is taken, renewed or released.
+    #[must_use]
+    pub fn heartbeat(&self) -> (u32, i64, i64) {
+        (self.lane, self.token, self.beat)
+    }
+
     /// Whether a change of the destination's lanes has begun and not finished.
     #[must_use]
     pub fn is_changing_lanes(&self) -> bool {

@@ -19,11 +19,11 @@ use crate::lease::{Asked, Watch};
 use crate::outbox::OpenOutbox;
 use crate::report::Drained;
 
-/// A sink whose rename cannot be made yet.
+/// A destination that cannot be registered yet.
 pub(super) struct Waiting {
     pub(super) destination: DestinationConfig,
     pub(super) reason: Drained,
-    /// Whether a drain should wait, because the old name's lease may still expire.
+    /// Whether a drain should wait, because another relay's lease may still expire.
     pub(super) may_expire: bool,
 }
 

@@ -5,19 +5,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use litepost_store::StoreError;
+use futures_util::future::BoxFuture;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use crate::destination::{DestinationConfig, split_of};
-use crate::explain;
-use crate::outbox::Outbox;
+use super::reassignment::Reassignment;
+use crate::destination::DestinationConfig;
 use crate::report::{Drained, LaneReport};
-
-/// The delay between attempts to reassign a destination's lanes.
-const SPLIT_AGAIN: Duration = Duration::from_secs(1);
 
 /// The lanes that run.
 #[derive(Default)]
@@ -30,7 +25,7 @@ pub(crate) struct Tasks {
     /// The destinations that the outbox lacks and that could not be registered, with the error. They are retried until that succeeds.
     pub(crate) unknown: Vec<(DestinationConfig, String)>,
     pub(crate) reports: Vec<LaneReport>,
-    splitting: JoinSet<Splitting>,
+    splitting: JoinSet<Reassigned>,
     /// The names of the destinations in `splitting`.
     split_now: Vec<Arc<str>>,
     /// The last reassignment error that was logged.
@@ -44,13 +39,8 @@ pub(crate) struct Running {
     pub(crate) lanes: u32,
 }
 
-/// The result of reassigning a destination's lanes.
-struct Splitting {
-    destination: DestinationConfig,
-    /// The registration error that led to the reassignment, if any.
-    before: Option<String>,
-    changed: Result<Option<(u32, u32)>, StoreError>,
-}
+/// The destination of a reassignment that has ended, and the error of a temporary failure.
+type Reassigned = (DestinationConfig, Option<String>);
 
 impl Tasks {
     pub(crate) async fn all_ended(&mut self) {
@@ -59,16 +49,20 @@ impl Tasks {
         }
     }
 
+    /// Merges the report into the lane's earlier one.
+    pub(crate) fn record(&mut self, report: LaneReport) {
+        let same = |before: &&mut LaneReport| before.destination == report.destination && before.lane == report.lane;
+        match self.reports.iter_mut().find(same) {
+            Some(before) => before.goes_on(report),
+            None => self.reports.push(report),
+        }
+    }
+
     /// Counts a lane that has ended.
     pub(crate) fn ended(&mut self, done: Result<(Id, LaneReport), JoinError>) {
         let id = match done {
             Ok((id, report)) => {
-                let same =
-                    |before: &&mut LaneReport| before.destination == report.destination && before.lane == report.lane;
-                match self.reports.iter_mut().find(same) {
-                    Some(before) => before.goes_on(report),
-                    None => self.reports.push(report),
-                }
+                self.record(report);
                 id
             }
             Err(error) => {
@@ -112,39 +106,10 @@ impl Tasks {
         !self.splitting.is_empty()
     }
 
-    /// Starts to change a registered destination's lane count, ordering or priority topics. `before` is the error of its
-    /// registration, if there was one.
-    pub(crate) fn change_lanes(
-        &mut self,
-        outbox: &Arc<dyn Outbox>,
-        destination: &DestinationConfig,
-        before: Option<String>,
-        stop: &CancellationToken,
-    ) {
-        self.split_now.push(Arc::clone(&destination.name));
-        let (outbox, destination, stop) = (Arc::clone(outbox), destination.clone(), stop.clone());
-        self.splitting.spawn(async move {
-            let (name, asked, given_up) = (Arc::clone(&destination.name), split_of(&destination), stop.clone());
-            let change = move || {
-                let changed = outbox.change_lanes(&name, asked, Box::new(move || given_up.is_cancelled()));
-                if let Err(error) = &changed
-                    && for_good(error)
-                {
-                    // Store the error, so that `litepost status` and the dashboard show it too.
-                    let noted = outbox.store().lanes().and_then(|mut store| store.note_stalled(&name, &explain(error)));
-                    noted.unwrap_or_else(|error| tracing::warn!(%error, "cannot record the destination's state"));
-                }
-                changed
-            };
-            let changed = tokio::task::spawn_blocking(change).await;
-            let changed = changed.unwrap_or_else(|error| {
-                Err(StoreError::Refused { message: error.to_string(), way_out: "report this as a bug" })
-            });
-            if changed.is_err() {
-                tokio::select! { () = stop.cancelled() => {} () = tokio::time::sleep(SPLIT_AGAIN) => {} }
-            }
-            Splitting { destination, before, changed }
-        });
+    /// Starts to change a registered destination's lane count, ordering or priority topics.
+    pub(super) fn change_lanes(&mut self, change: Reassignment, trial: Option<BoxFuture<'static, bool>>) {
+        self.split_now.push(Arc::clone(&change.destination.name));
+        self.splitting.spawn(async move { (change.destination.clone(), change.run(trial).await) });
     }
 
     /// Waits until a lane ends, or a reassignment succeeds or fails. Never returns if neither is running.
@@ -157,34 +122,24 @@ impl Tasks {
     }
 
     /// Handles the result of a reassignment. A temporary failure is retried, unless this was the `last_try`.
-    fn was_split(&mut self, done: Result<Splitting, JoinError>, last_try: bool) {
-        let Ok(Splitting { destination, before, changed }) = done else { return };
-        let name = &destination.name;
-        self.split_now.retain(|known| known != name);
-        let error = match changed {
-            Ok(Some((from, to))) => {
-                let split = split_of(&destination);
-                tracing::info!(destination = %name, from, to, ordering = split.ordering.as_str(), priority = split.priority.to_text(), "reassigned lanes");
-                return;
+    fn was_split(&mut self, done: Result<Reassigned, JoinError>, last_try: bool) {
+        let Ok((destination, error)) = done else { return };
+        self.split_now.retain(|known| *known != destination.name);
+        match error {
+            Some(error) if last_try => self.fail(&destination, &error),
+            Some(error) if self.told != error => {
+                tracing::warn!(destination = %destination.name, %error, "cannot reassign lanes; retrying");
+                self.told = error;
             }
-            Ok(None) => match before {
-                Some(error) => error,
-                // Another relay has made the change, or an interrupted one was undone.
-                None => return,
-            },
-            Err(error) if !last_try && !for_good(&error) => {
-                let error = explain(&error);
-                if self.told != error {
-                    tracing::warn!(destination = %name, %error, "cannot reassign lanes; retrying");
-                    self.told = error;
-                }
-                return;
-            }
-            Err(error) => explain(&error),
-        };
-        tracing::error!(destination = %name, %error, "cannot register the destination");
-        self.reports.extend(failed_lanes(&destination, &error));
-        self.failed.push(Arc::clone(name));
+            _ => {}
+        }
+    }
+
+    /// Gives the destination up until the next reload.
+    pub(crate) fn fail(&mut self, destination: &DestinationConfig, error: &str) {
+        tracing::error!(destination = %destination.name, %error, "cannot register the destination");
+        self.reports.extend(failed_lanes(destination, error));
+        self.failed.push(Arc::clone(&destination.name));
     }
 
     /// Waits for all reassignments. True if there were any.
@@ -195,11 +150,6 @@ impl Tasks {
         }
         any
     }
-}
-
-/// Whether the error is permanent.
-fn for_good(error: &StoreError) -> bool {
-    !error.is_transient() && !matches!(error, StoreError::LaneHeld { .. })
 }
 
 /// Reports `error` for every lane of a destination.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use litepost_core::Applied;
 use litepost_core::pipeline::OnDead;
+use litepost_core::{Applied, Split};
 use litepost_store::lanes::{Lease, LeaseClaim, Routing};
 use litepost_store::routing::{Configured, Profile, Routed};
 
@@ -89,6 +89,14 @@ impl LaneTask {
         let all = Arc::clone(&self.configured.borrow());
         let found = self.writer.call(move |store| store.compare(&all)).await.unwrap_or_default();
         found.renames.iter().any(|rename| *rename.to == *self.destination && rename.is_contested)
+    }
+
+    /// Whether the stored lane assignment differs from this relay's. A forgotten destination has none.
+    pub(crate) async fn is_reassigned(&self) -> bool {
+        let own =
+            Split { lanes: self.lane.count, ordering: self.config.ordering, priority: self.config.priority.clone() };
+        let lanes = self.writer.call(|store| store.lane_positions()).await.unwrap_or_default();
+        lanes.iter().any(|at| *at.destination == *self.destination && at.split != own)
     }
 
     /// Takes and releases the lanes of a removed destination whose holder has stopped renewing them. False once a holder has

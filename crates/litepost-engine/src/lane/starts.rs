@@ -43,6 +43,11 @@ impl Starts {
         (program == Some(Program::Handler)).then(Self::default)
     }
 
+    /// Whether the backoff after a failed start is over.
+    pub(crate) fn is_trial_due(&self) -> bool {
+        self.state().next_trial.is_none_or(|at| clock::mono() >= at)
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,13 +111,14 @@ impl LaneTask {
         }
         if !state.is_trying && state.next_trial.is_none_or(|at| now >= at) {
             state.is_trying = true;
+            // Meanwhile, the lane must still take a lease that is free or has expired.
             tokio::spawn(self.stop.clone().run_until_cancelled_owned(self.trial(starts.clone())));
         }
         Ok(false)
     }
 
-    /// Starts the handler once. The lane does not wait for that, because it must still take a lease that is free or has expired.
-    fn trial(&self, starts: Starts) -> impl Future<Output = ()> + use<> {
+    /// Starts the handler once, and yields whether that succeeded.
+    pub(crate) fn trial(&self, starts: Starts) -> impl Future<Output = bool> + use<> {
         let (factory, policy) = (Arc::clone(&self.factory), self.config.breaker);
         let context = SinkContext {
             destination: Arc::clone(&self.destination),
@@ -148,9 +154,9 @@ impl LaneTask {
                     }
                 }
             }
-            if let Ok(mut sink) = connected {
-                let _ = tokio::time::timeout(context.deadline, sink.close()).await;
-            }
+            let Ok(mut sink) = connected else { return false };
+            let _ = tokio::time::timeout(context.deadline, sink.close()).await;
+            true
         }
     }
 

@@ -4,7 +4,6 @@ use std::sync::Mutex;
 
 use litepost::SqliteStore;
 use litepost::connection::{self, Access, Options};
-use litepost_core::Split;
 use litepost_store::Store;
 
 use super::*;
@@ -30,15 +29,6 @@ impl Outbox for Watched {
 
     fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), String> {
         Ok(())
-    }
-
-    fn change_lanes(
-        &self,
-        _: &str,
-        _: Split,
-        _: Box<dyn Fn() -> bool + Send>,
-    ) -> Result<Option<(u32, u32)>, StoreError> {
-        Ok(None)
     }
 }
 

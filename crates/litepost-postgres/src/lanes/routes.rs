@@ -95,8 +95,8 @@ impl StoredState for Db {
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
             (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
             EXISTS (SELECT FROM litepost_meta WHERE name = 'lost_data:' || coalesce( \
-            (SELECT value FROM litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)) \
-            FROM litepost_cursor c ORDER BY 1, 2";
+            (SELECT value FROM litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)), \
+            beat, lease_ms FROM litepost_cursor c ORDER BY 1, 2";
         let read = |row: &Row| {
             Ok(LanePosition {
                 destination: row.column(0)?,
@@ -110,6 +110,8 @@ impl StoredState for Db {
                 pause: row.column(10)?,
                 passed_over: row.column(11)?,
                 has_lost_data: row.column(12)?,
+                beat: row.column(13)?,
+                lease_ms: row.column(14)?,
             })
         };
         self.query(READING, sql, &[])?.iter().map(read).collect()

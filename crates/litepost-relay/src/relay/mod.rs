@@ -154,7 +154,7 @@ impl Relay {
             tokio::select! {
                 () = &mut shutdown, if !stop.is_cancelled() => stop.cancel(),
                 reload = reload::next(&mut self.reloads), if !stop.is_cancelled() => match reload {
-                    Some((config, answer)) => fleet.apply(config, answer),
+                    Some(request) => fleet.apply(request),
                     None => self.reloads = None,
                 },
                 () = fleet.one_ended(), if !fleet.is_empty() => {}

@@ -40,7 +40,13 @@ pub struct Reloaded {
     pub settled: bool,
 }
 
-type Request = (RelayConfig, oneshot::Sender<Reloaded>);
+pub(super) struct Request {
+    config: RelayConfig,
+    /// See [`Order::is_reload`].
+    is_reload: bool,
+    answer: oneshot::Sender<Reloaded>,
+}
+
 pub(super) type Inbox = mpsc::Receiver<Request>;
 
 /// Gives a running relay another configuration. Cheap to clone.
@@ -52,8 +58,14 @@ pub struct Reloader {
 impl Reloader {
     /// Has the relay carry out `config` from now on; waits until it does. `None` when the relay has ended.
     pub async fn reload(&self, config: RelayConfig) -> Option<Reloaded> {
+        self.request(config, true).await
+    }
+
+    /// As [`Reloader::reload`]. Without `is_reload` only the files differ, so no other relay is asked for its lanes again.
+    #[doc(hidden)]
+    pub async fn request(&self, config: RelayConfig, is_reload: bool) -> Option<Reloaded> {
         let (answer, reloaded) = oneshot::channel();
-        self.requests.send((config, answer)).await.ok()?;
+        self.requests.send(Request { config, is_reload, answer }).await.ok()?;
         reloaded.await.ok()
     }
 }
@@ -241,7 +253,7 @@ impl Fleet {
     }
 
     /// Carries out another configuration; the answer comes when it is under way.
-    pub(super) fn apply(&mut self, mut config: RelayConfig, answer: oneshot::Sender<Reloaded>) {
+    pub(super) fn apply(&mut self, Request { mut config, is_reload, answer }: Request) {
         // A task that broke down takes no more orders: its file begins anew.
         self.running.retain(Running::works);
         let paths: HashSet<&Path> = self.running.iter().map(|running| &*running.config.outbox.path).collect();
@@ -269,7 +281,7 @@ impl Fleet {
                     if self.enqueues_recurring {
                         running.scheduler.configure(&source.live.recurring);
                     }
-                    let _ = orders.send(Order { destinations: source.destinations.clone(), done: wait() });
+                    let _ = orders.send(Order { destinations: source.destinations.clone(), is_reload, done: wait() });
                 }
                 _ => {
                     running.stop.cancel();

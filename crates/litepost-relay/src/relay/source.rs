@@ -72,7 +72,8 @@ impl Source {
     /// True if the destinations have changed. Otherwise the order is answered at once.
     fn take_while_closed(&mut self, order: Order) -> bool {
         let (old, new) = (&self.destinations, &order.destinations);
-        let changed = old.len() != new.len() || old.iter().zip(new).any(|(old, new)| !old.is_same(new));
+        let reassigns = order.is_reload && self.memory.reload_assignments(new);
+        let changed = reassigns || old.len() != new.len() || old.iter().zip(new).any(|(old, new)| !old.is_same(new));
         self.orders.apply(order, &mut self.destinations);
         if !changed {
             self.orders.waiting.pop();

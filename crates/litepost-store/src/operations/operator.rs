@@ -10,6 +10,7 @@ use super::{Who, cursors};
 use crate::admin::{Admin, AdminTx, Commit};
 use crate::failpoint::{self, Point};
 use crate::snapshot::Snapshot;
+use crate::state::LanePosition;
 use crate::{Store, StoreError};
 
 /// How long a relay is given to hand over its lanes by default, unless its deliveries may take longer.
@@ -28,6 +29,8 @@ pub struct Operator {
     pub(super) patience: Duration,
     /// Whether `patience` is extended by the time that a holder's deliveries may take.
     pub(super) waits_for_calls: bool,
+    /// See [`Operator::if_unused`].
+    pub(super) unused_lanes: Option<Vec<LanePosition>>,
     pub(super) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(super) reporter: Box<dyn Fn(i64, i64) + Send>,
     pub(super) force: bool,
@@ -83,6 +86,7 @@ impl Operator {
             who,
             patience: DEFAULT_PATIENCE,
             waits_for_calls: true,
+            unused_lanes: None,
             is_cancelled: Box::new(|| false),
             reporter: Box::new(|_, _| ()),
             force: false,
@@ -104,6 +108,13 @@ impl Operator {
         let longest = lanes.iter().map(|lane| lane.lease_ms).max().unwrap_or(0);
         self.patience = self.patience.max(Duration::from_millis(u64::try_from(longest).unwrap_or(0)) + BEYOND_LEASE);
         Ok(self)
+    }
+
+    /// Asks nobody for lanes, and takes them only if their heartbeats are still those of `lanes`. The caller has found each of
+    /// those free or expired.
+    #[must_use]
+    pub fn if_unused(self, lanes: Vec<LanePosition>) -> Self {
+        Self { unused_lanes: Some(lanes), ..self.patience(Duration::ZERO) }
     }
 
     /// Stops waiting for lanes as soon as `is_cancelled` returns true.

@@ -92,7 +92,7 @@ impl Operator {
             patience = patience.max(self.time_for_calls(&lanes));
             let now = clock::instant();
             let late = (self.is_cancelled)() || now.duration_since(began) >= patience;
-            let held: Vec<_> = lanes.iter().filter(|lane| !heartbeats.is_free(lane, now)).collect();
+            let held: Vec<_> = lanes.iter().filter(|lane| !self.may_take(lane, &mut heartbeats, now)).collect();
             match held.first() {
                 Some(lane) if late && !self.force => {
                     return Err(StoreError::LaneHeld {
@@ -116,6 +116,13 @@ impl Operator {
                 }
             }
             std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn may_take(&self, lane: &Cursor, heartbeats: &mut Heartbeats, now: Instant) -> bool {
+        match &self.unused_lanes {
+            Some(unused) => unused.iter().any(|seen| seen.heartbeat() == (lane.lane, lane.token, lane.beat)),
+            None => heartbeats.is_free(lane, now),
         }
     }
 
@@ -148,7 +155,7 @@ impl Operator {
         let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
         let now = clock::instant();
         let lanes = cursors::of(&*tx, destination)?;
-        let held = lanes.iter().filter(|lane| !heartbeats.is_free(lane, now)).count();
+        let held = lanes.iter().filter(|lane| !self.may_take(lane, heartbeats, now)).count();
         if held > 0 && !(late && self.force) {
             return Ok(None);
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::routes::{History, Route};
 use super::{Configured, LanePosition, Routed, StoredState, topics};
 use crate::StoreError;
-use crate::lanes::holder_is_gone;
 
 /// How long a lane that another relay holds may need to stop and to read its ledger.
 const HELD_PATIENCE: Duration = Duration::from_secs(12);
@@ -53,7 +52,7 @@ impl Member<'_> {
         if self.route.stopped == Some(self.at.token) {
             return Ok(None);
         }
-        if is_held(self.at) {
+        if self.at.is_held() {
             return Ok(Some(held(self.at, self.is_removed)));
         }
         Ok((!self.is_removed && self.needs_ledger(store)?).then(|| {
@@ -77,15 +76,11 @@ impl Member<'_> {
             let are_sql = route.routing.statements_only && self.next.routing.statements_only;
             Configured::find(wanted, &at.destination).is_none()
                 && (at.holder.as_deref() == holder || (are_sql && !(at.has_ledger && self.at.has_ledger)))
-                && is_held(at)
+                && at.is_held()
                 && topics::overlap(&topics::patterns(&route.routing.topics), &self.gained())
         })?;
         Some(held(at, true))
     }
-}
-
-pub(super) fn is_held(at: &LanePosition) -> bool {
-    at.holder.as_deref().is_some_and(|holder| !holder_is_gone(holder))
 }
 
 fn reason(at: &LanePosition, what: &str) -> String {

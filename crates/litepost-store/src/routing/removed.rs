@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 
 use litepost_core::{Seq, SeqRanges};
 
-use super::group::is_held;
 use super::lane::LaneView;
 use super::routes::{self, History, Route};
 use super::{LanePosition, StoredState, each_event, topics};
@@ -32,7 +31,7 @@ pub fn pass_removed(store: &dyn StoredState, configured: &[String]) -> Result<Re
         store.lane_positions()?.into_iter().partition(|at| configured.contains(&at.destination));
     let cursors = || kept.iter().map(|at| at.acked);
     let (slowest, fastest) = (cursors().min().unwrap_or_default(), cursors().max().unwrap_or_default());
-    removed.retain(|at| at.acked < fastest && !is_held(at));
+    removed.retain(|at| at.acked < fastest && !at.is_held());
     let mut found = Removed::default();
     if removed.is_empty() {
         return Ok(found);

@@ -121,13 +121,13 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
             (SELECT max(name) FROM main.litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
             EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'lost_data:' || coalesce( \
-            (SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)) \
-            FROM main.litepost_cursor c ORDER BY destination, lane";
+            (SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)), \
+            beat, lease_ms FROM main.litepost_cursor c ORDER BY destination, lane";
         let lanes = self.rows(sql, [], |row| {
             let (destination, lane, start_after, acked) =
                 (row.get(0)?, row.get(1)?, Seq(row.get(2)?), Seq(row.get(3)?));
             let (token, has_ledger, holder, pause) = (row.get(7)?, row.get(8)?, row.get(9)?, row.get(10)?);
-            let (passed_over, has_lost_data) = (row.get(11)?, row.get(12)?);
+            let (passed_over, has_lost_data, beat, lease_ms) = (row.get(11)?, row.get(12)?, row.get(13)?, row.get(14)?);
             let at = |split| LanePosition {
                 destination,
                 lane,
@@ -135,6 +135,8 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
                 acked,
                 split,
                 token,
+                beat,
+                lease_ms,
                 holder,
                 has_ledger,
                 pause,

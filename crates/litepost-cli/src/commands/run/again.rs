@@ -79,7 +79,7 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
                 asked_for.watch.follow(&config);
                 asked_for.config = config;
                 let broken_handlers = super::handlers::reload(&asked_for.config).await;
-                let Some(reloaded) = asked_for.carry_out(relay, &reloader, &files).await else { return };
+                let Some(reloaded) = asked_for.carry_out(relay, true, &reloader, &files).await else { return };
                 concerned.extend(files.get());
                 tracing::info!(
                     config = %path.display(), started = ?reloaded.started, stopped = ?reloaded.stopped,
@@ -118,14 +118,20 @@ impl Asked {
     }
 
     /// Gives the relay what it works on from now on; `None` when it has ended.
-    async fn carry_out(&self, relay: RelayConfig, reloader: &Reloader, files: &Files) -> Option<Reloaded> {
+    async fn carry_out(
+        &self,
+        relay: RelayConfig,
+        is_reload: bool,
+        reloader: &Reloader,
+        files: &Files,
+    ) -> Option<Reloaded> {
         files.set(&relay);
         super::allow_warm_files(&relay);
         self.unrouted.set(self.config.retain_unrouted());
         self.unrouted.set_byte_limits(self.config.byte_limits());
         self.unrouted.set_changes(self.config.changes());
         self.monitoring.update(&relay, &self.config);
-        let reloaded = reloader.reload(relay).await;
+        let reloaded = reloader.request(relay, is_reload).await;
         self.registrar.update(&self.config).await;
         reloaded
     }
@@ -165,7 +171,7 @@ impl Asked {
             return Some(());
         }
         let found = new.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
-        self.carry_out(relay, reloader, files).await?;
+        self.carry_out(relay, false, reloader, files).await?;
         if !found.is_empty() {
             tracing::info!(files = found, "delivering from new outbox files");
         }

@@ -119,8 +119,8 @@ fn a_release_that_moves_a_topic_asks_for_no_lane() {
     shop.wait_for_lanes(3);
     shop.send("mail", 0..12);
     shop.expect(12);
-    let releases =
-        ["lanes = 3"].map(|lanes| shop.release(lanes, &[MAIL, ("exports", "jobs", "topics = ['exports']\nlanes = 1")]));
+    let releases = ["lanes = 3", "lanes = 2"]
+        .map(|lanes| shop.release(lanes, &[MAIL, ("exports", "jobs", "topics = ['exports']\nlanes = 1")]));
     let _canaries = releases.each_ref().map(start);
     until("the move waits", || releases.iter().any(|release| log_of(release).contains("the change waits")));
     shop.send("mail", 12..24);
@@ -129,4 +129,99 @@ fn a_release_that_moves_a_topic_asks_for_no_lane() {
     stop(relay);
     shop.send("exports", 24..30);
     shop.expect(30);
+}
+
+const STANDING_BY: &str = "standing by: the outbox has other `lanes`";
+const CHANGES: &str = "SELECT count(*) FROM litepost_audit WHERE action = 'change lanes'";
+
+/// Kills a relay whose exit nobody can see, as in another container.
+fn kill_unseen(shop: &Shop, relay: Daemon, destination: &str) {
+    shop.connect()
+        .execute("UPDATE litepost_cursor SET holder = 'unseen' WHERE destination = ?1", [destination])
+        .unwrap();
+    drop(relay);
+}
+
+#[test]
+fn a_relay_takes_its_lanes_back_from_a_withdrawn_release() {
+    for (settings, lanes, is_killed) in
+        [("lanes = 1", 1, false), ("lanes = 3\nordering = 'none'\nlease = '6s'", 3, true)]
+    {
+        let shop = Shop::new();
+        let [old, new] = ["lanes = 2", settings].map(|settings| shop.release(settings, &[MAIL]));
+        let _relay = start(&old);
+        shop.wait_for_lanes(2);
+        let canary = start(&new);
+        wait_for_log(&old, STANDING_BY);
+        shop.wait_for_lanes(lanes);
+        shop.send("mail", 0..6);
+        until("the jobs are saved", || shop.number("SELECT min(acked) FROM litepost_cursor") == 6);
+        if is_killed {
+            kill_unseen(&shop, canary, "shop.tasks")
+        } else {
+            stop(canary)
+        }
+        shop.send("mail", 6..12);
+        shop.expect(12);
+        assert_eq!(
+            [CHANGES, "SELECT count(*) FROM litepost_cursor WHERE ordering = 'key'"].map(|sql| shop.number(sql)),
+            [2, 2]
+        );
+    }
+}
+
+#[test]
+fn neither_a_drain_nor_a_broken_release_changes_the_lanes_of_a_live_relay() {
+    let shop = Shop::new();
+    let [live, other] = ["lanes = 2", "lanes = 3"].map(|settings| shop.release(settings, &[MAIL]));
+    let _relay = start(&live);
+    shop.wait_for_lanes(2);
+    assert_eq!(other.litepost(&["run", "--until-idle"]).code, 1);
+    other.write("broken", "");
+    let _broken = start(&other);
+    wait_for_log(&other, STANDING_BY);
+    shop.send("mail", 0..6);
+    shop.expect(6);
+    assert_eq!(shop.number(CHANGES), 0);
+    std::fs::remove_file(other.path("broken")).unwrap();
+    shop.wait_for_lanes(3);
+}
+
+#[test]
+fn a_refused_ordering_is_applied_when_the_old_relay_has_stopped() {
+    let shop = Shop::new();
+    let [old, new] = ["", "ordering = 'none'"].map(|settings| shop.release(settings, &[MAIL]));
+    let (down, relay) = (shop.0.write("jobs.down", ""), start(&old));
+    shop.send("mail", 0..1);
+    until("the job has failed", || shop.number("SELECT count(*) FROM litepost_blocked") == 1);
+    let _next = start(&new);
+    wait_for_log(&new, "cannot reassign lanes");
+    std::fs::remove_file(down).unwrap();
+    shop.expect(1);
+    stop(relay);
+    shop.send("mail", 1..6);
+    shop.expect(6);
+    assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor WHERE ordering = 'none'"), 1);
+}
+
+#[test]
+fn a_standby_leaves_a_paused_or_forgotten_destination_alone() {
+    let shop = Shop::new();
+    let [old, new] = ["", "lanes = 2"].map(|settings| shop.release(settings, &[MAIL]));
+    let _relay = start(&old);
+    shop.wait_for_lanes(1);
+    old.good(&["pause", "shop.tasks"]);
+    new.litepost(&["run", "--until-idle"]);
+    wait_for_log(&old, STANDING_BY);
+    // Longer than a standby waits.
+    std::thread::sleep(std::time::Duration::from_secs(7));
+    assert_eq!(shop.number(CHANGES), 1);
+    old.good(&["reload"]);
+    assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor"), 1);
+
+    new.litepost(&["run", "--until-idle"]);
+    until("it stands by again", || log_of(&old).matches(STANDING_BY).count() == 2);
+    shop.release("", &[("audit", "audit", "")]).good(&["forget", "shop.tasks"]);
+    wait_for_log(&old, "it was forgotten");
+    assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor"), 0);
 }

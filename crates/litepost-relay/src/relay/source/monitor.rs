@@ -144,9 +144,11 @@ impl Monitor {
     async fn check(&self, with_demand: bool) -> Check {
         let (path, settles_copies, owner) = (self.path.clone(), self.settles_copies, self.owner.clone());
         let wanted = with_demand.then(|| (self.coverage.wanted(), self.coverage.of(TOPIC).0, self.memory.waiting()));
+        let memory = self.memory.clone();
         let read = move |lanes: &mut SqliteLanes| {
             let (captures, store, now) = (lanes.follow_changes(), lanes.store(), clock::wall());
             let demands = wanted.and_then(|(wanted, replicas, waiting)| {
+                let wanted = memory.without_standby(store, wanted).ok()?;
                 store.demand_of(&wanted, &owner, now, &waiting).ok().zip(store.demand(&replicas, &owner, now).ok())
             });
             let (demand, replicas) = demands.unwrap_or_default();

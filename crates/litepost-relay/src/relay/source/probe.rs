@@ -71,8 +71,8 @@ impl Probe {
         let mut is_outdated = self.applied.is_outdated(connection, self.declaration.clone());
         let store = &mut connection.store;
         self.memory.refresh(store, store.head().ok()?).ok()?;
-        let demand =
-            store.demand_of(&self.coverage.wanted(), &self.owner, clock::wall(), &self.memory.waiting()).ok()?;
+        let wanted = self.memory.without_standby(store, self.coverage.wanted()).ok()?;
+        let demand = store.demand_of(&wanted, &self.owner, clock::wall(), &self.memory.waiting()).ok()?;
         if self.checks_replicas && !Capture::is_installed(store.connection()).ok()? {
             is_outdated |= demand.ready || Capture::is_outdated(store.connection()).ok()?;
         }
