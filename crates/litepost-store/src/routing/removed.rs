@@ -54,7 +54,10 @@ pub fn pass_removed(store: &dyn StoredState, configured: &[String]) -> Result<Re
         }
         passes.extend(pass.filter(|pass| pass.events > 0));
     }
-    if !passes.is_empty() {
+    // Each step would make the plan of that change stale, and nothing is pruned during it anyway.
+    if history.in_force().any(|route| route.stopped.is_some()) {
+        found.more = false;
+    } else if !passes.is_empty() {
         write(store, version, &passes)?;
     }
     Ok(found)

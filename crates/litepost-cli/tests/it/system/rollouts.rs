@@ -132,6 +132,7 @@ fn a_release_that_moves_a_topic_asks_for_no_lane() {
 }
 
 const STANDING_BY: &str = "standing by: the outbox has other `lanes`";
+const STOPPED_LANES: &str = "SELECT count(*) FROM litepost_meta WHERE value GLOB '*\"stopped\":[0-9]*'";
 const CHANGES: &str = "SELECT count(*) FROM litepost_audit WHERE action = 'change lanes'";
 
 /// Kills a relay whose exit nobody can see, as in another container.
@@ -224,4 +225,23 @@ fn a_standby_leaves_a_paused_or_forgotten_destination_alone() {
     shop.release("", &[("audit", "audit", "")]).good(&["forget", "shop.tasks"]);
     wait_for_log(&old, "it was forgotten");
     assert_eq!(shop.number("SELECT count(*) FROM litepost_cursor"), 0);
+}
+
+#[test]
+fn a_removed_sink_keeps_its_cursor_while_a_move_is_unfinished() {
+    let shop = Shop::new();
+    let sms = ("sms", "sms", "topics = ['sms']");
+    shop.release("", &[BOTH, sms]).good(&["run", "--until-idle"]);
+    let [old, new] = [&[BOTH][..], &[MAIL, EXPORTS]].map(|sinks| shop.release("cleanup_every = 1", sinks));
+    let relay = start(&old);
+    shop.wait_for_lanes(1);
+    let _canary = start(&new);
+    until("the move has begun", || shop.number(STOPPED_LANES) > 0);
+    shop.send("mail", 0..6);
+    shop.expect(6);
+    until("housekeeping has run", || shop.number("SELECT count(*) FROM litepost_receipt") > 0);
+    let cursor = || shop.number("SELECT acked FROM litepost_cursor WHERE destination = 'shop.sms'");
+    assert_eq!(cursor(), 0);
+    stop(relay);
+    until("the cursor follows the move", || cursor() == 6);
 }
