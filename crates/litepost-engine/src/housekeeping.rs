@@ -19,6 +19,7 @@ use crate::clock;
 use crate::coverage::Coverage;
 use crate::explain;
 use crate::outbox::LaneConnection;
+use crate::withdrawn::WithdrawnSinks;
 
 /// The most pruning transactions in one round.
 const PRUNE_BATCHES: u32 = 20;
@@ -64,6 +65,7 @@ pub struct Housekeeping {
     database: String,
     /// Without it, no destination counts as removed.
     coverage: Option<Coverage>,
+    withdrawn: WithdrawnSinks,
     /// A round is due early once this many events are settled.
     cleanup_every: i64,
     /// Events settled since the last round.
@@ -95,6 +97,7 @@ impl Housekeeping {
             keep,
             database,
             coverage: None,
+            withdrawn: WithdrawnSinks::default(),
             cleanup_every,
             settled: 0,
             due_at: Millis(0),
@@ -111,8 +114,8 @@ impl Housekeeping {
 
     /// Also maintains removed destinations: those that the outbox has and `coverage` lacks.
     #[must_use]
-    pub fn covering(self, coverage: Coverage) -> Self {
-        Self { coverage: Some(coverage), ..self }
+    pub fn covering(self, coverage: Coverage, withdrawn: WithdrawnSinks) -> Self {
+        Self { coverage: Some(coverage), withdrawn, ..self }
     }
 
     /// Continues from an earlier turn, so that a short turn soon after it does not prune.
@@ -179,7 +182,7 @@ impl Housekeeping {
         }
         let settled = std::mem::take(&mut self.settled);
         let more = self.round(connection);
-        if !more && settled == 0 {
+        if !more && settled == 0 && !self.withdrawn.is_watching() {
             self.to_skip = connection.idle_rounds_to_skip();
         }
         if !more && connection.writes_rarely() {
@@ -246,7 +249,11 @@ impl Housekeeping {
             Removed::default()
         });
         removed.blocking.iter().for_each(|destination| warn_of_removed(&self.database, destination));
-        removed.more
+        let has_released = self.withdrawn.release_unused(store, &removed.unreleased).unwrap_or_else(|error| {
+            self.complain(&error, "cannot release the lanes of a removed sink");
+            false
+        });
+        removed.more || has_released
     }
 
     /// True when there may be more to do.

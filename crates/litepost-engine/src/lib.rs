@@ -44,6 +44,7 @@ pub mod trace;
 #[doc(hidden)]
 pub mod transform;
 mod verdicts;
+mod withdrawn;
 mod writer;
 
 pub use call_gate::CallGate;
@@ -62,6 +63,7 @@ pub use reader::{IDLE_POLL, Reader, Recheck};
 pub use report::{Drained, LaneReport, RunReport};
 pub use share::{Share, Shares};
 pub use slot::slow_start;
+pub use withdrawn::WithdrawnSinks;
 pub use writer::{Writer, WriterHandle};
 
 /// An error and its hint, as one line.

@@ -60,7 +60,7 @@ pub use self::older::{OlderEvents, older_events, would_continue};
 pub(crate) use self::ranges::{common, settled_in_lane, span, top};
 pub(crate) use self::receivers::note_rename;
 pub use self::receivers::{Differences, Profile, Rename, compare, renames};
-pub use self::removed::{Removed, pass_removed};
+pub use self::removed::{Removed, pass_removed, withdraw_empty_change};
 pub use self::replicas::{effective_retention, has_event_destination};
 pub use self::routes::{Era, filter, first_era, has_other_filter, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, last_change};

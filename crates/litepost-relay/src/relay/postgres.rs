@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use litepost_core::Seq;
 use litepost_engine::{
     Coverage, DestinationConfig, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription,
-    Writer, explain,
+    WithdrawnSinks, Writer, explain,
 };
 use litepost_postgres::{Backlog, Limit, PostgresStore, Sequencer};
 use litepost_store::lanes::Start;
@@ -65,8 +65,8 @@ pub(super) fn open(
 
     let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, Coverage::default());
     coverage.set(destinations);
-    let house =
-        Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle).covering(coverage.clone());
+    let house = Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle)
+        .covering(coverage.clone(), WithdrawnSinks::default());
     let no_thread =
         |error: std::io::Error| StoreError::Unavailable { doing: "starting a thread", reason: error.to_string() };
     let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;

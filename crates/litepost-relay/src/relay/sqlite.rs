@@ -13,7 +13,7 @@ use litepost::{SqliteStore, StoreError};
 use litepost_core::Seq;
 use litepost_engine::{
     Coverage, DestinationConfig, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription,
-    Unpruned, Writer, explain,
+    Unpruned, WithdrawnSinks, Writer, explain,
 };
 use litepost_replicate::changes::snapshot;
 use litepost_store::{LaneWrite, Store};
@@ -68,6 +68,7 @@ pub(super) struct Opening {
     pub(super) connection: Option<FileConnection>,
     pub(super) applied: AppliedChanges,
     pub(super) unpruned: Unpruned,
+    pub(super) withdrawn: WithdrawnSinks,
     pub(super) notifier: Arc<Notifier>,
     pub(super) share: Share,
     pub(super) unrouted: UnroutedRetention,
@@ -116,7 +117,7 @@ impl Opening {
             opened,
         };
         let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, self.until_idle)
-            .covering(coverage.clone());
+            .covering(coverage.clone(), self.withdrawn);
         let house = if is_disk_low { house } else { house.after(unpruned) };
         let no_thread =
             |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };

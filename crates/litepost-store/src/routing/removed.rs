@@ -21,6 +21,8 @@ const STEP_EVENTS: i64 = 10_000;
 pub struct Removed {
     /// The destinations that no relay holds, and that keep events from being pruned.
     pub blocking: Vec<String>,
+    /// The lanes of the removed sinks that have a lease or an empty change to end, if their relay is gone.
+    pub unreleased: Vec<LanePosition>,
     /// Whether another call would get further.
     pub more: bool,
 }
@@ -31,12 +33,19 @@ pub fn pass_removed(store: &dyn StoredState, configured: &[String]) -> Result<Re
         store.lane_positions()?.into_iter().partition(|at| configured.contains(&at.destination));
     let cursors = || kept.iter().map(|at| at.acked);
     let (slowest, fastest) = (cursors().min().unwrap_or_default(), cursors().max().unwrap_or_default());
-    removed.retain(|at| at.acked < fastest && !at.is_held());
     let mut found = Removed::default();
     if removed.is_empty() {
         return Ok(found);
     }
     let (version, history) = (routes::routes_version(store)?, History::load(store)?);
+    for lanes in removed.chunk_by(|one, other| one.destination == other.destination) {
+        if lanes.iter().all(|at| is_unpaused_sink(&history, at))
+            && (lanes.iter().any(LanePosition::is_held) || has_empty_change(store, &history, &lanes[0].destination)?)
+        {
+            found.unreleased.extend_from_slice(lanes);
+        }
+    }
+    removed.retain(|at| at.acked < fastest && !at.is_held());
     let mut passes = Vec::new();
     for at in &removed {
         let route = history.route_of(at);
@@ -61,6 +70,44 @@ pub fn pass_removed(store: &dyn StoredState, configured: &[String]) -> Result<Re
         write(store, version, &passes)?;
     }
     Ok(found)
+}
+
+fn is_unpaused_sink(history: &History, at: &LanePosition) -> bool {
+    let is_sink = |route: &Route| !route.routing.statements_only && !route.routing.topics.is_internal();
+    !at.has_ledger && at.pause.is_none() && history.route_of(at).is_none_or(is_sink)
+}
+
+/// Whether the sink waits for a change of filters, and has never been owed an event.
+fn has_empty_change(store: &dyn StoredState, history: &History, destination: &str) -> Result<bool, StoreError> {
+    let routes = || history.of_present(destination);
+    if !routes().any(Route::is_changing)
+        || routes().any(|route| route.through.is_some() || !route.routing.topics.is_empty())
+    {
+        return Ok(false);
+    }
+    history
+        .lanes_of(destination)
+        .try_fold(true, |is_empty, at| Ok(is_empty && LaneView::load(store, at)?.state.blocked.is_empty()))
+}
+
+/// Clears the marks of a change that has given a removed sink nothing, because they suspend all pruning. Does nothing if somebody
+/// has used the sink's `lanes` since they were read. Returns whether it has cleared them.
+pub fn withdraw_empty_change(
+    store: &dyn StoredState,
+    destination: &str,
+    lanes: &[LanePosition],
+) -> Result<bool, StoreError> {
+    let tx = store.begin_write("withdrawing the change of a removed sink")?;
+    let history = History::load(store)?;
+    let is_unused =
+        history.lanes_of(destination).map(LanePosition::heartbeat).eq(lanes.iter().map(LanePosition::heartbeat));
+    if !is_unused || !has_empty_change(store, &history, destination)? {
+        return Ok(false);
+    }
+    for route in history.of_present(destination) {
+        routes::save(store, &Route { is_new: false, stopped: None, ..route.clone() })?;
+    }
+    tx.commit().map(|()| true)
 }
 
 /// A ledger may be ahead of the cursor. A move empties a filter with a `*`, which then no longer shows the sink's backlog.

@@ -158,9 +158,9 @@ fn a_relay_takes_its_lanes_back_from_a_withdrawn_release() {
         shop.send("mail", 0..6);
         until("the jobs are saved", || shop.number("SELECT min(acked) FROM litepost_cursor") == 6);
         if is_killed {
-            kill_unseen(&shop, canary, "shop.tasks")
+            kill_unseen(&shop, canary, "shop.tasks");
         } else {
-            stop(canary)
+            stop(canary);
         }
         shop.send("mail", 6..12);
         shop.expect(12);
@@ -244,4 +244,42 @@ fn a_removed_sink_keeps_its_cursor_while_a_move_is_unfinished() {
     assert_eq!(cursor(), 0);
     stop(relay);
     until("the cursor follows the move", || cursor() == 6);
+}
+
+#[test]
+fn a_killed_releases_sink_does_not_stop_pruning_and_keeps_its_events() {
+    let shop = Shop::new();
+    let [old, new] = [&[MAIL][..], &[MAIL, EXPORTS]].map(|sinks| shop.release("lease = '6s'", sinks));
+    let canary = start(&new);
+    shop.send("exports", 0..1);
+    until("the job is saved", || shop.number("SELECT count(*) FROM litepost_cursor WHERE acked = 1") == 2);
+    kill_unseen(&shop, canary, "shop.exports");
+    shop.send("mail", 1..9);
+    shop.send("exports", 9..10);
+    shop.send("mail", 10..12);
+    let relay = start(&old);
+    wait_for_log(&old, "keeps delivered events from being pruned");
+    until("the mail before the export is pruned", || shop.number("SELECT count(*) FROM litepost_outbox") == 3);
+    stop(relay);
+    new.good(&["run", "--until-idle"]);
+    shop.expect(12);
+}
+
+#[test]
+fn a_withdrawn_move_does_not_stop_pruning_and_can_be_repeated() {
+    let shop = Shop::new();
+    let [old, new] = [&[BOTH][..], &[MAIL, EXPORTS]].map(|sinks| shop.release("", sinks));
+    let relay = start(&old);
+    shop.send("exports", 0..1);
+    shop.expect(1);
+    let canary = start(&new);
+    until("the move has begun", || shop.number(STOPPED_LANES) > 0);
+    stop(canary);
+    shop.send("exports", 1..9);
+    until("the log is pruned", || shop.number("SELECT count(*) FROM litepost_outbox") == 1);
+    stop(relay);
+    shop.send("exports", 9..12);
+    new.good(&["run", "--until-idle"]);
+    shop.expect(12);
+    new.good(&["verify"]);
 }

@@ -133,7 +133,8 @@ impl Source {
         let idle_ms = self.config.sleep_ms.map_or(HOUSEKEEPING_MS, |sleep_ms| sleep_ms.max(SLEEP_MS_MIN));
         let (unpruned, again_at) = (self.between.unpruned, closed.plus(OBSTRUCTED_MS));
         // A later turn prunes what the last one has left, unless there is none.
-        let idle_at = closed.plus(if unpruned.events > 0 { super::warm::WARM_MS } else { idle_ms });
+        let needs_housekeeping = unpruned.events > 0 || self.between.withdrawn.is_watching();
+        let idle_at = closed.plus(if needs_housekeeping { super::warm::WARM_MS } else { idle_ms });
         let (mut recheck_ms, mut queued) = (RECHECK_MS, self.between.queued.take());
         self.memory.follow(&self.destinations);
         while self.closes_when_idle() && self.unrouted.all_of(&self.config.path) == *settings {

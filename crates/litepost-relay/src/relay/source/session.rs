@@ -10,7 +10,7 @@ use litepost::StoreError;
 use litepost::lanes::HolderInfo;
 use litepost_core::Millis;
 use litepost_engine::extra::OnCopy;
-use litepost_engine::{LaneReport, Unpruned, explain};
+use litepost_engine::{LaneReport, Unpruned, WithdrawnSinks, explain};
 
 use super::Source;
 use super::backlogs::BacklogLimiter;
@@ -45,6 +45,7 @@ pub(in crate::relay) struct Between {
     active_at: Option<Millis>,
     pub(super) applied: AppliedChanges,
     pub(super) unpruned: Unpruned,
+    pub(super) withdrawn: WithdrawnSinks,
 }
 
 impl Source {
@@ -240,6 +241,7 @@ impl Source {
             connection,
             applied: self.between.applied.clone(),
             unpruned: self.between.unpruned,
+            withdrawn: self.between.withdrawn.clone(),
             notifier: Arc::clone(&self.notifier),
             share: self.share.clone(),
             unrouted: self.unrouted.clone(),
