@@ -7,10 +7,9 @@ mod calendar;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use litepost_core::Millis;
+use litepost_core::{Millis, Seq};
 use litepost_store::admin::{Admin, AdminTx, Commit, OwnEvent};
-use litepost_store::meta;
-use litepost_store::{Snapshot, StoreError};
+use litepost_store::{Snapshot, StoreError, locate, meta};
 use serde::{Deserialize, Serialize};
 
 pub use self::calendar::Expression;
@@ -21,12 +20,15 @@ const AHEAD_MS_MAX: i64 = 86_400_000;
 /// `[app.NAME.recurring.R]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recurring {
+    pub(crate) app: String,
     pub(crate) name: String,
     pub(crate) cron: Expression,
     pub(crate) zone: TimeZone,
     pub(crate) topic: String,
     pub(crate) kind: String,
     pub(crate) payload: String,
+    /// The full name of the destination that must have settled the last occurrence.
+    pub(crate) wait_for: Option<String>,
 }
 
 /// The row of one name.
@@ -36,12 +38,37 @@ struct Row {
     time_zone: String,
     /// No occurrence up to this time is enqueued any more.
     time: i64,
+    /// The time and the position of the last occurrence. Release 0.1.4 drops them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_at: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_seq: Option<i64>,
+}
+
+/// The last occurrence, while it is pending at the destination of `wait_for`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct PendingOccurrence {
+    /// The destination's full name.
+    pub destination: String,
+    /// The event's position.
+    pub seq: Seq,
+}
+
+/// The state of a name after an attempt to enqueue.
+pub(crate) struct ScheduleState {
+    /// The stored time.
+    pub(crate) time: Millis,
+    /// Set if a due occurrence was not enqueued.
+    pub(crate) waiting_for: Option<PendingOccurrence>,
 }
 
 /// What `status` shows of a recurring event.
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct Outlook {
+    /// The name of its app.
+    pub app: String,
     /// Its name within the app.
     pub name: String,
     /// Its expression.
@@ -50,7 +77,13 @@ pub struct Outlook {
     pub time_zone: String,
     /// The next occurrence that will be enqueued, which may be due already.
     pub next_at: Option<Millis>,
-    /// Set if a wrong clock has put that off.
+    /// The time of the last occurrence that was enqueued.
+    pub last_at: Option<Millis>,
+    /// The position of that event.
+    pub last_seq: Option<Seq>,
+    /// Set if the next occurrence is due, and waits for the last one.
+    pub waiting_for: Option<PendingOccurrence>,
+    /// Set if a wrong clock has put the next occurrence off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -58,11 +91,34 @@ pub struct Outlook {
 impl Recurring {
     /// Reads when it occurs next. `snapshot` is `None` for an outbox that does not exist yet.
     pub fn outlook(&self, snapshot: Option<&dyn Snapshot>, now: Millis) -> Result<Outlook, StoreError> {
-        let Row { cron, time_zone, time } =
+        let Row { cron, time_zone, time, last_at, last_seq } =
             self.registered(snapshot.map(|state| self.read(state)).transpose()?.flatten(), now);
         let time = Millis(time);
         let next_at = self.cron.latest(&self.zone, time, now).or_else(|| self.next(time));
-        Ok(Outlook { name: self.name.clone(), cron, time_zone, next_at, warning: clock_warning(time, now) })
+        let if_due = snapshot.filter(|_| next_at.is_some_and(|at| at <= now));
+        Ok(Outlook {
+            app: self.app.clone(),
+            name: self.name.clone(),
+            cron,
+            time_zone,
+            next_at,
+            last_at: last_at.map(Millis),
+            last_seq: last_seq.map(Seq),
+            waiting_for: if_due.map(|state| self.pending_occurrence(state)).transpose()?.flatten(),
+            warning: clock_warning(time, now),
+        })
+    }
+
+    /// What a due occurrence would wait for.
+    pub(crate) fn pending_occurrence(&self, snapshot: &dyn Snapshot) -> Result<Option<PendingOccurrence>, StoreError> {
+        let Some(destination) = self.wait_for.clone() else { return Ok(None) };
+        let Some(seq) = self.read(snapshot)?.and_then(|row| row.last_seq).map(Seq) else { return Ok(None) };
+        // After a repair of the log, another event may have the position.
+        let Some(event) = snapshot.event(seq)?.filter(|event| event.key.as_deref() == Some(&self.name)) else {
+            return Ok(None);
+        };
+        Ok(locate::is_pending(snapshot, &destination, &event.id, seq)?
+            .then_some(PendingOccurrence { destination, seq }))
     }
 
     pub(crate) fn next(&self, after: Millis) -> Option<Millis> {
@@ -70,8 +126,8 @@ impl Recurring {
     }
 
     /// Enqueues the latest occurrence that is due, if no relay has. `is_first` marks this relay's first attempt with this expression
-    /// and zone; later ones leave another relay's expression alone. Returns the stored time.
-    pub(crate) fn enqueue(&self, admin: &dyn Admin, is_first: bool, now: Millis) -> Result<Millis, StoreError> {
+    /// and zone; later ones leave another relay's expression alone.
+    pub(crate) fn enqueue(&self, admin: &dyn Admin, is_first: bool, now: Millis) -> Result<ScheduleState, StoreError> {
         let tx = admin.begin("enqueueing a recurring event", Commit::VisibleFirst)?;
         if tx.is_copy() {
             return Err(StoreError::Refused {
@@ -83,16 +139,28 @@ impl Recurring {
             Some(row) if !is_first => row,
             stored => self.registered(stored, now),
         };
-        if let Some(occurrence) = self.cron.latest(&self.zone, Millis(row.time), now) {
-            self.append(&*tx, occurrence, now)?;
-            row.time = occurrence.0;
+        let due = self.cron.latest(&self.zone, Millis(row.time), now);
+        let waiting_for = if due.is_some() { self.pending_occurrence(&*tx)? } else { None };
+        let enqueued = due.filter(|_| waiting_for.is_none());
+        if let Some(occurrence) = enqueued {
+            let seq = self.append(&*tx, occurrence, now)?;
+            (row.time, row.last_at, row.last_seq) = (occurrence.0, Some(occurrence.0), Some(seq.0));
         }
         let json = serde_json::json!(row).to_string();
         if tx.stored().setting(&meta::recurring(&self.name))?.as_ref() != Some(&json) {
             tx.stored().save_setting(&meta::recurring(&self.name), &json)?;
             tx.commit()?;
         }
-        Ok(Millis(row.time))
+        if let Some(occurrence) = enqueued.map(rfc_3339) {
+            tracing::info!(
+                app = self.app,
+                recurring = self.name,
+                occurrence,
+                seq = row.last_seq,
+                "enqueued a recurring event"
+            );
+        }
+        Ok(ScheduleState { time: Millis(row.time), waiting_for })
     }
 
     fn read(&self, snapshot: &dyn Snapshot) -> Result<Option<Row>, StoreError> {
@@ -109,18 +177,19 @@ impl Recurring {
         let (cron, time_zone) = (self.cron.text(), self.zone.iana_name().unwrap_or("UTC").to_owned());
         match stored {
             Some(row) if row.cron == cron && row.time_zone == time_zone => row,
-            _ => Row { cron, time_zone, time: stored.map_or(now.0, |row| row.time.max(now.0)) },
+            Some(row) => Row { cron, time_zone, time: row.time.max(now.0), ..row },
+            None => Row { cron, time_zone, time: now.0, last_at: None, last_seq: None },
         }
     }
 
-    fn append(&self, tx: &dyn AdminTx, occurrence: Millis, now: Millis) -> Result<(), StoreError> {
+    fn append(&self, tx: &dyn AdminTx, occurrence: Millis, now: Millis) -> Result<Seq, StoreError> {
         let (id, headers) =
             (self.id(&tx.identity()?.origin, occurrence), serde_json::json!({ "occurrence": rfc_3339(occurrence) }));
         let Self { name, topic, kind, payload, .. } = self;
         match tx
             .append_event(OwnEvent { id: &id, topic, key: name, kind, payload, headers: &headers.to_string() }, now)?
         {
-            Some(_) => Ok(()),
+            Some(seq) => Ok(seq),
             None => Err(StoreError::Refused {
                 message: "the outbox is full".into(),
                 way_out: "deliver the pending events, or raise max_pending or max_pending_bytes",

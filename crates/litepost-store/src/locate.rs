@@ -196,6 +196,15 @@ pub fn locate_at(snapshot: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Resu
     Ok(None)
 }
 
+/// Whether the stored event at `seq` is pending or blocked at a registered destination.
+pub fn is_pending(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq) -> Result<bool, StoreError> {
+    Ok(snapshot.cursors()?.iter().any(|lane| lane.destination == destination)
+        && matches!(
+            state_at(snapshot, destination, id, seq, true, None)?,
+            State::Pending { .. } | State::Blocked { .. }
+        ))
+}
+
 /// A pruned event that is kept as this dead letter.
 fn among_dead(snapshot: &dyn Snapshot, dead_id: i64, routing: &[Routing]) -> Result<Option<Life>, StoreError> {
     let Some((letter, _)) = snapshot.dead_letter(dead_id, 0)? else { return Ok(None) };

@@ -118,7 +118,7 @@ families! {
     fn only_for(seq: i64) = "only_for:{seq}", Outbox, Moves, "The new name of the destination of a replayed event";
     fn relay(id: &str) = "relay:{id}", Outbox, Moves, "JSON: the process of a registered relay";
     fn recurring(name: &str) = "recurring:{name}", Outbox, Moves,
-        "JSON: `cron`, `time_zone`, and the `time` up to which no occurrence is enqueued any more. The time never decreases";
+        "JSON: `cron`, `time_zone`, and the `time` up to which no occurrence is enqueued any more. The time never decreases. Optionally, the time `last_at` and the position `last_seq` of the last occurrence";
     fn changes(table: &str) = "changes:{table}", Outbox, Stays, "JSON: the capture triggers of a table";
     fn snapshot(table: &str) = "snapshot:{table}", Outbox, Moves, "JSON: the position of an unfinished snapshot";
     fn import_flags(table: &str) = "import:litepost_import_{table}_fence", Outbox, Moves,

@@ -117,7 +117,7 @@ struct Notes {
     stuck: Vec<StuckRow>,
     unimported: Vec<Unimported>,
     capture: Vec<Incomplete>,
-    recurring: Vec<recurring::RecurringRow>,
+    recurring: Vec<litepost_relay::recurring::Outlook>,
 }
 
 impl Notes {

@@ -148,6 +148,50 @@ fn mistakes_are_refused() {
     assert!(place.litepost(&["check"]).says("no destination takes the topic of app.shop.recurring.r"));
 }
 
+/// Appends lines to the configuration, which ends with the recurring event's table.
+fn append(place: &Place, lines: &str) {
+    place.write("litepost.toml", format!("{}\n{lines}", std::fs::read_to_string(place.path("litepost.toml")).unwrap()));
+}
+
+#[test]
+fn wait_for_makes_up_for_an_outage_of_its_destination_with_one_occurrence() {
+    const WAIT: &str = "wait_for = 'log'\n[app.shop.sink.other]\ntype = 'file'\nconnection.path = 'other.jsonl'";
+    for (pause, expected) in [
+        (&["shop.log"][..], &["01-01T08:00", "01-04T09:00"][..]),
+        (&["shop.log", "--key", "report"], &["01-01T08:00", "01-04T09:00"]),
+        (&["shop.other"], &["01-01T08:00", "01-03T09:00", "01-04T09:00"]),
+    ] {
+        let place = shop("", "0 9 * * *");
+        append(&place, WAIT);
+        drain(&place, "01-01T00:00");
+        place.good(&[&["pause"], pause].concat());
+        drain(&place, "01-01T12:00");
+        configure(&place, "", "0 10 * * *");
+        append(&place, WAIT);
+        drain(&place, "01-02T12:00");
+        drain(&place, "01-03T12:00");
+        let status = at(&place, "01-03T13:00", &["status"]);
+        assert_eq!(
+            status.says("shop.report: waits until shop.log has settled event 1"),
+            pause[0] == "shop.log",
+            "{status:?}"
+        );
+        place.good(&[&["resume"], pause].concat());
+        assert_eq!(drain(&place, "01-04T12:00").code, 0);
+        assert_eq!(occurrences(&place), expected, "{pause:?}");
+    }
+}
+
+#[test]
+fn wait_for_names_a_destination_that_takes_the_topic() {
+    for (name, error) in [("nobody", "no such destination"), ("other", "does not take the topic")] {
+        let place = shop("", "@daily");
+        append(&place, &format!("wait_for = '{name}'\n[app.shop.sink.other]\ntype = 'stdout'\ntopics = ['other']"));
+        let said = place.bad(1, &["check"]);
+        assert!(said.contains(error) && said.contains("write \"log\""), "{said}");
+    }
+}
+
 mod system {
     use litepost_testkit::until;
 

@@ -45,3 +45,15 @@ fn an_occurrence_ends_sleep() {
     let before = shop.delivered().len();
     until("the next occurrence is delivered", || shop.delivered().len() > before);
 }
+
+#[test]
+fn relays_wait_for_a_pending_occurrence_and_not_for_a_dead_one() {
+    let hook = "[app.shop.sink.down]\ntype = 'handler'\nconnection.command = ['false']";
+    let shop = Shop::start(&format!("{}\nwait_for = 'down'\n{hook}", config("", "* * * * * *")));
+    let relays = [shop.relay("a"), shop.relay("b")];
+    let waits_for = |seq: i64| shop.json(&["status"])["recurring"][0]["waiting_for"]["seq"] == seq;
+    until("both relays wait", || relays.iter().all(|relay| relay.log().contains("waits for its last occurrence")));
+    assert!(waits_for(1));
+    shop.good(&["skip", "shop.down", "1"]);
+    until("the next occurrence is enqueued", || waits_for(2) && shop.delivered().len() == 2);
+}

@@ -67,7 +67,13 @@ fn to_json(node: &Node) -> Result<Json, String> {
 }
 
 /// `None` if a problem was reported.
-pub(super) fn read(name: String, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Recurring> {
+pub(super) fn read(
+    app: &str,
+    name: String,
+    entry: &Entry,
+    path: &str,
+    problems: &mut Vec<Problem>,
+) -> Option<Recurring> {
     let (mut keys, found_before) = (RecurringKeys::default(), problems.len());
     for entry in table_entries(entry, path, FORM, problems) {
         if !keys.take(entry, path, problems) {
@@ -77,7 +83,7 @@ pub(super) fn read(name: String, entry: &Entry, path: &str, problems: &mut Vec<P
     if problems.len() > found_before {
         return None;
     }
-    let RecurringKeys { cron: Some(cron), topic: Some(topic), time_zone, r#type, payload } = keys else {
+    let RecurringKeys { cron: Some(cron), topic: Some(topic), time_zone, r#type, payload, wait_for } = keys else {
         let key = if keys.cron.is_none() { "cron" } else { "topic" };
         problems.push(
             Problem::error(path, format!("{path} has no {key}"))
@@ -94,6 +100,7 @@ pub(super) fn read(name: String, entry: &Entry, path: &str, problems: &mut Vec<P
         return None;
     }
     Some(Recurring {
+        app: app.to_owned(),
         name,
         cron: cron.value,
         // Reading the key has checked the name.
@@ -101,6 +108,7 @@ pub(super) fn read(name: String, entry: &Entry, path: &str, problems: &mut Vec<P
         topic: topic.value,
         kind: r#type.map(|given| given.value).unwrap_or_default(),
         payload: payload.map_or_else(|| "{}".into(), |given| given.value.0),
+        wait_for: wait_for.map(|given| format!("{app}.{}", given.value)),
     })
 }
 
@@ -113,9 +121,21 @@ pub(super) fn check(
 ) {
     let Some((key, span)) = &spec.recurring_at else { return };
     let is_complete = destinations.len() == spec.targets.len();
-    for Recurring { name, topic, .. } in spec.recurring.iter().filter(|_| is_complete) {
-        if !destinations.iter().any(|destination| destination.takes(topic)) {
-            let key = format!("{}.recurring.{name}", spec.path);
+    for Recurring { name, topic, wait_for, .. } in spec.recurring.iter().filter(|_| is_complete) {
+        let key = format!("{}.recurring.{name}", spec.path);
+        let takers: Vec<_> = destinations.iter().filter(|destination| destination.takes(topic)).collect();
+        if let Some(wanted) = wait_for.as_deref().filter(|wanted| takers.iter().all(|taker| *taker.name != **wanted)) {
+            let is_known = destinations.iter().any(|destination| *destination.name == *wanted);
+            let why =
+                if is_known { "that destination does not take the topic" } else { "the app has no such destination" };
+            let names: Vec<_> = takers.iter().map(|taker| format!("{:?}", taker.short)).collect();
+            let hint = if names.is_empty() {
+                "add the topic to a sink".into()
+            } else {
+                format!("write {}", names.join(" or "))
+            };
+            problems.push(Problem::error(format!("{key}.wait_for"), format!("{key}.wait_for: {why}")).hint(hint));
+        } else if takers.is_empty() {
             problems.push(
                 Problem::warning(&key, format!("no destination takes the topic of {key}"))
                     .hint("add it to the topics of a sink"),

@@ -214,7 +214,7 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
             }
             "recurring" => {
                 for (name, entry, path) in named(entry, &path, recurring::FORM, |_| false, problems) {
-                    spec.recurring.extend(recurring::read(name, entry, &path, problems));
+                    spec.recurring.extend(recurring::read(&spec.name, name, entry, &path, problems));
                     spec.recurring_at.get_or_insert((path, entry.key_span.clone()));
                 }
             }

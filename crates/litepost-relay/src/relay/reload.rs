@@ -184,7 +184,7 @@ impl Fleet {
         self.next_id += 1;
         let stop = self.stop.child_token();
         let (sender, receiver) = mpsc::unbounded_channel();
-        let scheduler = Scheduler::new();
+        let scheduler = Scheduler::new(config.outbox.location());
         if self.enqueues_recurring {
             scheduler.configure(&config.live.recurring);
         }

@@ -124,5 +124,8 @@ keys! {
         /// The event's payload. A table or a list becomes JSON, and a string is used unchanged.
         #[default = "{}"]
         payload: crate::config::recurring::Payload,
+        /// A destination of this app. While the last occurrence is pending there, no other one is enqueued.
+        #[default = "none"]
+        wait_for: String,
     }
 }

@@ -12,17 +12,21 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::recurring::{Recurring, clock_warning};
+use crate::recurring::{PendingOccurrence, Recurring, ScheduleState, clock_warning};
+use crate::stores::Location;
 
 /// The longest wait before the wall clock is read again, because it may jump.
 const CLOCK_CHECK_MS: i64 = 5_000;
-/// The pause after a failed attempt.
+/// The pause after a failed attempt, and between two reads of a pending occurrence.
 const RETRY_MS: i64 = 2_000;
 const NEVER: Millis = Millis(i64::MAX);
 
 /// It outlives the sessions of its outbox. A clone shares its state.
 #[derive(Clone)]
-pub(in crate::relay) struct Scheduler(watch::Sender<Vec<Entry>>);
+pub(in crate::relay) struct Scheduler {
+    entries: watch::Sender<Vec<Entry>>,
+    outbox: Location,
+}
 
 #[derive(Clone)]
 struct Entry {
@@ -32,17 +36,19 @@ struct Entry {
     try_at: Millis,
     /// Why the last attempt has failed.
     error: Option<String>,
+    /// What a due occurrence waits for.
+    waiting_for: Option<PendingOccurrence>,
     has_warned: bool,
 }
 
 impl Scheduler {
-    pub(in crate::relay) fn new() -> Self {
-        Self(watch::Sender::default())
+    pub(in crate::relay) fn new(outbox: Location) -> Self {
+        Self { entries: watch::Sender::default(), outbox }
     }
 
     /// Replaces the definitions. One with a known name, expression and zone keeps its state.
     pub(in crate::relay) fn configure(&self, wanted: &[Recurring]) {
-        self.0.send_modify(|entries| {
+        self.entries.send_modify(|entries| {
             let entry = |new: &Recurring| {
                 let is_same = |Entry { recurring: old, .. }: &&Entry| {
                     (&old.name, &old.cron, &old.zone) == (&new.name, &new.cron, &new.zone)
@@ -50,7 +56,14 @@ impl Scheduler {
                 let recurring = new.clone();
                 match entries.iter().find(is_same) {
                     Some(known) => Entry { recurring, ..known.clone() },
-                    None => Entry { recurring, time: None, try_at: Millis(0), error: None, has_warned: false },
+                    None => Entry {
+                        recurring,
+                        time: None,
+                        try_at: Millis(0),
+                        error: None,
+                        waiting_for: None,
+                        has_warned: false,
+                    },
                 }
             };
             *entries = wanted.iter().map(entry).collect();
@@ -59,14 +72,15 @@ impl Scheduler {
 
     /// When the outbox is needed next, by the wall clock.
     pub(super) fn next_attempt(&self) -> Option<Millis> {
-        self.0.borrow().iter().map(|entry| entry.try_at).min()
+        self.entries.borrow().iter().map(|entry| entry.try_at).min()
     }
 
     /// Returns when the outbox is needed.
     pub(super) async fn due(&self) {
-        let mut changes = self.0.subscribe();
+        let mut changes = self.entries.subscribe();
         loop {
             self.warn_of_clock();
+            self.postpone_waiting().await;
             let wait_ms = self.next_attempt().map(|at| at.since(clock::wall()).clamp(0, CLOCK_CHECK_MS));
             let pause = match wait_ms {
                 Some(0) => return,
@@ -75,6 +89,30 @@ impl Scheduler {
             };
             let _ = tokio::time::timeout(pause, changes.changed()).await;
         }
+    }
+
+    /// Postpones the attempts whose last occurrence is still pending. That takes neither the write lock nor a turn.
+    async fn postpone_waiting(&self) {
+        for entry in self.select(|entry| entry.waiting_for.is_some() && entry.try_at <= clock::wall()) {
+            let (outbox, recurring) = (self.outbox.clone(), entry.recurring.clone());
+            let read = move || outbox.store().read(|state| recurring.pending_occurrence(state));
+            if let Ok(Ok(Some(_))) = tokio::task::spawn_blocking(read).await {
+                self.update(&entry, |current| current.try_at = clock::wall().plus(RETRY_MS));
+            }
+        }
+    }
+
+    fn select(&self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        self.entries.borrow().iter().filter(|entry| is_wanted(entry)).cloned().collect()
+    }
+
+    /// Does nothing if a reload has replaced the entry meanwhile.
+    fn update(&self, entry: &Entry, change: impl FnOnce(&mut Entry)) {
+        self.entries.send_modify(|entries| {
+            if let Some(current) = entries.iter_mut().find(|current| current.recurring == entry.recurring) {
+                change(current);
+            }
+        });
     }
 
     /// Enqueues occurrences for as long as `delivery` runs.
@@ -91,17 +129,19 @@ impl Scheduler {
         });
     }
 
-    /// Enqueues what is due now, and drains `lanes`. That may make room, so a failed attempt is repeated once.
+    /// Enqueues what is due now, and drains `lanes`. That may make room or end a wait, so such attempts are repeated once.
     pub(super) async fn drain(&self, outbox: &Arc<dyn Outbox>, lanes: &mut Dispatcher<'_>) {
-        let error =
-            || self.0.borrow().iter().find_map(|entry| Some((entry.recurring.name.clone(), entry.error.clone()?)));
+        let error = || {
+            self.entries.borrow().iter().find_map(|entry| Some((entry.recurring.name.clone(), entry.error.clone()?)))
+        };
         self.enqueue(outbox, |_| true).await;
         lanes.drain().await;
-        if error().is_none() {
-            return;
+        let is_late = |entry: &Entry| entry.error.is_some() || entry.waiting_for.is_some();
+        let late = self.select(is_late).len();
+        self.enqueue(outbox, is_late).await;
+        if self.select(is_late).len() < late {
+            lanes.drain_again(|_| true).await;
         }
-        self.enqueue(outbox, |entry| entry.error.is_some()).await;
-        lanes.drain_again(|_| true).await;
         let Some((name, error)) = error() else { return };
         for report in lanes.reports().iter_mut().filter(|report| report.drained == Drained::Everything) {
             report.drained = Drained::Failed { error: format!("cannot enqueue the recurring event {name}: {error}") };
@@ -109,29 +149,24 @@ impl Scheduler {
     }
 
     async fn enqueue(&self, outbox: &Arc<dyn Outbox>, is_wanted: impl Fn(&Entry) -> bool) {
-        let wanted: Vec<Entry> = self.0.borrow().iter().filter(|entry| is_wanted(entry)).cloned().collect();
-        for entry in wanted {
+        for entry in self.select(is_wanted) {
             let (outbox, recurring, is_first) = (Arc::clone(outbox), entry.recurring.clone(), entry.time.is_none());
             let attempt = tokio::task::spawn_blocking(move || {
                 if outbox.is_replaced() {
                     return Err("the outbox was replaced".to_owned());
                 }
-                let time = outbox.store().admin().and_then(|admin| recurring.enqueue(&*admin, is_first, clock::wall()));
-                time.map_err(|error| explain(&error))
+                let state =
+                    outbox.store().admin().and_then(|admin| recurring.enqueue(&*admin, is_first, clock::wall()));
+                state.map_err(|error| explain(&error))
             });
             let result = attempt.await.unwrap_or_else(|error| Err(error.to_string()));
-            // A reload may have replaced the entry meanwhile.
-            self.0.send_modify(|entries| {
-                if let Some(current) = entries.iter_mut().find(|current| current.recurring == entry.recurring) {
-                    current.record(result);
-                }
-            });
+            self.update(&entry, |current| current.record(result));
         }
         self.warn_of_clock();
     }
 
     fn warn_of_clock(&self) {
-        self.0.send_if_modified(|entries| {
+        self.entries.send_if_modified(|entries| {
             for entry in entries {
                 let warning = entry.time.and_then(|time| clock_warning(time, clock::wall()));
                 if let Some(warning) = warning.as_ref().filter(|_| !entry.has_warned) {
@@ -145,10 +180,27 @@ impl Scheduler {
 }
 
 impl Entry {
-    fn record(&mut self, result: Result<Millis, String>) {
+    fn record(&mut self, result: Result<ScheduleState, String>) {
         match result {
-            Ok(time) => {
-                (self.time, self.try_at, self.error) = (Some(time), self.recurring.next(time).unwrap_or(NEVER), None);
+            Ok(ScheduleState { time, waiting_for }) => {
+                if let Some(PendingOccurrence { destination, seq }) =
+                    waiting_for.as_ref().filter(|_| waiting_for != self.waiting_for)
+                {
+                    let Recurring { app, name, .. } = &self.recurring;
+                    tracing::info!(
+                        app,
+                        recurring = name,
+                        destination,
+                        seq = seq.0,
+                        "a recurring event waits for its last occurrence"
+                    );
+                }
+                self.try_at = if waiting_for.is_some() {
+                    clock::wall().plus(RETRY_MS)
+                } else {
+                    self.recurring.next(time).unwrap_or(NEVER)
+                };
+                (self.time, self.waiting_for, self.error) = (Some(time), waiting_for, None);
             }
             Err(error) => {
                 if self.error.as_ref() != Some(&error) {
