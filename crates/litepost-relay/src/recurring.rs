@@ -29,6 +29,7 @@ pub struct Recurring {
     pub(crate) payload: String,
     /// The full name of the destination that must have settled the last occurrence.
     pub(crate) wait_for: Option<String>,
+    pub(crate) enabled: bool,
 }
 
 /// The row of one name.
@@ -75,6 +76,8 @@ pub struct Outlook {
     pub cron: String,
     /// The time zone of the expression.
     pub time_zone: String,
+    /// False if the configuration switches it off. It then has no next occurrence.
+    pub enabled: bool,
     /// The next occurrence that will be enqueued, which may be due already.
     pub next_at: Option<Millis>,
     /// The time of the last occurrence that was enqueued.
@@ -94,13 +97,14 @@ impl Recurring {
         let Row { cron, time_zone, time, last_at, last_seq } =
             self.registered(snapshot.map(|state| self.read(state)).transpose()?.flatten(), now);
         let time = Millis(time);
-        let next_at = self.cron.latest(&self.zone, time, now).or_else(|| self.next(time));
+        let next_at = self.cron.latest(&self.zone, time, now).or_else(|| self.next(time)).filter(|_| self.enabled);
         let if_due = snapshot.filter(|_| next_at.is_some_and(|at| at <= now));
         Ok(Outlook {
             app: self.app.clone(),
             name: self.name.clone(),
             cron,
             time_zone,
+            enabled: self.enabled,
             next_at,
             last_at: last_at.map(Millis),
             last_seq: last_seq.map(Seq),

@@ -192,6 +192,20 @@ fn wait_for_names_a_destination_that_takes_the_topic() {
     }
 }
 
+#[test]
+fn a_disabled_schedule_writes_nothing_and_catches_up_once() {
+    let place = shop("", "0 9 * * *");
+    drain(&place, "01-01T00:00");
+    configure(&place, "", "0 10 * * *");
+    append(&place, "enabled = '${RUN_SCHEDULES:-true}'");
+    place.write(".env", "RUN_SCHEDULES=false");
+    assert_eq!((drain(&place, "01-03T12:00").code, events(&place)), (0, vec![]));
+    assert!(place.good(&["status"]).contains("disabled"));
+    configure(&place, "", "0 9 * * *");
+    drain(&place, "01-03T13:00");
+    assert_eq!(occurrences(&place), ["01-03T08:00"]);
+}
+
 mod system {
     use litepost_testkit::until;
 

@@ -83,7 +83,8 @@ pub(super) fn read(
     if problems.len() > found_before {
         return None;
     }
-    let RecurringKeys { cron: Some(cron), topic: Some(topic), time_zone, r#type, payload, wait_for } = keys else {
+    let RecurringKeys { cron: Some(cron), topic: Some(topic), time_zone, r#type, payload, wait_for, enabled } = keys
+    else {
         let key = if keys.cron.is_none() { "cron" } else { "topic" };
         problems.push(
             Problem::error(path, format!("{path} has no {key}"))
@@ -109,6 +110,7 @@ pub(super) fn read(
         kind: r#type.map(|given| given.value).unwrap_or_default(),
         payload: payload.map_or_else(|| "{}".into(), |given| given.value.0),
         wait_for: wait_for.map(|given| format!("{app}.{}", given.value)),
+        enabled: enabled.is_none_or(|given| given.value),
     })
 }
 

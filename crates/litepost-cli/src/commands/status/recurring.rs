@@ -29,8 +29,9 @@ pub(super) fn print(rows: &[Outlook], out: &mut Out) -> Result<(), Failure> {
         return Ok(());
     }
     let (mut table, now) = (output::table(["RECURRING", "CRON", "TIME ZONE", "LAST", "NEXT"]), clock::wall());
-    for Outlook { app, name, cron, time_zone, last_at, next_at, .. } in rows {
+    for Outlook { app, name, cron, time_zone, enabled, last_at, next_at, .. } in rows {
         let next = next_at.map(|at| rfc_3339(at) + if at <= now { " (due)" } else { "" });
+        let next = if *enabled { next } else { Some("disabled".into()) };
         let [last, next] = [last_at.map(rfc_3339), next].map(|time| time.unwrap_or_else(|| "-".into()));
         table.add_row([format!("{app}.{name}"), cron.clone(), time_zone.clone(), last, next]);
     }

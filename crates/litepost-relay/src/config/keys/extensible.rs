@@ -127,5 +127,8 @@ keys! {
         /// A destination of this app. While the last occurrence is pending there, no other one is enqueued.
         #[default = "none"]
         wait_for: String,
+        /// With `false`, this relay enqueues no occurrence.
+        #[default = "true"]
+        enabled: bool,
     }
 }

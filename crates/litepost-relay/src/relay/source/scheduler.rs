@@ -66,7 +66,7 @@ impl Scheduler {
                     },
                 }
             };
-            *entries = wanted.iter().map(entry).collect();
+            *entries = wanted.iter().filter(|recurring| recurring.enabled).map(entry).collect();
         });
     }
 
