@@ -185,6 +185,8 @@ families! {
         "JSON: how far the lane's records in the ledger may have been deleted";
 }
 
+/// The prefix of [`recurring`].
+pub const RECURRING: &str = "recurring:";
 /// The prefix of [`routes`].
 pub const ROUTES: &str = "routes:";
 /// The prefix of all rows that record when events were settled.

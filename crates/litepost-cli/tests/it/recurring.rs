@@ -206,6 +206,17 @@ fn a_disabled_schedule_writes_nothing_and_catches_up_once() {
     assert_eq!(occurrences(&place), ["01-03T08:00"]);
 }
 
+#[test]
+fn an_independent_copy_skips_the_originals_due_occurrence() {
+    let (place, copy) = (shop("", "0 9 * * *"), Place::new());
+    drain(&place, "01-01T00:00");
+    place.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
+    configure(&copy, "on_copy = 'new'", "0 9 * * *");
+    drain(&copy, "01-05T12:00");
+    drain(&copy, "01-06T12:00");
+    assert_eq!(occurrences(&copy), ["01-06T08:00"]);
+}
+
 mod system {
     use litepost_testkit::until;
 

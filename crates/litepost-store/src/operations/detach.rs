@@ -11,7 +11,7 @@ use super::lost::clear_confirmed;
 use super::{Operator, cursors};
 use crate::StoreError;
 use crate::admin::{AdminTx, Commit};
-use crate::meta;
+use crate::{clock, meta};
 
 impl Operator {
     /// Does nothing unless the outbox is a copy. Otherwise it returns the number of pending events, which become skipped dead
@@ -31,10 +31,24 @@ impl Operator {
             tx.stored().save_setting(meta::ORIGIN, &origin)?;
             [meta::FIRST_ORIGIN, meta::REPAIR].iter().try_for_each(|name| tx.stored().delete_setting(name))?;
             tx.stored().save_setting(meta::DETACHED_AT, &cursors::head(tx)?.to_string())?;
+            skip_due_occurrences(tx)?;
             let skipped = skip_pending(tx)?;
             Ok((Some(skipped), json!({ "origin": origin, "former_origin": former.origin, "skipped": skipped })))
         })
     }
+}
+
+/// The recurring events that have fallen due since the copy was made are the original's work too.
+fn skip_due_occurrences(tx: &dyn AdminTx) -> Result<(), StoreError> {
+    for (name, text) in tx.stored().settings_under(meta::RECURRING)? {
+        // The relay reports a row that it cannot read.
+        let mut row: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        if let Some(time) = row["time"].as_i64() {
+            row["time"] = time.max(clock::wall().0).into();
+            tx.stored().save_setting(&meta::recurring(&name), &row.to_string())?;
+        }
+    }
+    Ok(())
 }
 
 fn skip_pending(tx: &dyn AdminTx) -> Result<usize, StoreError> {
