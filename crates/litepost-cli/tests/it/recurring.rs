@@ -217,6 +217,29 @@ fn an_independent_copy_skips_the_originals_due_occurrence() {
     assert_eq!(occurrences(&copy), ["01-06T08:00"]);
 }
 
+#[test]
+fn a_pasted_expression_gets_advice() {
+    let place = shop("", "@daily");
+    for (cron, code, advice) in [
+        ("0 6 */2 * MON", 0, Some("+MON")),
+        ("0 0 6 1-7 * */7", 0, Some("1-31/2")),
+        ("0 6 */2 * +MON", 0, None),
+        ("0 6 1-31/2 * MON", 0, None),
+        ("0 6 */2 * ?", 0, None),
+        ("0 0 */6 * * MON#1", 0, None),
+        ("@every 5m", 1, Some("*/5 * * * *")),
+        ("0 9 * *", 1, Some("five fields")),
+        ("CRON_TZ=Europe/Berlin 0 9 * * *", 1, Some("set `time_zone`")),
+    ] {
+        configure(&place, "", cron);
+        let answer = place.litepost(&["check", "--strict"]);
+        assert!(
+            answer.code == code && advice.map_or(!answer.says("warning"), |text| answer.says(text)),
+            "{cron}: {answer:?}"
+        );
+    }
+}
+
 mod system {
     use litepost_testkit::until;
 

@@ -20,7 +20,20 @@ impl Expression {
         // As in Vixie cron, lists and ranges of times are fixed times too.
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
         let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard).build();
-        parser.parse(text).map(Self).map_err(|error| error.to_string())
+        parser.parse(text).map(Self).map_err(|error| match text.split_whitespace().collect::<Vec<_>>()[..] {
+            [first, ..] if first.contains("TZ=") => "remove the zone from the expression, and set `time_zone`".into(),
+            [first, ..] if first.starts_with('@') => "for an interval, write \"*/5 * * * *\" (every five minutes); the names are \
+                @hourly, @daily, @weekly, @monthly and @yearly".into(),
+            [_, _, _, _, _] | [_, _, _, _, _, _] => error.to_string(),
+            _ => "write five fields (minute, hour, day of the month, month, day of the week), or six with the second first".into(),
+        })
+    }
+
+    /// Whether either day field may match, although Vixie cron would require both because one starts with `*`.
+    pub(crate) fn has_ambiguous_days(&self) -> bool {
+        let [.., day, _, weekday] = self.0.as_str().split_whitespace().collect::<Vec<_>>()[..] else { return false };
+        [day, weekday].iter().any(|field| field.starts_with("*/"))
+            && [day, weekday].iter().all(|field| !matches!(*field, "*" | "?") && !field.starts_with('+'))
     }
 
     /// Its text, in a form that does not depend on case or spacing.
