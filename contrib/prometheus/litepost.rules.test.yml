@@ -118,3 +118,19 @@ tests:
             exp_annotations:
               summary: "A key of shop.audit has waited 2h 0m 0s behind a failed event"
               action: "See `litepost dead list` and the error in `litepost status --json`; fix the cause or skip the event."
+  - interval: 1m
+    input_series:
+      - series: litepost_recurring_next_timestamp_seconds{recurring="shop.late"}
+        values: "0+60x20"
+      - series: litepost_recurring_next_timestamp_seconds{recurring="shop.punctual"}
+        values: "60+60x20"
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: LitepostScheduleLate
+      - eval_time: 16m
+        alertname: LitepostScheduleLate
+        exp_alerts:
+          - exp_labels: { severity: warning, recurring: shop.late }
+            exp_annotations:
+              summary: "The recurring event shop.late is late"
+              action: "Run `litepost status` to see what it waits for."

@@ -76,3 +76,10 @@ groups:
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on the disk of {{ $labels.database }}"
           action: "Free some space. On a full disk, enqueueing and the application's transactions fail."
+      - alert: LitepostScheduleLate
+        expr: litepost_recurring_next_timestamp_seconds <= timestamp(litepost_recurring_next_timestamp_seconds)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The recurring event {{ $labels.recurring }} is late"
+          action: "Run `litepost status` to see what it waits for."

@@ -92,6 +92,12 @@ pub struct Outlook {
 }
 
 impl Recurring {
+    /// Its name with that of its app, as `app.name`.
+    #[must_use]
+    pub fn full_name(&self) -> String {
+        format!("{}.{}", self.app, self.name)
+    }
+
     /// Reads when it occurs next. `snapshot` is `None` for an outbox that does not exist yet.
     pub fn outlook(&self, snapshot: Option<&dyn Snapshot>, now: Millis) -> Result<Outlook, StoreError> {
         let Row { cron, time_zone, time, last_at, last_seq } =

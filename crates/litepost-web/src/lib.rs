@@ -23,6 +23,7 @@ mod operations;
 mod pages;
 pub mod readers;
 mod readings;
+mod recurring;
 mod selectors;
 mod shown;
 mod state;

@@ -3,15 +3,16 @@
 //! Invariant: what the outbox file knows (waiting, oldest, dead letters, leases) comes from that file, so it is
 //! true whichever relay delivers; what only this process knows (durations, attempts) comes from its recorder.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
+use litepost_relay::recurring::Recurring;
 use litepost_relay::relay::meter;
 use litepost_relay::replica::Progress;
 use litepost_store::breaker::BreakerState;
@@ -32,6 +33,7 @@ const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 const READERS_WATCHED: Duration = Duration::from_millis(200);
 /// Reasons that are shown although there is none: a gauge that appears with its first dead letter raises no alarm.
 const REASONS: [&str; 3] = ["max_attempts", "permanent", "expired"];
+const RECURRING_NEXT: &str = "litepost_recurring_next_timestamp_seconds";
 
 /// The process's recorder of metrics.
 #[derive(Clone)]
@@ -111,6 +113,11 @@ fn describe() {
     describe_gauge!("litepost_database_bytes", Unit::Bytes, "Size of the database file");
     describe_gauge!("litepost_disk_free_bytes", Unit::Bytes, "Free space on the file system of the outbox");
     describe_gauge!("litepost_outbox_readable", Unit::Count, "0 when the outbox file cannot be read");
+    describe_gauge!(
+        RECURRING_NEXT,
+        Unit::Seconds,
+        "Next occurrence of a recurring event; in the past while it is late"
+    );
     describe_gauge!("litepost_replica_lag_seconds", Unit::Seconds, "Age of the oldest change that a replica lacks");
     describe_gauge!("litepost_replica_copying", Unit::Count, "1 while a replica's tables are being copied");
     describe_gauge!("litepost_replica_copied_rows", Unit::Count, "Rows that a replica's copy has written");
@@ -119,6 +126,7 @@ fn describe() {
 
 /// Looks into the outbox files and sets what they say.
 pub async fn measure(shown: &Shown) {
+    set_recurring(shown).await;
     let pinned = pinned(shown).await;
     let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
     let mut replicas = BTreeMap::<String, Progress>::new();
@@ -148,6 +156,27 @@ pub async fn measure(shown: &Shown) {
     }
 }
 
+/// A gauge cannot be removed. So that of a schedule which a reload has removed or disabled becomes NaN, and raises no alert.
+async fn set_recurring(shown: &Shown) {
+    static CONFIGURED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let set = |name: String, seconds: f64| gauge!(RECURRING_NEXT, "recurring" => name).set(seconds);
+    let mut names = BTreeSet::new();
+    for (file, source) in shown.sources().iter().enumerate() {
+        names.extend(shown.details(file).recurring.iter().map(Recurring::full_name));
+        if !source.is_asleep() {
+            for found in crate::recurring::outlooks(shown, file).await.unwrap_or_default() {
+                set(
+                    format!("{}.{}", found.app, found.name),
+                    found.next_at.map_or(f64::NAN, |at| float(at.0) / 1_000.0),
+                );
+            }
+        }
+    }
+    let mut configured = CONFIGURED.lock().unwrap_or_else(PoisonError::into_inner);
+    configured.difference(&names).for_each(|removed| set(removed.clone(), f64::NAN));
+    *configured = names;
+}
+
 /// The file of each reader that stays.
 async fn pinned(shown: &Shown) -> Vec<PathBuf> {
     let files: Vec<PathBuf> =
@@ -158,7 +187,9 @@ async fn pinned(shown: &Shown) -> Vec<PathBuf> {
 
 pub(crate) async fn show(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     measure(&admin.shown).await;
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], admin.recorder.0.render())
+    let is_current = |line: &&str| !(line.starts_with(RECURRING_NEXT) && line.ends_with(" NaN\n"));
+    let text: String = admin.recorder.0.render().split_inclusive('\n').filter(is_current).collect();
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
 }
 
 fn dead_letters(destination: &str, reason: &str, count: i64) {

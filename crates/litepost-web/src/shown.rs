@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use litepost_relay::recurring::Recurring;
 use litepost_relay::relay::{RelayConfig, SourceConfig};
 
 use crate::readings::Readings;
@@ -23,6 +24,19 @@ struct View {
     readings: Arc<Readings>,
     config: Arc<str>,
     max_attempts: HashMap<PathBuf, AttemptLimits>,
+    details: HashMap<PathBuf, Arc<OutboxDetails>>,
+}
+
+/// The settings of one outbox for which the released [`Source`] has no field.
+#[derive(Debug, Default)]
+pub(crate) struct OutboxDetails {
+    pub(crate) recurring: Vec<Recurring>,
+}
+
+impl OutboxDetails {
+    fn of(source: &SourceConfig) -> Self {
+        Self { recurring: source.recurring() }
+    }
 }
 
 /// `max_attempts` of the destinations of one outbox that have a limit.
@@ -37,6 +51,7 @@ impl Shown {
             readings: Arc::default(),
             config: config.into(),
             max_attempts: HashMap::new(),
+            details: HashMap::new(),
         })))
     }
 
@@ -70,6 +85,19 @@ impl Shown {
         };
         self.0.write().unwrap_or_else(PoisonError::into_inner).max_attempts =
             relay.sources.iter().map(of_source).collect();
+    }
+
+    /// Takes the recurring events and other details of each outbox from the relay's configuration.
+    #[doc(hidden)]
+    pub fn set_details(&self, relay: &RelayConfig) {
+        let details =
+            relay.sources.iter().map(|source| (source.path.clone(), Arc::new(OutboxDetails::of(source)))).collect();
+        self.0.write().unwrap_or_else(PoisonError::into_inner).details = details;
+    }
+
+    pub(crate) fn details(&self, file: usize) -> Arc<OutboxDetails> {
+        let view = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        view.sources.get(file).and_then(|source| view.details.get(&source.path)).cloned().unwrap_or_default()
     }
 
     pub(crate) fn attempt_limits(&self, file: usize) -> AttemptLimits {

@@ -71,6 +71,7 @@ impl Monitoring {
     pub(crate) fn update(&self, relay: &RelayConfig, config: &Config) {
         self.shown.replace(sources(relay, config), &config.masked());
         self.shown.set_attempt_limits(relay);
+        self.shown.set_details(relay);
         self.heartbeat.configure(&config.admin);
     }
 }
@@ -99,6 +100,7 @@ pub(crate) async fn start(
     }
     let shown = Shown::new(sources(relay, config), &config.masked());
     shown.set_attempt_limits(relay);
+    shown.set_details(relay);
     let monitoring =
         Monitoring { heartbeat: Heartbeat::spawn(shown.clone(), asked.freshness_ms(config)), shown: shown.clone() };
     monitoring.heartbeat.configure(&config.admin);

@@ -248,6 +248,34 @@ mod system {
     use crate::support::column;
 
     #[test]
+    fn a_waiting_schedule_is_logged_once_and_its_gauge_is_in_the_past() {
+        let place = shop("", "0 9 * * *");
+        append(&place, "wait_for = 'log'");
+        drain(&place, "01-01T00:00");
+        place.good(&["pause", "shop.log"]);
+        drain(&place, "01-01T12:00");
+        set_clock(&place, "01-03T12:00");
+        let relay = Daemon::spawn(&place, command(&place, &["run", "--admin", "127.0.0.1:0"]), None);
+        let logged = |text| crate::daemon::log_of(&place).matches(text).count();
+        let gauge = || {
+            let name = "litepost_recurring_next_timestamp_seconds{recurring=\"shop.report\"} ";
+            let seconds =
+                relay.get("/metrics").lines().find_map(|line| Some(line.strip_prefix(name)?.parse().unwrap()));
+            seconds.map(|seconds| Timestamp::from_second(seconds).unwrap().to_string())
+        };
+        until("the schedule waits", || logged("waits for its last occurrence") > 0);
+        assert_eq!(gauge().unwrap(), "2038-01-03T08:00:00Z");
+        place.good(&["resume", "shop.log"]);
+        until("it continues", || {
+            occurrences(&place) == ["01-01T08:00", "01-03T08:00"] && logged("enqueued a recurring") == 1
+        });
+        assert_eq!((gauge().unwrap().as_str(), logged("waits for its last occurrence")), ("2038-01-04T08:00:00Z", 1));
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{SINK}"));
+        place.good(&["reload"]);
+        assert_eq!(gauge(), None);
+    }
+
+    #[test]
     fn a_reload_adds_a_name_and_its_occurrence_ends_sleep() {
         let place = shop("sleep = '1h'", "0 9 * * *");
         place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));

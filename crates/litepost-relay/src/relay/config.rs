@@ -64,6 +64,19 @@ impl SourceConfig {
         litepost_engine::filters_of(&self.destinations, self.may_be_missing)
     }
 
+    /// Its recurring events, including the disabled ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recurring(&self) -> Vec<Recurring> {
+        self.carried().live.recurring
+    }
+
+    fn carried(&self) -> Carried {
+        let carried =
+            |destination: &DestinationConfig| destination.factory.extra_settings().outbox?.downcast_ref().cloned();
+        self.destinations.iter().find_map(carried).unwrap_or_default()
+    }
+
     /// For an outbox that was created while the relay ran: `start = "now"` then means its first event.
     pub fn begins_now(&mut self) {
         start_from_earliest(&mut self.destinations);
@@ -75,11 +88,10 @@ impl SourceConfig {
         !self.may_be_missing && self.location().file().is_some()
     }
 
-    /// Separates the settings of the outbox from its destinations. Nothing else reads [`Carried`].
+    /// Separates the settings of the outbox from its destinations.
     pub(super) fn unpack(self) -> Unpacked {
         let extras = || self.destinations.iter().map(|destination| destination.factory.extra_settings());
-        let carried = extras().find_map(|extra| extra.outbox?.downcast_ref().cloned());
-        let Carried { on_copy, sleep_ms, live } = carried.unwrap_or_default();
+        let Carried { on_copy, sleep_ms, live } = self.carried();
         let (tenant, may_be_closed) = (extras().next().and_then(|extra| extra.tenant), self.may_be_closed());
         let Self {
             path,
