@@ -8,9 +8,9 @@ const { application, block } = require("./recipes.js");
 
 const JOB = `class WorkJob < ActiveJob::Base
   retry_on ArgumentError, attempts: 2, wait: 0
-  def perform(name)
+  def perform(name, suffix: "")
     puts "a line on stdout", $stdin.read
-    File.write("calls", "#{name}\\n", mode: "a")
+    File.write("calls", "#{name}#{suffix}\\n", mode: "a")
     case name
     when "exhausted" then raise ArgumentError, "not UTF-8: \\xff"
     when "permanent" then raise Litepost::Permanent
@@ -30,7 +30,7 @@ const RECURRING = `[app.shop.recurring.report]
 cron = "* * * * * *"
 topic = "jobs.default"
 type = "WorkJob"
-payload = { arguments = ["recurring"] }`;
+payload = { arguments = ["recur", { suffix = "ring", _aj_ruby2_keywords = ["suffix"] }] }`;
 
 async function jobs(t, database, outbox) {
   const app = application(t);
