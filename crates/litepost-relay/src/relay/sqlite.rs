@@ -232,12 +232,14 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn maintain(&mut self, busy: bool) -> bool {
-        if self.opened.file.has_wal_conflict() {
+        if self.opened.file.is_replaced() {
             return false;
         }
         self.disk.keep_reserve(&mut self.opened.store);
         self.capture.poll(&self.path, &mut self.opened.store, &self.coverage);
-        let written = self.wal.look(&mut self.opened.store);
+        // A checkpoint would corrupt a file that was moved meanwhile and written to under its new name.
+        let written = !self.opened.file.has_lost(&self.path) && self.wal.look(&mut self.opened.store);
+        self.wal.complete_idle_file(&mut self.opened.store, &self.opened.file, crate::clock::mono());
         if !written
             && !busy
             && let Err(error) = self.queue.reserve_numbers(&mut self.opened.store)

@@ -2,7 +2,7 @@
 //!
 //! Asked by the writer between settlements. Invariant: nobody waits for the moving itself; and what it brings about, that
 //! the next writer begins the WAL anew and syncs it with the write lock held, is seldom, and the relay's to pay: a WAL is
-//! moved when it is worth it, and not because a moment has passed.
+//! moved when it is worth it, and not because a moment has passed. The exception is an idle file that only the relay has open.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -11,6 +11,7 @@ use litepost::StoreError;
 use litepost::lanes::{CheckpointResult, LaneStore, Mode};
 use litepost_core::Millis;
 
+use super::replaced::OpenFile;
 use crate::clock;
 use litepost_engine::explain;
 
@@ -21,6 +22,8 @@ const FRAMES_MIN: i64 = 700;
 const BYTES_MAX: u64 = 64 << 20;
 /// Time between two attempts to shrink it.
 const SHRINK_EVERY_MS: i64 = 1_000;
+/// A file is idle after this long without a commit, apart from renewals of leases.
+const IDLE_AFTER_MS: i64 = 2_000;
 
 pub(super) struct Wal {
     path: PathBuf,
@@ -31,12 +34,32 @@ pub(super) struct Wal {
     shrink_at: Millis,
     /// The last attempt to shrink it failed, with so many frames moved.
     pinned_at: Option<i64>,
+    /// See [`LaneStore::commit_mark`].
+    commit_mark: Option<(i64, u64)>,
+    /// When the file counts as idle; `None` once it was checkpointed for that.
+    idle_at: Option<Millis>,
 }
 
 impl Wal {
     pub(super) fn of(database: &Path) -> Self {
         let path = litepost::location::beside(database, "-wal");
-        Self { path, seen: None, left: false, shrink_at: Millis(0), pinned_at: None }
+        Self { path, seen: None, left: false, shrink_at: Millis(0), pinned_at: None, commit_mark: None, idle_at: None }
+    }
+
+    /// Checkpoints an idle file that no other process has open. Without the relay, the application's last connection would have
+    /// done that, and people expect a copy of such a file to be complete.
+    pub(super) fn complete_idle_file(&mut self, store: &mut LaneStore, file: &OpenFile, now: Millis) {
+        let Some(Ok(mark)) = file.wal().map(|_| store.commit_mark()) else { return };
+        if self.commit_mark.replace(mark) != Some(mark) {
+            self.idle_at = Some(now.plus(IDLE_AFTER_MS));
+        }
+        if self.idle_at.is_some_and(|at| now >= at) && file.keeps_wal_alone() && !file.is_replaced() {
+            match store.checkpoint(Mode::Passive) {
+                Ok(result) if result.busy || result.left() > 0 => {}
+                Ok(_) => self.idle_at = None,
+                Err(error) => tracing::debug!(error = %explain(&error), "checkpoint failed"),
+            }
+        }
     }
 
     /// Moves what is worth it. Whether the WAL has changed since the last look, so that the next should come soon.
@@ -117,7 +140,9 @@ impl Wal {
 #[cfg(test)]
 mod tests {
     use litepost::connection::{self, Access, Options};
+    use litepost::lanes::{Acquire, LeaseClaim, Start};
     use litepost::schema;
+    use litepost_store::LaneWrite;
 
     use super::*;
 
@@ -147,6 +172,30 @@ mod tests {
         reader.execute_batch("COMMIT").unwrap();
         wal.shrink(&mut store, 0);
         assert_eq!(std::fs::metadata(&wal.path).unwrap().len(), 0);
+    }
+
+    #[test]
+    fn an_idle_file_is_checkpointed_once_and_only_under_its_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = folder.path().join("shop.db");
+        let (app, file) = (application(&database), OpenFile::new(&database));
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        file.note_wal();
+        LaneWrite::register(&mut store, "shop.hook", 1.into(), Start::Earliest).unwrap();
+        let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 15_000 };
+        let Ok(Acquire::Granted(lease)) = store.acquire("shop.hook", 0, &claim, None) else { unreachable!() };
+        let mut is_complete_at = |ms| {
+            store.renew(&lease).unwrap();
+            wal.complete_idle_file(&mut store, &file, Millis(ms));
+            store.wal().unwrap().left() == 0
+        };
+        assert_eq!([0, 1_999, 2_000, 3_000, 9_000].map(&mut is_complete_at), [false, false, true, false, false]);
+        let write = || app.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', 'p')", []).unwrap();
+        write();
+        assert_eq!([10_000, 12_000].map(&mut is_complete_at), [false, true]);
+        write();
+        std::fs::rename(&database, folder.path().join("archived.db")).unwrap();
+        assert_eq!([13_000, 19_000].map(&mut is_complete_at), [false, false]);
     }
 
     #[test]

@@ -132,14 +132,24 @@ impl LaneStore {
     /// Renews several leases in one transaction. False for each one that is gone.
     pub fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
         let leases: Vec<_> = leases.iter().map(|lease| (*lease, self.shown.of(lease))).collect();
-        self.on_leases(
+        let before = self.connection.total_changes();
+        let renewed = self.on_leases(
             [Point::RenewBeforeCommit, Point::RenewAfterCommit],
             "renewing a lease",
             "UPDATE main.litepost_cursor SET holder = coalesce(?8, holder), beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
             &leases,
             None,
-        )
+        );
+        self.renewed_rows += self.connection.total_changes() - before;
+        renewed
+    }
+
+    /// A value that changes with each commit to the file, except for this store's renewals of leases.
+    #[doc(hidden)]
+    pub fn commit_mark(&self) -> Result<(i64, u64), StoreError> {
+        let by_others = self.connection.value("checking for commits", "PRAGMA main.data_version", [])?;
+        Ok((by_others, self.connection.total_changes() - self.renewed_rows))
     }
 
     /// Gives the lane back, so that another process need not wait. False when the lease was gone.

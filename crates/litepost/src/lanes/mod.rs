@@ -81,6 +81,8 @@ pub struct LaneStore {
     truncate_at: Option<Instant>,
     /// See [`LaneStore::release_to_watcher`].
     watcher: Option<String>,
+    /// The rows that renewals of leases have changed.
+    renewed_rows: u64,
 }
 
 impl LaneStore {
@@ -123,6 +125,7 @@ impl LaneStore {
             inspected_upto: 0,
             truncate_at: None,
             watcher: None,
+            renewed_rows: 0,
         })
     }
 

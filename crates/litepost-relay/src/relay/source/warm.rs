@@ -37,6 +37,9 @@ impl Kept {
     /// Does what closing would do. `None` if the connection cannot be kept. Blocks.
     pub(super) fn new(mut connection: FileConnection, path: &Path, place: Place) -> Option<Self> {
         connection.file.note_wal();
+        if connection.file.has_lost(path) {
+            return None;
+        }
         if connection.file.keeps_wal_alone() {
             connection.store.checkpoint(Mode::Truncate).ok()?;
         }
