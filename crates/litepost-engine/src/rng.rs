@@ -1,7 +1,8 @@
 //! The relay's random numbers, which the operating system seeds.
 
 /// A number in `0.0..1.0`.
-pub(crate) fn chance() -> f64 {
+#[must_use]
+pub fn chance() -> f64 {
     rand::random()
 }
 

@@ -4,6 +4,7 @@
 mod deadlines;
 mod handlers;
 mod long_calls;
+mod moved;
 mod outages;
 mod warm;
 mod watching;

@@ -52,6 +52,8 @@ impl FileConnection {
 impl Drop for FileConnection {
     fn drop(&mut self) {
         // Closing checkpoints the WAL, unless a conflict is known.
-        self.file.has_wal_conflict();
+        if !self.file.has_wal_conflict() {
+            self.file.clear_if_vacant();
+        }
     }
 }

@@ -339,6 +339,7 @@ impl Fleet {
     /// To be called when all files have ended.
     pub(super) async fn finish(mut self) -> (RunReport, Vec<usize>) {
         future::join_all(self.factories.iter().map(|factory| factory.close_shared())).await;
+        let _ = tokio::task::spawn_blocking(super::replaced::finish_clearing).await;
         self.reports.sort_by_key(|(id, _)| *id);
         let (left_out, lanes) = self.reports.into_iter().flat_map(|(_, lanes)| lanes).unzip();
         (RunReport { lanes }, left_out)

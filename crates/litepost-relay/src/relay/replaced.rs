@@ -8,7 +8,9 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
 
 use litepost::ownership::wal_files;
 use litepost::platform::{self, FileId, file_id};
@@ -16,6 +18,23 @@ use litepost::wal_sharing::{self, Watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::stores::stamps::{Stamp, stamp};
+
+/// How long a name must stay vacant before its -wal is set aside, so that `mv acme.db* archive/` can finish.
+const VACANT_FOR: Duration = Duration::from_secs(2);
+const VACANCY_CHECKS: u32 = 20;
+/// Relays notice a move at the same moment. Each waits for a random part of this, so that one finds itself alone.
+const STAGGER_MAX: Duration = Duration::from_millis(250);
+
+/// The threads of [`OpenFile::clear_if_vacant`]. They outlive the task of a file that has left its pattern.
+static CLEARING: Mutex<Vec<JoinHandle<()>>> = Mutex::new(Vec::new());
+
+/// Waits for those threads. Blocks.
+pub(super) fn finish_clearing() {
+    let threads = std::mem::take(&mut *CLEARING.lock().unwrap_or_else(PoisonError::into_inner));
+    for thread in threads {
+        let _ = thread.join();
+    }
+}
 
 /// The database that a relay has open.
 pub(super) struct OpenFile {
@@ -70,7 +89,48 @@ impl OpenFile {
 
     /// Whether its -wal has content that would be checkpointed and removed if this process closed the file.
     pub(super) fn keeps_wal_alone(&self) -> bool {
-        stamp(&self.wal_files[0]).is_some() && !self.sharing().as_ref().is_some_and(Watch::has_other_user)
+        stamp(&self.wal_files[0]).is_some() && !self.has_other_user()
+    }
+
+    fn has_other_user(&self) -> bool {
+        self.sharing().as_ref().is_some_and(Watch::has_other_user)
+    }
+
+    /// Sets the -wal of a moved file aside if its name stays vacant, unless another process has the file open. A later file of that
+    /// name would inherit its commits. To be called just before the last connection is closed. May block.
+    pub(super) fn clear_if_vacant(self: &Arc<Self>) {
+        if !self.is_vacant() || !self.wal().is_some_and(Path::exists) {
+            return;
+        }
+        if self.has_other_user() {
+            std::thread::sleep(STAGGER_MAX.mul_f64(litepost_engine::rng::chance()));
+        }
+        if self.has_other_user() {
+            let (database, file) = (self.path.display(), self.wal_files[0].display());
+            return tracing::warn!(%database, %file, "the database was moved while another process had it open; if its -wal remains, a new file of that name inherits it");
+        }
+        let file = Arc::clone(self);
+        let clear = move || {
+            let is_still_vacant = |_| {
+                std::thread::sleep(VACANT_FOR / VACANCY_CHECKS);
+                file.is_vacant()
+            };
+            if (0..VACANCY_CHECKS).all(is_still_vacant) {
+                file.clear_wal();
+            }
+        };
+        let mut threads = CLEARING.lock().unwrap_or_else(PoisonError::into_inner);
+        threads.retain(|thread| !thread.is_finished());
+        match std::thread::Builder::new().name("litepost-moved".into()).spawn(clear) {
+            Ok(thread) => threads.push(thread),
+            Err(error) => {
+                tracing::error!(database = %self.path.display(), %error, "cannot set the -wal of the moved database aside");
+            }
+        }
+    }
+
+    fn is_vacant(&self) -> bool {
+        matches!(self.path.try_exists(), Ok(false))
     }
 
     /// Whether another process uses the file with a different -wal and -shm. That ends the session. May block.
@@ -137,17 +197,27 @@ impl OpenFile {
             return;
         }
         // If the old database still exists under another name, its newest commits may be in here.
-        let kept = litepost::location::beside(&self.path, ".replaced-wal");
-        let cleared = if self.is_deleted() { std::fs::remove_file(wal) } else { std::fs::rename(wal, &kept) };
+        let (kept, is_needed) = (self.unused_name_for_wal(), !self.is_deleted() && stamp(wal).is_some());
+        let cleared = if is_needed { std::fs::rename(wal, &kept) } else { std::fs::remove_file(wal) };
         match cleared {
-            Ok(()) if !self.is_deleted() => {
-                tracing::warn!(file = %kept.display(), "kept the -wal of the replaced database");
+            Ok(()) if is_needed => {
+                tracing::warn!(database = %self.path.display(), file = %kept.display(), "kept the -wal of the replaced database");
             }
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 tracing::error!(file = %wal.display(), %error, "cannot remove the -wal of the replaced database");
             }
             _ => {}
         }
+    }
+
+    /// An earlier file of the same name may have left a -wal too.
+    fn unused_name_for_wal(&self) -> PathBuf {
+        let (mut name, mut number) = (litepost::location::beside(&self.path, ".replaced-wal"), 1);
+        while name.exists() {
+            number += 1;
+            name = litepost::location::beside(&self.path, &format!(".{number}.replaced-wal"));
+        }
+        name
     }
 
     /// The old file's -wal, if it still has its name now that the connections are closed.
