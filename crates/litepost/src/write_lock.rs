@@ -4,11 +4,15 @@
 //! lock or, in WAL mode, has committed since the read. So litepost writes between other connections' reads. Invariant: no
 //! lock is held while waiting, and a thread waits for at most a quarter of its time, however often it writes.
 
+mod migration;
+
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
+#[doc(hidden)]
+pub use self::migration::MigrationGuard;
 use crate::vfs::{self, Descriptor};
 use crate::{busy, clock};
 
@@ -52,6 +56,13 @@ pub(crate) fn limit_wait_for_lease(lease_ms: i64) {
     BUDGET.set(Budget { limit: budget.limit.min(lease / PARTS_OF_LEASE), ..budget });
 }
 
+/// Shortens the waits for migrations of the connection's file in the same way.
+pub(crate) fn limit_migration_wait(connection: &Connection, lease_ms: i64) {
+    if let Some(guard) = MigrationGuard::of(connection) {
+        guard.limit_for_lease(Duration::from_millis(lease_ms.unsigned_abs()));
+    }
+}
+
 /// Repeats `attempt` until it has a result or the budget is used up.
 fn poll<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
     if let Some(result) = attempt() {
@@ -71,6 +82,19 @@ fn poll<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
 /// Begins a write transaction at a moment when that fails no reader. If no such moment comes, it waits for the lock like any
 /// writer. `connection` must come from [`crate::connection`].
 pub fn begin(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
+    let Some(guard) = MigrationGuard::of(connection) else { return take_lock(connection) };
+    guard.wait(connection)?;
+    let tx = take_lock(connection)?;
+    // The lock's last holder may have begun a migration.
+    if !guard.may_be_migrating(&tx) {
+        return Ok(tx);
+    }
+    drop(tx);
+    guard.wait(connection)?;
+    take_lock(connection)
+}
+
+fn take_lock(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
     let wal = is_wal(connection)?;
     // With a rollback journal, an exclusive lock is granted only without readers, and keeps new ones out. Even a refused
     // attempt holds the write lock for a moment, so none is made while a reader is known.
@@ -161,6 +185,49 @@ mod tests {
             let lines = application.query_row("SELECT group_concat(line) FROM notes", [], |row| row.get(0));
             assert_eq!(lines, Ok("application,relay".to_owned()), "{mode}");
         }
+    }
+
+    /// Makes a guard whose wait runs `step` at each poll, until that returns false.
+    fn guard(relay: &Connection, step: impl FnMut() -> bool + Send + 'static) -> std::sync::Arc<MigrationGuard> {
+        let step = std::sync::Mutex::new(step);
+        let guard = MigrationGuard::new(move || step.lock().unwrap()());
+        guard.watch(relay);
+        guard
+    }
+
+    #[test]
+    fn a_write_waits_for_the_reads_and_commits_that_follow_a_schema_change() {
+        for (first, each, last) in
+            [("BEGIN", "SELECT count(*) FROM notes", "COMMIT"), ("", "INSERT INTO later VALUES (1)", "")]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let [relay, application] = connections(&directory, "WAL");
+            let (other, mut began) = (Connection::open(relay.path().unwrap()).unwrap(), None);
+            application.execute_batch(&format!("PRAGMA synchronous = OFF; {first}")).unwrap();
+            let _guard = guard(&relay, move || {
+                application.prepare(each).unwrap().exists([]).unwrap();
+                let is_last = began.get_or_insert_with(clock::mono).elapsed() > Duration::from_secs(1);
+                if is_last {
+                    application.execute_batch(&format!("INSERT INTO notes VALUES ('migrated'); {last}")).unwrap();
+                }
+                !is_last
+            });
+            other.execute_batch("CREATE TABLE later (n)").unwrap();
+            assert!(begin(&relay).unwrap().prepare("SELECT * FROM notes").unwrap().exists([]).unwrap(), "{each}");
+        }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn only_the_applications_schema_causes_a_wait_and_the_name_is_checked_after_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let [relay, application] = connections(&directory, "WAL");
+        let path = directory.path().join("shop.db");
+        let _guard = guard(&relay, move || std::fs::rename(&path, path.with_extension("moved")).is_ok());
+        application.execute_batch("CREATE TABLE litepost_other (n)").unwrap();
+        drop(begin(&relay).unwrap());
+        application.execute_batch("ALTER TABLE notes ADD COLUMN n").unwrap();
+        assert!(begin(&relay).unwrap_err().to_string().contains("was moved"));
     }
 
     #[test]

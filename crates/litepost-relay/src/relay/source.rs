@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod closed;
+mod migrations;
 mod monitor;
 mod probe;
 mod replicas;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
 use litepost::sqloutbox::Step;
+use litepost::write_lock::MigrationGuard;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::Seq;
 use litepost_engine::{
@@ -69,6 +70,7 @@ pub(super) struct Opening {
     pub(super) applied: AppliedChanges,
     pub(super) unpruned: Unpruned,
     pub(super) withdrawn: WithdrawnSinks,
+    pub(super) migrations: Arc<MigrationGuard>,
     pub(super) notifier: Arc<Notifier>,
     pub(super) share: Share,
     pub(super) unrouted: UnroutedRetention,
@@ -93,6 +95,7 @@ impl Opening {
         let (queue, mut opened) = OldQueue::open(path, connection, config.may_be_missing, coverage.clone())?;
         let (file, mut disk) = (Arc::clone(&opened.file), Disk::of(path));
         file.begin(session);
+        self.migrations.watch(opened.store.connection());
         let is_disk_low = disk.keep_reserve(&mut opened.store);
         opened.store.keep_pages(share.pages_kib())?;
         claim(&config, &mut opened.store)?;

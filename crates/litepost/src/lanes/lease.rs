@@ -59,6 +59,7 @@ impl LaneStore {
         }
         let now = clock::wall();
         crate::write_lock::limit_wait_for_lease(claim.lease_ms);
+        crate::write_lock::limit_migration_wait(&self.connection, claim.lease_ms);
         let tx = crate::write_lock::begin(&self.connection).doing(doing)?;
         if let Some(refusal) = refusal(&tx, destination, lane, &asks)? {
             return Ok(refusal);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost::StoreError;
 use litepost::lanes::HolderInfo;
+use litepost::write_lock::MigrationGuard;
 use litepost_core::Millis;
 use litepost_engine::extra::OnCopy;
 use litepost_engine::{LaneReport, Unpruned, WithdrawnSinks, explain};
@@ -46,6 +47,7 @@ pub(in crate::relay) struct Between {
     pub(super) applied: AppliedChanges,
     pub(super) unpruned: Unpruned,
     pub(super) withdrawn: WithdrawnSinks,
+    pub(super) migrations: Option<Arc<MigrationGuard>>,
 }
 
 impl Source {
@@ -242,6 +244,7 @@ impl Source {
             applied: self.between.applied.clone(),
             unpruned: self.between.unpruned,
             withdrawn: self.between.withdrawn.clone(),
+            migrations: self.migration_guard(),
             notifier: Arc::clone(&self.notifier),
             share: self.share.clone(),
             unrouted: self.unrouted.clone(),
