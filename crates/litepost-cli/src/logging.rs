@@ -3,14 +3,17 @@
 //! Called once by `main`. `RUST_LOG` (tracing's own filter) goes before `LOG_LEVEL` (one word for all).
 
 mod escaped;
+mod json;
 
 use std::io::IsTerminal as _;
 
+use litepost_relay::relay::OUTBOX_SPAN;
 use tracing_subscriber::EnvFilter;
 
 /// Starts logging at `default` unless the environment says otherwise.
 pub(crate) fn start(default: &str) {
     let (filter, complaint) = filter(default);
+    let filter = format!("{OUTBOX_SPAN}=error").parse().into_iter().fold(filter, EnvFilter::add_directive);
     // A reader of the log that goes away must not end a relay: a line that cannot be written is lost, and the complaint
     // about it, which would go to the same place and panic there, is not made.
     let builder = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
@@ -18,7 +21,13 @@ pub(crate) fn start(default: &str) {
     let _ = if std::io::stderr().is_terminal() {
         builder.with_writer(std::io::stderr).fmt_fields(escaped::Fields).with_target(false).try_init()
     } else {
-        builder.with_writer(|| escaped::Stderr).json().flatten_event(true).with_ansi(false).try_init()
+        builder
+            .with_writer(|| escaped::Stderr)
+            .json()
+            .flatten_event(true)
+            .with_ansi(false)
+            .map_event_format(json::WithDatabase)
+            .try_init()
     };
     if let Some(complaint) = complaint {
         tracing::warn!("{complaint}");

@@ -18,6 +18,7 @@ use litepost_store::lease::holder_with_handover;
 use litepost_store::routing::{Configured, Differences};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use self::reassignment::Reassignment;
 use self::registration::{Registration, RegistrationOutcome};
@@ -233,7 +234,7 @@ impl<'a> Dispatcher<'a> {
             let (stop, count) = (self.settings.stop.child_token(), destination.lanes.max(1));
             for index in 0..count {
                 let lane = self.lane(&destination, Lane { index, count }, shared.clone(), stop.clone());
-                let id = self.tasks.lanes.spawn(lane.run()).id();
+                let id = self.tasks.lanes.spawn(lane.run().in_current_span()).id();
                 self.tasks.destination_of.insert(id, Arc::clone(&destination.name));
             }
             self.tasks.running.push(Running { config: destination, stop, lanes: count });

@@ -372,7 +372,11 @@ impl LaneTask {
         }
         let resumed = self.turns.resume(&standing, &mut pipeline, notices);
         let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken, notices);
-        tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
+        if self.turns.takes_turns() {
+            tracing::debug!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
+        } else {
+            tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
+        }
         let end = session.drive().await;
         *doubt = session.may_have_delivered(&end);
         // A sink that panics while closing changes nothing about how the lane ended.

@@ -22,6 +22,7 @@ pub mod inspect;
 mod lane;
 mod lane_usage;
 mod lease;
+pub mod log_scope;
 pub mod loss;
 mod memory;
 pub mod meter;

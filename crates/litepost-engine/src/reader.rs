@@ -24,6 +24,7 @@ use self::handle::Message;
 pub(crate) use self::handle::{Identity, ReadError, ReaderHandle};
 use self::schedule::Schedule;
 pub use self::schedule::{IDLE_POLL, Recheck};
+use crate::log_scope::in_current_span;
 use crate::outbox::{Outbox, Subscription};
 use crate::share::Share;
 use crate::{clock, explain, meter};
@@ -58,7 +59,8 @@ impl Reader {
         share: Share,
     ) -> std::io::Result<Self> {
         let (handle, worker) = Self::prepare(log, outbox, durable_reads, share);
-        let thread = std::thread::Builder::new().name("litepost-read".into()).spawn(move || worker.run())?;
+        let thread =
+            std::thread::Builder::new().name("litepost-read".into()).spawn(in_current_span(move || worker.run()))?;
         Ok(Self { handle, thread: Some(thread) })
     }
 

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::heartbeat::Heartbeats;
 use crate::housekeeping::{Housekeeping, Unpruned};
+use crate::log_scope::in_current_span;
 use crate::out_of_order::Unrecorded;
 use crate::outbox::{LaneConnection, Outbox};
 use crate::{clock, explain};
@@ -237,7 +238,8 @@ impl Writer {
         let (messages, inbox) = mpsc::channel();
         let (renewals, urgent) = mpsc::channel();
         let worker = Worker { connection, inbox, urgent, house, give_up, outbox, heartbeats: Heartbeats::default() };
-        let thread = std::thread::Builder::new().name("litepost-write".into()).spawn(move || worker.run())?;
+        let thread =
+            std::thread::Builder::new().name("litepost-write".into()).spawn(in_current_span(move || worker.run()))?;
         Ok(Self { handle: WriterHandle { messages, renewals }, thread: Some(thread) })
     }
 

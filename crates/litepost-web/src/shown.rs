@@ -31,11 +31,14 @@ struct View {
 #[derive(Debug, Default)]
 pub(crate) struct OutboxDetails {
     pub(crate) recurring: Vec<Recurring>,
+    /// Whether a pattern has matched the file.
+    pub(crate) is_tenant: bool,
 }
 
 impl OutboxDetails {
     fn of(source: &SourceConfig) -> Self {
-        Self { recurring: source.recurring() }
+        let is_tenant = source.destinations.iter().any(|to| to.factory.extra_settings().tenant.is_some());
+        Self { recurring: source.recurring(), is_tenant }
     }
 }
 

@@ -22,8 +22,8 @@ use serde::Serialize;
 use crate::auth::Token;
 use crate::error::Refusal;
 use crate::metrics::Recorder;
-use crate::readings::{Reading, Readings};
-use crate::shown::Shown;
+use crate::readings::Reading;
+use crate::shown::{OutboxDetails, Shown};
 
 /// One outbox file.
 #[derive(Clone, Debug)]
@@ -112,6 +112,8 @@ pub(crate) struct Looked {
     /// The names of this relay's replicas of the file, started or not.
     #[serde(skip)]
     pub(crate) replicated_by: Vec<String>,
+    #[serde(skip)]
+    pub(crate) details: Arc<OutboxDetails>,
     /// Only from [`look_with_dead_letters`].
     #[serde(skip)]
     pub(crate) dead: Vec<DeadCount>,
@@ -141,11 +143,15 @@ impl Looked {
         self.status.iter().flat_map(|status| &status.destinations).chain(&self.unregistered)
     }
 
-    /// The name of a destination in messages, with this file if that is one of many sources.
+    /// The name of a destination in messages, with this file if that is one of many.
     pub(crate) fn label(&self, destination: &str) -> String {
         let is_source =
             self.replicas.iter().any(|found| found.progress.destination == destination && found.source.is_some());
-        if is_source { format!("{destination} ({})", self.database) } else { destination.to_owned() }
+        if is_source || self.details.is_tenant {
+            format!("{destination} ({})", self.database)
+        } else {
+            destination.to_owned()
+        }
     }
 
     /// The problems of a destination that need attention. `freshness_ms` applies unless it has a limit of its own.
@@ -165,8 +171,8 @@ impl Admin {
 
     /// The status of the file at `index`, if there is one.
     pub(crate) async fn file_status(&self, index: usize) -> Option<Looked> {
-        let (source, readings) = (self.shown.sources().get(index)?.clone(), self.shown.readings());
-        tokio::task::spawn_blocking(move || looked(&readings, index, &source, false, &Holders::default())).await.ok()
+        let (source, shown) = (self.shown.sources().get(index)?.clone(), self.shown.clone());
+        tokio::task::spawn_blocking(move || looked(&shown, index, &source, false, &Holders::default())).await.ok()
     }
 
     /// Runs `work` in one snapshot of the file at `index`.
@@ -190,10 +196,10 @@ pub(crate) async fn look_with_dead_letters(shown: &Shown) -> Vec<Looked> {
 }
 
 async fn look_where(shown: &Shown, wanted: fn(&Source) -> bool, with_dead: bool) -> Vec<Looked> {
-    let (sources, readings) = (shown.sources(), shown.readings());
+    let (sources, shown) = (shown.sources(), shown.clone());
     let look = move || {
         let (wanted, holders) = (sources.iter().enumerate().filter(|(_, source)| wanted(source)), Holders::default());
-        wanted.map(|(index, source)| looked(&readings, index, source, with_dead, &holders)).collect()
+        wanted.map(|(index, source)| looked(&shown, index, source, with_dead, &holders)).collect()
     };
     tokio::task::spawn_blocking(look).await.unwrap_or_default()
 }
@@ -215,17 +221,18 @@ pub(crate) async fn read<T: Send + 'static>(
     }
 }
 
-fn looked(readings: &Readings, index: usize, source: &Source, with_dead: bool, holders: &Holders) -> Looked {
+fn looked(shown: &Shown, index: usize, source: &Source, with_dead: bool, holders: &Holders) -> Looked {
     let replicas = source.routing.iter().filter(|routing| routing.topics.is_internal());
     let mut looked = Looked {
         database: source.path.display().to_string(),
         freshness_ms: Arc::clone(&source.freshness_ms),
         replicated_by: replicas.map(|routing| routing.destination.clone()).collect(),
+        details: shown.details(index),
         ..Looked::default()
     };
     // A file that is not delivered from any more is nobody's trouble.
     if !source.destinations.is_empty() {
-        let read = readings.with(index, source, with_dead, |reading| looked.add(source, reading, holders));
+        let read = shown.readings().with(index, source, with_dead, |reading| looked.add(source, reading, holders));
         looked.error = match read {
             Ok(()) => source.location().trouble(),
             // A file that its first event will make is no trouble.

@@ -25,7 +25,7 @@ use litepost::connection::{self, Access};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::{DrainLock, FindingKind};
 use litepost_relay::config::{Config, Outbox, Purpose};
-use litepost_relay::relay::{Drained, LaneReport, Relay, RelayConfig, RunReport};
+use litepost_relay::relay::{Drained, LaneDetails, LaneReport, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
 use litepost_store::lanes::HolderInfo;
 
@@ -173,7 +173,7 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     };
     let stop = runtime.block_on(writers::start(writers, stop))?;
     let _readiness = (!command.supervised).then(|| runtime.spawn(systemd::ready_in_time()));
-    let (done, left_out) = if command.until_idle {
+    let (done, details) = if command.until_idle {
         runtime.block_on(relay.drain(stop))
     } else {
         (runtime.block_on(relay.run(stop)), Vec::new())
@@ -183,8 +183,8 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
     match drained.map(|sources| remaining::has_events(&sources, &done)) {
-        Some(true) => told(&done, &left_out, command).and(Err(Failure::Finding)),
-        None if command.until_idle => told(&done, &left_out, command),
+        Some(true) => told(&done, &details, command).and(Err(Failure::Finding)),
+        None if command.until_idle => told(&done, &details, command),
         _ => Ok(()),
     }
 }
@@ -355,16 +355,17 @@ fn verify(file: &Location) {
     }
 }
 
-fn told(done: &RunReport, left_out: &[usize], command: &Run) -> Result<(), Failure> {
+fn told(done: &RunReport, details: &[LaneDetails], command: &Run) -> Result<(), Failure> {
     if command.json {
         output::json(done)?;
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         // The counts of a final drain would omit what was delivered before it.
-        let lanes = done.lanes.iter().zip(left_out);
-        for (lane, left_out) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != Drained::Everything) {
+        let lanes = done.lanes.iter().zip(details);
+        for (lane, details) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != Drained::Everything) {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
-            report::say(&crate::hints::complete(&line(lane, *left_out, is_split)));
+            let file = details.file.as_ref().map(|file| format!("{}: ", output::harmless(&file.to_string_lossy())));
+            report::say(&(file.unwrap_or_default() + &crate::hints::complete(&line(lane, details.left_out, is_split))));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(Failure::Finding) }

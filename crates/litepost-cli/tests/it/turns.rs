@@ -157,6 +157,25 @@ fn a_closed_file_still_has_its_relay_after_an_operator_command() {
 }
 
 #[test]
+fn a_message_about_one_file_names_it() {
+    let hook = Hook::start(|id| if id == "bad" { 413 } else { 503 });
+    let tenants = Tenants::new(&format!("{}freshness = '1ms'", hook.sink));
+    tenants.send(7, "k", "bad");
+    let drained = tenants.0.command(&["run", "--until-idle"]).env("LOG_LEVEL", "error").output().unwrap();
+    let said = String::from_utf8(drained.stderr).unwrap();
+    let logged: Value = serde_json::from_str(said.lines().find(|line| line.contains("dead letter")).unwrap()).unwrap();
+    assert_eq!(logged["database"], "tenants/7.db");
+    assert!(said.contains("tenants/7.db: shop.hook: 0 delivered, 1 dead"), "{said}");
+
+    tenants.send(8, "k", "down");
+    let relay = tenants.start(&[]);
+    until("/ready names the file", || relay.get("/ready").contains("shop.hook (tenants/8.db): "));
+    assert!(relay.get("/").contains("shop.hook (tenants/7.db): has 1 dead letter"));
+    assert!(relay.get("/dead").contains("tenants/7.db</a>: 1 dead letter"));
+    assert!(!crate::daemon::log_of(&tenants.0).contains("\"delivering\""));
+}
+
+#[test]
 fn all_files_share_the_connection_to_a_webhook() {
     let hook = Hook::start(|_| 200);
     let tenants = Tenants::new(&hook.sink);

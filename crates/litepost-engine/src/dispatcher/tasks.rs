@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::reassignment::Reassignment;
 use crate::destination::DestinationConfig;
@@ -109,7 +110,7 @@ impl Tasks {
     /// Starts to change a registered destination's lane count, ordering or priority topics.
     pub(super) fn change_lanes(&mut self, change: Reassignment, trial: Option<BoxFuture<'static, bool>>) {
         self.split_now.push(Arc::clone(&change.destination.name));
-        self.splitting.spawn(async move { (change.destination.clone(), change.run(trial).await) });
+        self.splitting.spawn(async move { (change.destination.clone(), change.run(trial).await) }.in_current_span());
     }
 
     /// Waits until a lane ends, or a reassignment succeeds or fails. Never returns if neither is running.

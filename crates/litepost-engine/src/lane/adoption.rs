@@ -12,6 +12,7 @@ use litepost_store::operations::{Operator, Who};
 
 use super::{AGAIN_AFTER, LaneTask};
 use crate::extra::OnCopy;
+use crate::log_scope::in_current_span;
 
 /// The lane stops after this many adoptions in a row. A ledger without signatures reveals the epochs in use only one at a time.
 const ADOPTIONS_MAX: u32 = 32;
@@ -87,5 +88,8 @@ pub(super) fn require_within_log(applied: Option<Applied>, head: Seq) -> Result<
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, litepost_store::StoreError> + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))
+    tokio::task::spawn_blocking(in_current_span(work))
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| crate::explain(&error))
 }

@@ -40,6 +40,10 @@ impl LaneTurns {
         Self { memory: memory.clone(), lane, settings: settings.clone(), is_tenant, sleeps }
     }
 
+    pub(super) fn takes_turns(&self) -> bool {
+        self.memory.takes_turns()
+    }
+
     /// Whether the destination's processes and clients outlive the lane.
     pub(super) fn shares(&self) -> bool {
         self.is_tenant || self.memory.takes_turns()

@@ -28,12 +28,16 @@ use std::future::Future;
 use std::time::Duration;
 
 pub use litepost::lanes::Start;
+#[doc(hidden)]
+pub use litepost_engine::log_scope::OUTBOX_SPAN;
 pub use litepost_engine::{DestinationConfig, Drained, LaneReport, Pace, Pulse, RunReport, meter, trace};
 use tokio_util::sync::CancellationToken;
 
 pub use commits::Commits;
 pub(crate) use config::{Carried, LiveSettings, OutboxConfig};
 pub use config::{RelayConfig, SourceConfig};
+#[doc(hidden)]
+pub use reload::LaneDetails;
 use reload::{Fleet, Inbox};
 pub use reload::{Reloaded, Reloader};
 pub(crate) use unrouted::Stored;
@@ -122,9 +126,9 @@ impl Relay {
         self.drain(shutdown).await.0
     }
 
-    /// As [`Relay::run_until_idle`], with the number of events that each lane of the report has left out.
+    /// As [`Relay::run_until_idle`], with details for each lane of the report.
     #[doc(hidden)]
-    pub async fn drain(mut self, shutdown: impl Future<Output = ()> + Send) -> (RunReport, Vec<usize>) {
+    pub async fn drain(mut self, shutdown: impl Future<Output = ()> + Send) -> (RunReport, Vec<LaneDetails>) {
         self.reloads = None;
         self.supervise(shutdown, true).await
     }
@@ -133,7 +137,7 @@ impl Relay {
         mut self,
         shutdown: impl Future<Output = ()> + Send,
         until_idle: bool,
-    ) -> (RunReport, Vec<usize>) {
+    ) -> (RunReport, Vec<LaneDetails>) {
         litepost::connection::on_busy_timeout(litepost_sinks::release_handler_locks);
         let stop = CancellationToken::new();
         let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
+use litepost_engine::log_scope::outbox_span;
 use litepost_engine::{DestinationConfig, LaneMemory, LaneReport, Order, Orders, Pulse, RunReport, Shares, rng};
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::config::{RelayConfig, SourceConfig, Unpacked};
 use super::notifier::Notifier;
@@ -114,12 +116,12 @@ pub(super) struct Fleet {
     turns: Arc<Turns>,
     pulse: Pulse,
     unrouted: UnroutedRetention,
-    tasks: JoinSet<(usize, Vec<Counted>)>,
+    tasks: JoinSet<(usize, Vec<DetailedReport>)>,
     running: Vec<Running>,
     /// Files that begin when the tasks that still work on them have ended.
     waiting: Vec<(Unpacked, oneshot::Sender<()>)>,
     next_id: usize,
-    reports: Vec<(usize, Vec<Counted>)>,
+    reports: Vec<(usize, Vec<DetailedReport>)>,
     /// One for each destination.
     factories: Vec<Arc<dyn SinkFactory>>,
 }
@@ -213,8 +215,13 @@ impl Fleet {
             scheduler: scheduler.clone(),
         };
         let memory = source.memory.clone();
-        let count = move |report: LaneReport| (memory.left_out(&report.destination, report.lane), report);
-        self.tasks.spawn(async move { (id, source.run().await.into_iter().map(count).collect()) });
+        let file = config.outbox.tenant.as_ref().map(|_| config.outbox.path.clone());
+        let span = file.as_deref().map_or_else(tracing::Span::none, outbox_span);
+        let with_details = move |report: LaneReport| {
+            (LaneDetails { left_out: memory.left_out(&report.destination, report.lane), file: file.clone() }, report)
+        };
+        self.tasks
+            .spawn(async move { (id, source.run().await.into_iter().map(with_details).collect()) }.instrument(span));
         let orders = self.reloads.then_some(sender);
         self.running.push(Running { id, config, stop, orders, scheduler, ended: Vec::new() });
     }
@@ -337,17 +344,26 @@ impl Fleet {
     }
 
     /// To be called when all files have ended.
-    pub(super) async fn finish(mut self) -> (RunReport, Vec<usize>) {
+    pub(super) async fn finish(mut self) -> (RunReport, Vec<LaneDetails>) {
         future::join_all(self.factories.iter().map(|factory| factory.close_shared())).await;
         let _ = tokio::task::spawn_blocking(super::replaced::finish_clearing).await;
         self.reports.sort_by_key(|(id, _)| *id);
-        let (left_out, lanes) = self.reports.into_iter().flat_map(|(_, lanes)| lanes).unzip();
-        (RunReport { lanes }, left_out)
+        let (details, lanes) = self.reports.into_iter().flat_map(|(_, lanes)| lanes).unzip();
+        (RunReport { lanes }, details)
     }
 }
 
-/// The number of events that a lane has left out, and its report.
-type Counted = (usize, LaneReport);
+/// What the released [`LaneReport`] has no field for.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct LaneDetails {
+    /// The number of events that the lane has left out.
+    pub left_out: usize,
+    /// The lane's file, if a pattern has matched it.
+    pub file: Option<PathBuf>,
+}
+
+type DetailedReport = (LaneDetails, LaneReport);
 
 fn by_path<'a>(sources: impl Iterator<Item = &'a Unpacked>) -> HashMap<&'a Path, &'a Unpacked> {
     sources.map(|source| (&*source.outbox.path, source)).collect()

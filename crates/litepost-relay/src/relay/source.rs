@@ -25,6 +25,7 @@ use litepost_engine::{
     failed_lanes,
 };
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 pub(super) use self::replicas::Awakened;
 pub(super) use self::scheduler::Scheduler;
@@ -113,8 +114,8 @@ impl Source {
             drain_old_queue(&self.config.path, open, &bridging, &mut lanes, &self.stop).await;
             snapshots.drain(&mut lanes).await;
         } else {
-            let bridging = tokio::spawn(bridging.run(self.stop.clone()));
-            let snapshots = tokio::spawn(snapshots.run());
+            let bridging = tokio::spawn(bridging.run(self.stop.clone()).in_current_span());
+            let snapshots = tokio::spawn(snapshots.run().in_current_span());
             self.scheduler.beside(&open.outbox, lanes.run()).await;
             snapshots.abort();
             bridging.abort();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind};
 use litepost_engine::inspect::Finding;
+use litepost_engine::log_scope::in_current_span;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_store::clock;
 use litepost_store::text::quoted;
@@ -242,7 +243,7 @@ impl Worker {
 }
 
 fn spawn(work: impl FnOnce() + Send + 'static) -> Result<(), Unavailable> {
-    let spawned = std::thread::Builder::new().name("litepost-replica".to_owned()).spawn(work);
+    let spawned = std::thread::Builder::new().name("litepost-replica".to_owned()).spawn(in_current_span(work));
     spawned
         .map(drop)
         .map_err(|error| Unavailable::new(UnavailableKind::Server, format!("cannot start a thread: {error}")))

@@ -124,7 +124,9 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
     let warnings = Filter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
     let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
     let next = last.map(|last| query.link(query.same_error_as, Some(last.dead_id)));
+    let elsewhere = other_files(&admin, query.file).await;
     let body = html! {
+        (elsewhere)
         div class="toolbar" {
             h2 { (count(found.total, "dead letter")) @if query.same_error_as.is_some() { " with this error" } }
             @if query.same_error_as.is_some() { a class="button" href=(query.link(None, None)) { "Show all errors" } }
@@ -144,6 +146,24 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
         (pager(query.before.map(|_| query.link(query.same_error_as, None)), next))
     };
     Ok(page("/dead", "Dead letters", &body))
+}
+
+/// Links to the other outboxes that have dead letters, because the page shows one.
+async fn other_files(admin: &Admin, shown: usize) -> Markup {
+    const LINKS_MAX: usize = 20;
+    let files = if admin.shown.sources().len() > 1 { admin.look().await } else { Vec::new() };
+    let counts = files.iter().map(|file| file.destinations().map(|found| found.dead).sum::<i64>());
+    let mut others: Vec<_> = counts.enumerate().filter(|(file, dead)| *file != shown && *dead > 0).collect();
+    others.sort_by_key(|(_, dead)| -dead);
+    html! { @if !others.is_empty() {
+        div class="notice warn" { div {
+            strong { "Other outboxes have dead letters" }
+            @for (file, dead) in others.iter().take(LINKS_MAX) {
+                p { a href=(link("/dead", *file, &[])) { (files[*file].database) } ": " (count(*dead, "dead letter")) }
+            }
+            @if others.len() > LINKS_MAX { p { "and " (others.len() - LINKS_MAX) " more; see the " a href="/" { "overview" } } }
+        } }
+    } }
 }
 
 fn groups(query: &Query, found: &DeadGroups) -> Markup {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost_engine::WriterHandle;
+use litepost_engine::log_scope::in_current_span;
 use litepost_replicate::Backlogs;
 
 use crate::relay::sqlite::SqliteLanes;
@@ -41,7 +42,7 @@ impl BacklogLimiter {
             let backlogs = open.map_or_else(|| Backlogs::open(&path), Ok)?;
             backlogs.limit().map(|()| backlogs)
         };
-        match tokio::task::spawn_blocking(limit).await {
+        match tokio::task::spawn_blocking(in_current_span(limit)).await {
             Ok(Ok(backlogs)) => self.backlogs = Some(backlogs),
             Ok(Err(error)) => {
                 tracing::debug!(database = %self.path.display(), %error, "cannot apply max_backlog; retrying");

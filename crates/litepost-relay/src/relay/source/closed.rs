@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use litepost::lanes::Demand;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
+use litepost_engine::log_scope::in_current_span;
 use tokio::sync::{Notify, Semaphore};
 
 use super::Source;
@@ -42,7 +43,7 @@ static READING: Semaphore = Semaphore::const_new(8);
 /// Runs `read`, which opens a file outside its turn.
 pub(super) async fn read_closed<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let _reading = READING.acquire().await.ok()?;
-    tokio::task::spawn_blocking(read).await.ok()
+    tokio::task::spawn_blocking(in_current_span(read)).await.ok()
 }
 
 /// Why waiting ended.

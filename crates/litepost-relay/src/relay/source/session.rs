@@ -11,7 +11,9 @@ use litepost::lanes::HolderInfo;
 use litepost::write_lock::MigrationGuard;
 use litepost_core::Millis;
 use litepost_engine::extra::OnCopy;
+use litepost_engine::log_scope::in_current_span;
 use litepost_engine::{LaneReport, Unpruned, WithdrawnSinks, explain};
+use tracing::Instrument as _;
 
 use super::Source;
 use super::backlogs::BacklogLimiter;
@@ -171,7 +173,7 @@ impl Source {
         self.wake_replicas(&writer, true).await;
         let mut limiter = BacklogLimiter::new(writer.clone(), &self.config.path);
         limiter.check().await;
-        let limiter = tokio::spawn(limiter.run());
+        let limiter = tokio::spawn(limiter.run().in_current_span());
         let mut monitor = Monitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
@@ -221,7 +223,8 @@ impl Source {
             let (connection, unpruned) = opened.close()?;
             Some((place.and_then(|place| Kept::new(connection, &path, place)), unpruned))
         };
-        let (kept, unpruned) = tokio::task::spawn_blocking(close).await.ok().flatten().unwrap_or_default();
+        let (kept, unpruned) =
+            tokio::task::spawn_blocking(in_current_span(close)).await.ok().flatten().unwrap_or_default();
         self.between.unpruned = if may_keep { unpruned } else { Unpruned::default() };
         self.between.warm = kept.map(|kept| Warm::start(kept, &self.notifier, clock::timer(self.between.warm_until)));
     }
@@ -256,7 +259,7 @@ impl Source {
             opening.connection = opening.connection.or(kept.and_then(Kept::reuse));
             opening.open()
         };
-        match tokio::task::spawn_blocking(open).await {
+        match tokio::task::spawn_blocking(in_current_span(open)).await {
             Ok(opened) => opened,
             Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
         }
