@@ -71,7 +71,8 @@ struct Connection {
     #[serde(default)]
     cwd: Option<PathBuf>,
     /// Number of processes. With fewer than `concurrency` times `lanes`, async functions share an event loop, and
-    /// synchronous Python functions run in threads. If unset, each concurrent call has its own process.
+    /// synchronous Python functions run in threads. With a pattern, it is the limit for all files together. If unset, each
+    /// concurrent call has its own process.
     #[serde(default)]
     processes: Option<usize>,
     /// Calls the function with a [list](../deliver-events/handlers.md#take-a-batch) of up to `batch_size` events.
@@ -98,7 +99,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     settings::within([("processes", connection.processes.unwrap_or(1) as u64, None)])?;
     let shared = connection.processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
     let (program, arguments) = connection.command_line(&settings.base_dir)?;
-    let Connection { python, node, env, cwd, batch, .. } = connection;
+    let Connection { python, node, env, cwd, batch, processes, .. } = connection;
     let function = python.as_ref().or(node.as_ref());
     let options = function.map_or_else(
         || serde_json::json!({}),
@@ -120,7 +121,14 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         Launch { program, arguments, env: environment, folder, options: Hidden::new(options), statements: false };
     let code = function.map(|name| super::code::directories(&launch, python.is_some(), name)).unwrap_or_default();
     let (destination, shared) = (settings.destination.to_string(), shared.unwrap_or(0));
-    let pool = Pool::of(Recipe { destination, launch, takes_batches: batch, shared, detect_outages });
+    let pool = Pool::of(Recipe {
+        destination,
+        launch,
+        takes_batches: batch,
+        shared,
+        processes_max: processes,
+        detect_outages,
+    });
     Ok(ExtraSettings::attach(Arc::new(Factory(pool)), |extra| {
         (extra.program, extra.code, extra.calls_with_batches) = (Some(Program::Handler), code.into(), batch);
     }))

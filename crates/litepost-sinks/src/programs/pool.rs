@@ -20,6 +20,8 @@ use crate::sink::SinkContext;
 
 /// An unused process ends after this long, without and with `sleep`.
 const IDLE_MS: (u32, u32) = (600_000, 10_000);
+/// How often a call that waits at the limit checks whether a process has ended or was retired.
+const CHECK_LIMIT_EVERY: Duration = Duration::from_millis(100);
 
 /// What distinguishes the processes of two handlers.
 #[derive(PartialEq)]
@@ -29,6 +31,8 @@ pub(super) struct Recipe {
     pub(super) takes_batches: bool,
     /// The number of processes that run several calls at once; 0 if each call has its own.
     pub(super) shared: usize,
+    /// The most processes that calls can borrow. Retired ones do not count.
+    pub(super) processes_max: Option<usize>,
     /// Whether a failure to connect uses no attempt.
     pub(super) detect_outages: bool,
 }
@@ -50,12 +54,23 @@ pub(super) struct Pool {
 struct State {
     /// With the time at which each ends. The last one is used next, so that a surplus ends.
     idle: Vec<(Arc<Host>, Millis)>,
+    /// The processes that calls borrow, idle or not, and the number of those that are starting.
+    started: Vec<Weak<Host>>,
+    starting: usize,
     /// The calls that wait for a process.
     waiting: VecDeque<oneshot::Sender<Loan>>,
     /// See [`Sharing::operated_at`].
     operated_at: Option<Millis>,
     /// Whether a task is ending the idle processes.
     is_watched: bool,
+}
+
+impl State {
+    fn count_usable(&mut self) -> usize {
+        let operated_at = self.operated_at;
+        self.started.retain(|host| host.upgrade().is_some_and(|host| is_usable(&host, operated_at)));
+        self.started.len()
+    }
 }
 
 /// A process that returns to its pool when this is dropped.
@@ -135,8 +150,10 @@ impl Pool {
             state.operated_at = state.operated_at.max(Some(at));
         }
         let Some(at) = (context.lane.index as usize + context.slot).checked_rem(self.shared.len()) else {
+            // A trial does not wait behind the calls of a full pool, whose processes show that the handler starts.
+            let is_full = self.recipe.processes_max.is_some_and(|max| self.state().count_usable() >= max);
             return match sharing {
-                Some(Sharing { is_trial: true, .. }) => self.borrow(context).await.map(Some),
+                Some(Sharing { is_trial: true, .. }) if !is_full => self.borrow(context).await.map(Some),
                 Some(_) => Ok(None),
                 None => Ok(Some(self.lend(self.start(context).await?.into(), None))),
             };
@@ -150,7 +167,8 @@ impl Pool {
         Ok(Some(self.lend(host, sharing)))
     }
 
-    /// Takes an idle process. If there is none it starts one, and takes whichever is free first.
+    /// Takes an idle process. If there is none it starts one, within the limit, and takes whichever is free first. Calls are
+    /// served in order.
     pub(super) async fn borrow(self: &Arc<Self>, context: &SinkContext) -> Result<Loan, Unavailable> {
         let (sender, mut lent) = oneshot::channel();
         {
@@ -172,17 +190,34 @@ impl Pool {
         }
     }
 
-    /// Gives the pool one more process. A start that has begun goes on if this is cancelled.
+    /// Gives the pool one more process, or pauses if it has enough. A start that has begun goes on if this is cancelled.
     async fn add_process(self: &Arc<Self>, context: &SinkContext) -> Result<(), Unavailable> {
         let starting = Arc::clone(&self.starts).acquire_owned().await;
+        if !self.reserve_process() {
+            drop(starting);
+            tokio::time::sleep(CHECK_LIMIT_EVERY).await;
+            return Ok(());
+        }
         let (pool, context) = (Arc::clone(self), context.clone());
         let start = tokio::spawn(async move {
-            let started = pool.start_in_time(&context).await;
-            let added = started.map(|host| pool.give_back(host.into(), idle_ms(context.sharing())));
+            let started = pool.start_in_time(&context).await.map(Arc::new);
+            {
+                let mut state = pool.state();
+                state.starting -= 1;
+                state.started.extend(started.iter().map(Arc::downgrade));
+            }
+            let added = started.map(|host| pool.give_back(host, idle_ms(context.sharing())));
             drop(starting);
             added
         });
         start.await.unwrap_or_else(|error| Err(Unavailable::new(UnavailableKind::Connect, error.to_string())))
+    }
+
+    fn reserve_process(&self) -> bool {
+        let mut state = self.state();
+        let has_room = state.count_usable() + state.starting < self.recipe.processes_max.unwrap_or(usize::MAX);
+        state.starting += usize::from(has_room);
+        has_room
     }
 
     fn lend(self: &Arc<Self>, host: Arc<Host>, sharing: Option<Sharing>) -> Loan {

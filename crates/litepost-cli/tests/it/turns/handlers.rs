@@ -17,6 +17,34 @@ mod system {
     }
 
     #[test]
+    fn processes_limits_all_files_together_and_retired_ones_do_not_count() {
+        let tenants = Tenants::new(&format!("{SINK}connection.processes = 2\nconcurrency = 2\ntimeout = '5m'"));
+        let wait =
+            "    import time\n    print('working')\n    while not os.path.exists('go'):\n        time.sleep(0.05)\n";
+        tenants.0.write("job.py", handler("old") + wait);
+        let client = litepost_testkit::release::path("clients/python/src");
+        let _relay = tenants.start(&[("PYTHONPATH", client.to_str().unwrap()), ("PYTHONDONTWRITEBYTECODE", "1")]);
+        let calls = || std::fs::read_to_string(tenants.0.path("calls")).unwrap_or_default();
+        (0..TENANTS).for_each(|tenant| tenants.send(tenant, "k", "e"));
+        until("two jobs run", || calls().lines().count() >= 2);
+        tenants.0.write("job.py", handler("new"));
+        tenants.0.good(&["reload"]);
+        until("the others run beside them", || calls().lines().count() == TENANTS);
+        tenants.0.write("go", "");
+        (0..TENANTS).for_each(|tenant| tenants.wait_until_closed(tenant, "delivered = 1"));
+        let (calls, log) = (calls(), crate::daemon::log_of(&tenants.0));
+        assert!(
+            calls.matches("old").count() == 2 && calls.lines().collect::<std::collections::HashSet<_>>().len() <= 4,
+            "{calls}"
+        );
+        assert_eq!(
+            log.lines().filter(|line| line.contains("\"working\"") && !line.contains("database")).count(),
+            2,
+            "{log}"
+        );
+    }
+
+    #[test]
     fn a_process_outlives_turns_until_a_reload_a_retry_or_a_stop() {
         for setting in ["", "connection.processes = 1\nconcurrency = 4", "connection.batch = true"] {
             let tenants = Tenants::new(&format!("{SINK}{setting}"));
