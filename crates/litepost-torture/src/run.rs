@@ -142,6 +142,12 @@ pub(crate) fn settled(outbox: &Path) -> rusqlite::Result<u64> {
     outbox.query_row("SELECT coalesce(min(acked), 0) FROM litepost_cursor", [], |row| row.get(0)).map(i64::unsigned_abs)
 }
 
+/// Compares two results of [`Stage::lease_steps`]. If the relays were too slow to register the lanes, `before` is empty.
+fn has_lost_a_lease(before: &[i64], after: &[i64]) -> bool {
+    const NEVER_TAKEN: i64 = 1;
+    after.iter().enumerate().any(|(lane, after)| after - before.get(lane).unwrap_or(&NEVER_TAKEN) > 1)
+}
+
 impl Verdict {
     /// More that is wrong.
     pub(crate) fn add(&mut self, found: impl Iterator<Item = Violation>) {
@@ -349,13 +355,17 @@ impl<'a> Run<'a> {
     fn drain(&mut self, timeouts: &mut Timeouts) -> Result<Option<String>, TortureError> {
         let arguments = ["run", "--config", "litepost.toml", "--until-idle"];
         let mut said = String::new();
-        for _ in 0..DRAINS {
+        for attempt in 1..=DRAINS {
             let (began, before) = (self.now(), self.lease_steps());
             let output = self.command(&arguments).env("RUST_LOG", LOG_FILTER).output();
             let output = output.map_err(TortureError::io("running the final drain"))?;
             timeouts.read(&output.stderr);
+            let log = self.stage.folder.join(format!("drain-{attempt}.log"));
+            std::fs::write(log, &output.stderr).map_err(TortureError::io("saving the log of the final drain"))?;
             // On a slow machine, a lease can also expire while the relays stop, or during the drain.
-            if before.iter().zip(self.lease_steps()).any(|(before, after)| after - before > 1) {
+            let after = self.lease_steps();
+            if has_lost_a_lease(&before, &after) {
+                self.history.push(format!("{began} a lease expired in the final drain: from {before:?} to {after:?}"));
                 self.disturbed.push((began, self.now()));
             }
             said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -433,5 +443,16 @@ impl<'a> Run<'a> {
             history: self.history,
             folder: self.stage.folder,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_lost_a_lease;
+
+    #[test]
+    fn a_lane_that_the_drain_registers_can_lose_its_lease_too() {
+        assert!(has_lost_a_lease(&[], &[2, 3]) && has_lost_a_lease(&[4, 2], &[5, 4]));
+        assert!(!has_lost_a_lease(&[], &[2, 2]) && !has_lost_a_lease(&[4, 2], &[5, 3]));
     }
 }
