@@ -144,6 +144,12 @@ fn check_warns_of_traps_and_passes_with_strict() {
         (&["connection.requests = [{ method = 'DELETE' }]", reads_404], None),
         (&["connection.requests = [{ method = 'DELETE', delivered_if.2xx = '1' }]", reads_404], Some("after any 404")),
         (&["connection.method = 'DELETE'", "connection.requests = [{ method = 'PUT' }]"], None),
+        (&["connection.method = { gone = 'DELETE', saved = 'PUT' }", reads_404], Some("DELETE and another method")),
+        (
+            &["connection.requests = [{ when = '1', method = 'DELETE' }, {}]", reads_404],
+            Some("DELETE and another method"),
+        ),
+        (&["connection.requests = [{ when = '1', method = 'DELETE', delivered_if.404 = '1' }, {}]", reads_404], None),
         (&["where = \"payload ->> 'paid' = 'true'\""], Some("1 or 0")),
         (&["connection.requests = [{ when = \"payload ->> 'paid' = 'true'\" }]"], Some("1 or 0")),
         (&["connection.requests = [{ path = '/{payload.a|payload.b}' }]"], Some("is no placeholder")),

@@ -1,5 +1,7 @@
 //! Warns of a sink's settings that are valid, but can lose work unnoticed. They may be intended, so they pass `check --strict`.
 
+use std::collections::BTreeMap;
+
 use litepost_sinks::traps::{compares_quoted_boolean, placeholder_as_fallback};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
 
@@ -10,6 +12,8 @@ use super::webhook::is_webhook;
 
 /// The types whose settings are no templates.
 const WITHOUT_TEMPLATES: [&str; 4] = ["exec", "file", "handler", "stdout"];
+const DELETE_ENTRY_HINT: &str = "give DELETE its own entry in `requests`, and set delivered_if.404 only there, as in the REST recipe \
+    of docs/deliver-events/http-apis.md";
 
 pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
     for given in [&target.expressions.r#where, &target.expressions.body].into_iter().flatten() {
@@ -82,15 +86,37 @@ fn find<'a>(entries: &'a [Entry], key: &str) -> Option<&'a Node> {
     entries.iter().find(|entry| entry.key == key)?.node.as_ref()
 }
 
-fn has_delete(method: &Node) -> bool {
-    match &method.value {
-        Value::Text(name) => name.eq_ignore_ascii_case("DELETE"),
-        Value::Table(by_type) => by_type.iter().filter_map(|entry| entry.node.as_ref()).any(has_delete),
-        _ => false,
+/// For each method of a request, whether it is DELETE. The default is POST.
+fn deletes(method: Option<&Node>) -> Vec<bool> {
+    match method.map(|node| &node.value) {
+        Some(Value::Text(name)) => vec![name.eq_ignore_ascii_case("DELETE")],
+        Some(Value::Table(by_type)) => by_type.iter().flat_map(|entry| deletes(entry.node.as_ref())).collect(),
+        _ => vec![false],
     }
 }
 
-/// One warning for each DELETE that takes any 404 for success, and each request that drops the connection's rule for 2xx.
+/// One warning for each rule for 404 that covers a DELETE and another method, for which a 404 is a failure.
+fn shared_404_rules(path: &str, connection: &[Entry], requests: &[(String, &[Entry])]) -> Vec<Problem> {
+    let mut rules: BTreeMap<&str, (&Node, Vec<bool>)> = BTreeMap::new();
+    for (key, request) in requests {
+        let (key, owner) =
+            if find(request, "delivered_if").is_some() { (&**key, *request) } else { (path, connection) };
+        if let Some(rule) = find(owner, "delivered_if").and_then(|node| find(node.entries()?, "404")) {
+            let method = find(request, "method").or_else(|| find(connection, "method"));
+            rules.entry(key).or_insert((rule, Vec::new())).1.extend(deletes(method));
+        }
+    }
+    rules.retain(|_, (_, deletes)| deletes.contains(&true) && deletes.contains(&false));
+    let warning = |(key, (rule, _)): (&str, (&Node, _))| {
+        let message = format!(
+            "{key}: delivered_if.404 covers DELETE and another method, so a failed save can count as delivered"
+        );
+        Problem::advice(key, message).at(rule.span.clone()).hint(DELETE_ENTRY_HINT)
+    };
+    rules.into_iter().map(warning).collect()
+}
+
+/// Warns of requests that can take a failure for success: by a 404, or by dropping the connection's rule for 2xx.
 fn trusting_requests(path: &str, connection: &[Entry]) -> Vec<Problem> {
     let requests: Vec<(String, &[Entry])> = match find(connection, "requests").map(|node| &node.value) {
         Some(Value::Array(items)) => {
@@ -113,16 +139,13 @@ fn trusting_requests(path: &str, connection: &[Entry]) -> Vec<Problem> {
     };
     let warning = |(key, request): &(String, &[Entry])| {
         let setting = |name| find(request, name).or_else(|| find(connection, name));
-        let method = setting("method").filter(|method| has_delete(method))?;
+        let method = setting("method").filter(|method| deletes(Some(method)).contains(&true))?;
         let reads_404 = setting("delivered_if").and_then(|node| find(node.entries()?, "404")).is_some();
         let message = format!("{key}: a DELETE counts as delivered after any 404, also that of a proxy or a wrong URL");
-        (!reads_404).then(|| {
-            Problem::advice(key, message)
-                .at(method.span.clone())
-                .hint("set delivered_if.404, as in the REST recipe of docs/deliver-events/http-apis.md")
-        })
+        (!reads_404).then(|| Problem::advice(key, message).at(method.span.clone()).hint(DELETE_ENTRY_HINT))
     };
-    requests.iter().flat_map(|request| [warning(request), dropped(request)]).flatten().collect()
+    let own = requests.iter().flat_map(|request| [warning(request), dropped(request)]).flatten();
+    own.chain(shared_404_rules(path, connection, &requests)).collect()
 }
 
 fn unreachable_requests(path: &str, connection: &[Entry]) -> Option<Problem> {
