@@ -150,6 +150,9 @@ fn check_warns_of_traps_and_passes_with_strict() {
             Some("DELETE and another method"),
         ),
         (&["connection.requests = [{ when = '1', method = 'DELETE', delivered_if.404 = '1' }, {}]", reads_404], None),
+        (&["body = \" (FORM_ENCODE('a', key))\""], Some("set connection.content_type")),
+        (&["body = \"form_encode('a', key)\"", "connection.content_type = 'application/x-www-form-urlencoded'"], None),
+        (&["body = \"json_object('query', form_encode('a', key))\""], None),
         (&["where = \"payload ->> 'paid' = 'true'\""], Some("1 or 0")),
         (&["connection.requests = [{ when = \"payload ->> 'paid' = 'true'\" }]"], Some("1 or 0")),
         (&["connection.requests = [{ path = '/{payload.a|payload.b}' }]"], Some("is no placeholder")),
@@ -239,4 +242,14 @@ fn check_warns_of_requests_that_never_apply() {
         place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.api]\n{sink}"));
         assert_eq!(place.litepost(&["check"]).says("has no `when`"), is_noted, "{first}");
     }
+}
+
+#[test]
+fn a_response_without_the_field_gets_no_advice_to_repeat_it() {
+    let receiver = Receiver::start(|_| (200, r#"{"id": "cus_1"}"#.into()));
+    let place = shop(&[&hook(&receiver, "/"), "connection.delivered_if.2xx = \"response ->> 'ok'\""]);
+    insert_series(&place, 1, "1");
+    assert_eq!(fate(&place), "dead");
+    let dead = place.good(&["dead", "list", "--json"]);
+    assert!(dead.contains("the API may have acted") && !dead.contains("IS TRUE"), "{dead}");
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_sinks::traps::{compares_quoted_boolean, placeholder_as_fallback};
+use litepost_sinks::traps::{compares_quoted_boolean, is_form, placeholder_as_fallback};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
 
 use super::problem::{Problem, Span};
@@ -32,6 +32,7 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
     }
     if is_webhook(target) {
         problems.extend(trusting_requests(&path, &target.connection));
+        problems.extend(untyped_form(target));
         problems.extend(unreachable_requests(&path, &target.connection));
     }
 }
@@ -146,6 +147,21 @@ fn trusting_requests(path: &str, connection: &[Entry]) -> Vec<Problem> {
     };
     let own = requests.iter().flat_map(|request| [warning(request), dropped(request)]).flatten();
     own.chain(shared_404_rules(path, connection, &requests)).collect()
+}
+
+fn untyped_form(target: &TargetSpec) -> Option<Problem> {
+    let body = target.expressions.body.as_ref().filter(|body| is_form(body.value.text()))?;
+    let headers = find(&target.connection, "headers").and_then(Node::entries).unwrap_or_default();
+    let has_type = find(&target.connection, "content_type").is_some()
+        || headers.iter().any(|header| header.key.eq_ignore_ascii_case("content-type"));
+    (!has_type).then(|| {
+        Problem::advice(
+            &body.key,
+            format!("{}: this form is sent as text/plain, so an API may ignore its fields", body.key),
+        )
+        .at(body.span.clone())
+        .hint("set connection.content_type = \"application/x-www-form-urlencoded\"")
+    })
 }
 
 fn unreachable_requests(path: &str, connection: &[Entry]) -> Option<Problem> {

@@ -44,24 +44,28 @@ impl Evaluator {
 
     /// Whether `condition` is true for `event`.
     pub(crate) fn selects(&self, key: &str, condition: &Query, event: &Event) -> Result<bool, Rejection> {
-        let otherwise = if key == "where" { "to leave such events out" } else { "to take it for false" };
-        self.run(key, |sandbox| sandbox.evaluate(condition, event, |value| truth(value, otherwise)).flatten())
+        let advice = if key == "where" {
+            "check the field names, or write (…) IS TRUE to leave such events out"
+        } else {
+            "check the field names, or write (…) IS TRUE to take it for false"
+        };
+        self.run(key, |sandbox| sandbox.evaluate(condition, event, |value| truth(value, advice)).flatten())
     }
 
     /// Whether `condition`, which is from [`Query::of_response`], is true for a response.
     pub(crate) fn accepts(&self, key: &str, condition: &Query, status: u16, body: &str) -> Result<bool, Rejection> {
         let (row, read) = ([ValueRef::Integer(status.into()), body.into()], |value: ValueRef<'_>| {
-            truth(value, "to take it for false")
+            truth(value, "check the field names; the API may have acted, so a replay can repeat the request")
         });
         self.run(key, |sandbox| sandbox.evaluate_row(condition, row, body.len(), read).flatten())
     }
 }
 
-fn truth(value: ValueRef<'_>, otherwise: &str) -> Result<bool, String> {
+fn truth(value: ValueRef<'_>, advice_if_null: &str) -> Result<bool, String> {
     match value {
         ValueRef::Integer(number) => Ok(number != 0),
         ValueRef::Real(number) => Ok(number != 0.0),
-        ValueRef::Null => Err(format!("the result is NULL; check the field names, or write (…) IS TRUE {otherwise}")),
+        ValueRef::Null => Err(format!("the result is NULL; {advice_if_null}")),
         // SQLite takes most text for false, even 'true'.
         ValueRef::Text(_) | ValueRef::Blob(_) => {
             Err("the result is a string, not true or false; compare it with a value".into())
