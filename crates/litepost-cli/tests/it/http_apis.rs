@@ -253,3 +253,18 @@ fn a_response_without_the_field_gets_no_advice_to_repeat_it() {
     let dead = place.good(&["dead", "list", "--json"]);
     assert!(dead.contains("the API may have acted") && !dead.contains("IS TRUE"), "{dead}");
 }
+
+#[test]
+fn an_error_in_a_requests_expression_shows_no_part_of_a_variable() {
+    let (receiver, place) = (Receiver::start(|_| (200, String::new())), shop(&[FILE]));
+    place.write(".env", "TOKEN=f3a9c1d2-b76e-c455\n");
+    for mistake in [
+        "connection.requests = [{ when = 'key = ${TOKEN}' }]",
+        "connection.requests = [{ delivered_if.404 = 'response = x${TOKEN}' }]",
+        "connection.delivered_if.2xx = 'response = ${TOKEN}'",
+    ] {
+        configure(&place, &[&hook(&receiver, "/"), mistake]);
+        let said = place.bad(1, &["check"]);
+        assert!(said.contains("no such column") && !said.contains("f3a9c1d2"), "{said}");
+    }
+}

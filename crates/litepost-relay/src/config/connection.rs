@@ -121,7 +121,8 @@ pub(crate) fn build(
             let factory = super::conceal::wrap(name, &target.connection, factory);
             Some(super::expressions::apply((factory, fingerprint), name, &target.expressions, problems))
         }
-        Err(error) => {
+        Err(mut error) => {
+            error.message = super::expressions::mask_error(&target.connection, &error.message);
             problems.push(refused(&error, target, context.masks));
             None
         }

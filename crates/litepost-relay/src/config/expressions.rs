@@ -11,7 +11,7 @@ use litepost_sinks::expression::{self, Query};
 
 use super::keys::{ExpressionKeys, Given};
 use super::problem::Problem;
-use super::reader::Node;
+use super::reader::{Entry, Node, Value};
 use super::values::Kind;
 use crate::sink::SinkFactory;
 
@@ -67,14 +67,41 @@ fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Prob
     super::conceal::add_text(&given.key, text, inserted, &mut secrets);
     mask::register(destination, secrets.clone());
     let report = |why: String| {
-        // SQLite quotes a single token, which may be any word of a value.
-        let words = inserted.iter().filter(|(value, _)| value != text).flat_map(|(value, _)| value.split(is_separator));
-        words.for_each(|word| secrets.add(word, mask::HIDDEN));
+        add_words(text, inserted, &mut secrets);
         let hint = format!("write one SQLite expression over the columns {}", Query::column_names().join(", "));
         problems
             .push(given.error(format!("{}: {}", given.key, secrets.mask(&why))).label("this expression").hint(hint));
     };
     Query::new(text).map_err(report).ok()
+}
+
+/// SQLite's error quotes a single token, which may be any word of an inserted value.
+fn add_words(text: &str, inserted: &[(String, String)], secrets: &mut Secrets) {
+    let words = inserted.iter().filter(|(value, _)| value != text).flat_map(|(value, _)| value.split(is_separator));
+    words.for_each(|word| secrets.add(word, mask::HIDDEN));
+}
+
+/// Masks the variables of a webhook's `when` and `delivered_if` in an error about its connection.
+pub(super) fn mask_error(connection: &[Entry], message: &str) -> String {
+    fn add(entries: &[Entry], in_expression: bool, secrets: &mut Secrets) {
+        for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
+            let is_expression = in_expression || key == "when" || key == "delivered_if";
+            match &node.value {
+                Value::Text(text) if is_expression => {
+                    super::conceal::add_text(key, text, &node.inserted, secrets);
+                    add_words(text, &node.inserted, secrets);
+                }
+                Value::Table(entries) => add(entries, is_expression, secrets),
+                Value::Array(items) => {
+                    items.iter().filter_map(Node::entries).for_each(|entries| add(entries, false, secrets));
+                }
+                _ => {}
+            }
+        }
+    }
+    let mut secrets = Secrets::default();
+    add(connection, false, &mut secrets);
+    secrets.mask(message)
 }
 
 fn is_separator(c: char) -> bool {
