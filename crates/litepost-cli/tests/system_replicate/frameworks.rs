@@ -45,3 +45,24 @@ fn alembic_rebuilds_tables_while_they_are_replicated() {
     assert_eq!(server.psql(rows), query(&place, "app.db", rows));
     place.good(&["replicate", "app.db", &url, "--verify"]);
 }
+
+/// Superset declares its UUIDs like this.
+#[test]
+fn the_error_for_a_blob_in_a_numeric_column_names_an_option_that_works() {
+    let server = postgres();
+    for (table, bytes, sql_type) in [("dashboards", 16, "uuid"), ("files", 20, "bytea")] {
+        let place = site(&format!(
+            "CREATE TABLE {table} (id INTEGER PRIMARY KEY, ref NUMERIC(16)); INSERT INTO {table} VALUES (1, randomblob({bytes}))"
+        ));
+        let replicate = |flags: &[&str]| {
+            place.litepost(&[&["replicate", "app.db", &server.url(), "--name", table], flags].concat())
+        };
+        let option = format!("{table}.ref={sql_type}");
+        for mode in ["--dry-run", "--until-idle"] {
+            let answer = replicate(&[mode]);
+            assert!(answer.code == 1 && answer.says(&format!("; use --type {option}")), "{answer:#?}");
+        }
+        assert_eq!(replicate(&["--until-idle", "--type", &option]).code, 0);
+        assert_eq!(server.psql(&format!("SELECT pg_typeof(ref) FROM {table}")), sql_type);
+    }
+}

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
+use litepost_store::text::quoted;
 
 use super::dialect::{Engine, write_copy_field};
 use super::layout::Layout;
@@ -151,9 +152,27 @@ pub(super) fn explain_misfit(engine: &Engine, layout: &Layout, at: usize, value:
     let remedy = if field.codec.encode(value).is_err() && rounding.encode(value).is_ok() {
         "; --round permits this".to_owned()
     } else {
-        conversion(engine, layout, at, value).unwrap_or_default()
+        conversion(engine, layout, at, value).or_else(|| binary_type(engine, layout, at, value)).unwrap_or_default()
     };
     format!("{reason} (the target type is {}){remedy}", field.shown_type())
+}
+
+/// Names the types that would take a BLOB which its column refuses. Only the user knows which one the application expects.
+fn binary_type(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Option<String> {
+    let (field, Value::Blob(bytes)) = (&layout.fields[at], value) else { return None };
+    if !layout.record.created || matches!(field.codec.kind, Kind::Bytes { .. }) || field.codec.encode(value).is_ok() {
+        return None;
+    }
+    let column = quoted(&format!("{}.{}", layout.source.name, layout.source.columns[at].name));
+    let option = |sql_type: &str| format!("--type {column}={}", quoted(sql_type));
+    Some(match engine.dialect {
+        Dialect::Sqlite => return None,
+        Dialect::Postgres if bytes.len() == 16 => {
+            format!("; use {} for UUIDs, or else {}", option("uuid"), option("bytea"))
+        }
+        Dialect::Postgres => format!("; use {}", option("bytea")),
+        Dialect::MySql(_) => format!("; use {}", option(if field.is_key { "varbinary(255)" } else { "longblob" })),
+    })
 }
 
 /// Explains how to allow the conversion that `value` needs, if it is refused only because its column has no affinity.
