@@ -127,7 +127,10 @@ pub enum StoreError {
         destination: String,
     },
     /// A relay did not hand over a lane in time.
-    #[error("lane {lane} of {destination} is held by {by}, which did not release it in time")]
+    #[error(
+        "lane {lane} of {destination} is held by {}, which did not release it in time",
+        crate::lanes::describe_holder(by)
+    )]
     LaneHeld {
         /// The destination.
         destination: String,

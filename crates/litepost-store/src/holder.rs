@@ -77,6 +77,13 @@ impl HolderInfo {
     }
 }
 
+/// Names a holder's process and host. Any other text stays as it is.
+#[must_use]
+pub fn describe_holder(holder_json: &str) -> String {
+    HolderInfo::of(holder_json)
+        .map_or_else(|| holder_json.to_owned(), |holder| format!("process {} on {}", holder.pid, holder.host))
+}
+
 /// Whether the process that `holder_json` describes is known to be gone. False when in doubt.
 #[must_use]
 pub fn holder_is_gone(holder_json: &str) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use litepost_core::pipeline::Counters;
 use litepost_core::{Event, HeaderFilter, Lane, Millis, Seq, Split, TopicFilter, is_for};
 
-pub use crate::holder::{HolderInfo, holder_is_gone};
+pub use crate::holder::{HolderInfo, describe_holder, holder_is_gone};
 
 /// Where a new destination begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,6 +26,7 @@ use axum::http::{HeaderName, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use litepost_store::clock::wall;
+use litepost_store::lanes::describe_holder;
 use litepost_store::text::age;
 use litepost_store::text::size;
 use maud::{DOCTYPE, Markup, html};
@@ -127,15 +128,6 @@ pub(crate) fn page(path: &str, title: &str, body: &Markup) -> Markup {
     }
 }
 
-/// Where a lane's holder runs, for people: what it says of itself is JSON.
-fn holder(text: &str) -> String {
-    let Ok(found) = serde_json::from_str::<serde_json::Value>(text) else { return text.to_owned() };
-    match (found["host"].as_str(), found["pid"].as_u64()) {
-        (Some(host), Some(pid)) => format!("process {pid} on {host}"),
-        _ => text.to_owned(),
-    }
-}
-
 async fn leases(State(admin): State<Arc<Admin>>) -> Markup {
     let files = admin.look().await;
     let now = wall().0;
@@ -154,7 +146,7 @@ async fn leases(State(admin): State<Arc<Admin>>) -> Markup {
                         @for found in files.iter().filter_map(|file| file.status.as_ref()).flat_map(|status| &status.destinations) {
                             @for lane in &found.lanes { tr {
                                 th scope="row" { (found.destination) } td class="number" { (lane.lane) }
-                                td { (lane.holder.as_deref().map(holder).or_else(|| lane.owner.clone()).unwrap_or_else(|| "nobody".to_owned())) }
+                                td { (lane.holder.as_deref().map(describe_holder).or_else(|| lane.owner.clone()).unwrap_or_else(|| "nobody".to_owned())) }
                                 td class="number" { (lane.token) } td class="number" { (lane.acked) }
                                 td class="number" { (age(now - lane.updated_at.0)) " ago" }
                             } }
