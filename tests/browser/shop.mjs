@@ -7,7 +7,7 @@ import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
 import { chromium } from "playwright-core";
 
-const binary = resolve(process.env.LITEPOST_BIN ?? join(import.meta.dirname, "../../target/debug/litepost"));
+export const binary = resolve(process.env.LITEPOST_BIN ?? join(import.meta.dirname, "../../target/debug/litepost"));
 
 const FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
 
@@ -59,15 +59,8 @@ async function billingService() {
   return billing;
 }
 
-/** Starts it; the answer has `base`, `folder`, `billing`, `litepost(args)`, `sql(file, text)` and `stop()`. */
-export async function shop(token = "") {
-  const billing = await billingService();
-  const folder = mkdtempSync(join(tmpdir(), "litepost-browser-"));
-  const litepost = (...args) => execFileSync(binary, args, { cwd: folder, encoding: "utf8" });
-  const sql = (file, text) => execFileSync("sqlite3", ["-cmd", ".timeout 10000", join(folder, file), text], { encoding: "utf8" }).trim();
-  writeFileSync(join(folder, "litepost.toml"), config(billing.server.address().port));
-  sql("stock.db", "CREATE TABLE stock (item TEXT PRIMARY KEY, n INTEGER CHECK (n >= 0))");
-  litepost("migrate", "--database", "shop.db");
+/** Starts a relay in `folder`, and waits for its listener. */
+export async function startRelay(folder, token = "") {
   const relay = spawn(binary, ["run", "--admin", "127.0.0.1:0"], {
     cwd: folder,
     env: { ...process.env, LOG_LEVEL: "info", LITEPOST_ADMIN_TOKEN: token },
@@ -80,6 +73,19 @@ export async function shop(token = "") {
       if (address) found(`http://${address}`);
     });
   });
+  return { relay, base };
+}
+
+/** Starts it; the answer has `base`, `folder`, `billing`, `litepost(args)`, `sql(file, text)` and `stop()`. */
+export async function shop(token = "") {
+  const billing = await billingService();
+  const folder = mkdtempSync(join(tmpdir(), "litepost-browser-"));
+  const litepost = (...args) => execFileSync(binary, args, { cwd: folder, encoding: "utf8" });
+  const sql = (file, text) => execFileSync("sqlite3", ["-cmd", ".timeout 10000", join(folder, file), text], { encoding: "utf8" }).trim();
+  writeFileSync(join(folder, "litepost.toml"), config(billing.server.address().port));
+  sql("stock.db", "CREATE TABLE stock (item TEXT PRIMARY KEY, n INTEGER CHECK (n >= 0))");
+  litepost("migrate", "--database", "shop.db");
+  const { relay, base } = await startRelay(folder, token);
   const enqueue = (topic, key, type, payload) =>
     litepost("enqueue", "--database", "shop.db", "--topic", topic, "--key", key, "--type", type, "--payload", JSON.stringify(payload));
   for (let n = 1; n <= 6; n += 1) enqueue("orders", `order-${500 + n}`, "OrderPlaced", { order: 500 + n, total: 1200 + n, note: "<b>gift</b>" });

@@ -36,6 +36,7 @@ mod reader;
 pub mod recovery;
 mod report;
 pub mod rng;
+pub mod running;
 #[doc(hidden)]
 pub mod saved;
 mod share;

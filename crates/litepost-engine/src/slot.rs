@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clock;
 use crate::extra::Program;
 use crate::reader::ReaderHandle;
+use crate::running::CallGuard;
 use crate::saved::Saved;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 use crate::trace;
@@ -42,6 +43,8 @@ pub(crate) struct Answer {
 
 /// A delivery to a destination that answers per event, or to a handler that takes batches.
 pub(crate) struct Call {
+    /// See [`litepost_store::Store::id`].
+    pub(crate) outbox: Arc<str>,
     pub(crate) attempt: u32,
     /// See [`Sink::note_retries`].
     pub(crate) retries: Vec<(Seq, u32)>,
@@ -215,7 +218,12 @@ async fn attempt(
         let trouble = Unavailable::new(UnavailableKind::Connect, Point::DeliverBefore.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
-    let delivering = AssertUnwindSafe(async { sink.deliver(&batch).await }).catch_unwind();
+    let delivering = AssertUnwindSafe(async {
+        let _listed =
+            call.and_then(|call| CallGuard::new(&call.outbox, &context.destination, &batch.events, call.attempt));
+        sink.deliver(&batch).await
+    })
+    .catch_unwind();
     let limits_time = call.map_or_else(|| factory.is_long_running(), |call| call.limits_time);
     let delivered = if limits_time { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
     if failpoint::hit(Point::DeliverAfter) {

@@ -63,6 +63,7 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
         &[],
         &["file", "topic", "after", "limit"],
     ),
+    ("/api/running", "This relay's running calls to handlers and webhooks, longest first", &[], &[]),
     ("/api/history", "Throughput, backlog and latency of the last hour, oldest first", &[], &["destination"]),
     (
         "/api/timeline/{file}/{seq}",
@@ -90,6 +91,7 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
     }
     router
         .route("/api/timeline/{file}/{seq}", get(timeline))
+        .route("/api/running", get(crate::running::list))
         .route("/api/progress", get(progress))
         .route("/api/audit", get(audit))
         .route("/api/status", get(status))

@@ -24,6 +24,7 @@ mod pages;
 pub mod readers;
 mod readings;
 mod recurring;
+mod running;
 mod selectors;
 mod shown;
 mod state;

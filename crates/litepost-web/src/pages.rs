@@ -14,6 +14,7 @@ mod overview;
 pub(crate) mod parts;
 mod payload;
 mod replicas;
+mod running;
 mod sources;
 mod unrouted;
 mod waiting;

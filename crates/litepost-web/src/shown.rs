@@ -33,12 +33,18 @@ pub(crate) struct OutboxDetails {
     pub(crate) recurring: Vec<Recurring>,
     /// Whether a pattern has matched the file.
     pub(crate) is_tenant: bool,
+    /// The destinations whose running calls are listed.
+    pub(crate) calling: Vec<Arc<str>>,
 }
 
 impl OutboxDetails {
     fn of(source: &SourceConfig) -> Self {
         let is_tenant = source.destinations.iter().any(|to| to.factory.extra_settings().tenant.is_some());
-        Self { recurring: source.recurring(), is_tenant }
+        let calling = source
+            .destinations
+            .iter()
+            .filter(|to| to.factory.per_event().is_some() || to.factory.extra_settings().calls_with_batches);
+        Self { recurring: source.recurring(), is_tenant, calling: calling.map(|to| Arc::clone(&to.name)).collect() }
     }
 }
 

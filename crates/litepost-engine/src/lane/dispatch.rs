@@ -19,8 +19,9 @@ use crate::verdicts::Inherited;
 use crate::writer::WriterHandle;
 
 /// Marks a destination whose deliveries are single calls, which can be withdrawn until they begin.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Calls {
+    pub(super) outbox: Arc<str>,
     /// See [`PerEvent::limits_time`].
     pub(super) limits_time: bool,
 }
@@ -28,19 +29,20 @@ pub(super) struct Calls {
 /// Tells the pipeline how the destination takes events. Returns the number of connections.
 pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Option<Calls>) {
     let (mut connections, mut calls) = (task.config.concurrency.max(1), None);
+    let outbox = task.outbox.store().id().into();
     if let Some(PerEvent { parallel, limits_time }) = task.factory.per_event() {
         connections *= parallel.min(task.batch_events).max(1);
         pipeline.dispatch_per_event(connections);
-        calls = Some(Calls { limits_time });
+        calls = Some(Calls { outbox, limits_time });
     } else if task.factory.extra_settings().calls_with_batches {
         pipeline.bisect_failed_batches(i64::try_from(task.deadline.as_millis()).unwrap_or(i64::MAX));
-        calls = Some(Calls { limits_time: true });
+        calls = Some(Calls { outbox, limits_time: true });
     }
     if task.factory.orders_lanes() {
         pipeline.allow_deferring();
     }
     // A replica reads its own rows, and a handler's timeout does not indicate a slow network.
-    if task.factory.is_long_running() || calls.is_some_and(|calls| calls.limits_time) {
+    if task.factory.is_long_running() || calls.as_ref().is_some_and(|calls| calls.limits_time) {
         pipeline.ignore_congestion();
     }
     (connections, calls)

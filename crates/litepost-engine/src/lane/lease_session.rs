@@ -253,7 +253,8 @@ impl<'a> LeaseSession<'a> {
         let (context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
         let outbox = (connection.is_none() && slot::asks_what_is_settled(&*factory))
             .then(|| Box::new((self.task.writer.clone(), self.task.reader.of(&self.identity))));
-        let call = self.calls.map(|Calls { limits_time }| Call {
+        let call = self.calls.clone().map(|Calls { outbox, limits_time }| Call {
+            outbox,
             attempt: self.pipeline.attempt_of(&delivery),
             retries: self.pipeline.retries_in(&delivery),
             limits_time,

@@ -28,9 +28,9 @@ use std::future::Future;
 use std::time::Duration;
 
 pub use litepost::lanes::Start;
-#[doc(hidden)]
-pub use litepost_engine::log_scope::OUTBOX_SPAN;
 pub use litepost_engine::{DestinationConfig, Drained, LaneReport, Pace, Pulse, RunReport, meter, trace};
+#[doc(hidden)]
+pub use litepost_engine::{log_scope::OUTBOX_SPAN, running};
 use tokio_util::sync::CancellationToken;
 
 pub use commits::Commits;

@@ -13,11 +13,13 @@ use maud::{Markup, html};
 
 use super::charts::charts;
 use super::parts::{badge, clip, destination_link, link, number, relative, state};
+use super::running::DestinationCalls;
 use super::waiting::blocked_table;
 use super::{Trouble, age, attention, facts, field, operation_form, page, replicas, when};
 use crate::error::Refusal;
 use crate::history::History;
 use crate::lists::WaitingQuery;
+use crate::running::RunningCalls;
 use crate::state::Admin;
 
 /// Blocked keys shown here; the rest have their own page.
@@ -51,6 +53,7 @@ async fn destination(
     let this = [("file", index.as_str()), ("destination", name.as_str())];
     let (class, label) = state(found);
     let problems = attention::of_destination(file, &looked, found, admin.freshness_ms);
+    let running = RunningCalls::now(&admin.shown);
     let body = html! {
         div id="state" data-live {
             div class="toolbar" { p { (badge(class, label)) } (operation_form("destinations/retry", &this, &html! {}, "Retry now…")) }
@@ -59,6 +62,9 @@ async fn destination(
             (totals(file, found))
         }
         (replicas::section(looked.replicas.iter().filter(|found| found.progress.destination == name).map(|found| (file, found))))
+        div id="running" data-live {
+            @if let Some(calls) = DestinationCalls::of(&running, file, &looked, found) { (calls.section()) }
+        }
         div id="blocked" data-live {
             @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (table) }
         }

@@ -16,6 +16,7 @@ use super::payload::{self, SHOWN_BYTES_MAX};
 use super::{Trouble, facts, field, files, page, size, when};
 use crate::error::Refusal;
 use crate::events::Query;
+use crate::running::RunningCalls;
 use crate::state::Admin;
 
 /// Events on one page unless the query gives a limit.
@@ -42,10 +43,13 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
     query.limit.get_or_insert(PAGE);
     let (search, file) = (query.search()?, query.file);
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
+    let running = RunningCalls::now(&admin.shown);
     let read = move |snapshot: &dyn Snapshot| {
         let results = litepost_store::search::search(snapshot, &search)?;
-        let delivery =
-            |event: &Found| operations::journeys(snapshot, event.seq, &routing).map(|found| delivery(&found));
+        let delivery = |event: &Found| {
+            operations::journeys(snapshot, event.seq, &routing)
+                .map(|found| delivery(&running.mark(file, event.seq, found)))
+        };
         Ok((results.events.iter().map(delivery).collect::<Result<Vec<_>, _>>()?, results))
     };
     let (deliveries, results) = admin.read(file, read).await?;
@@ -129,6 +133,7 @@ async fn event(State(admin): State<Arc<Admin>>, Path((file, name)): Path<(usize,
     let body = admin.read(file, read).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let journeys = admin.read(file, move |snapshot| operations::journeys(snapshot, Seq(seq), &routing)).await?;
+    let journeys = RunningCalls::now(&admin.shown).mark(file, Seq(seq), journeys);
     let Some(body) = body else { return gone(seq, file, &journeys) };
     let event = &body.event;
     let rows: Vec<(&str, String)> = vec![
@@ -198,6 +203,7 @@ fn standing(word: &str) -> (&'static str, &str) {
         "not_for_it" => ("", "not for this destination"),
         "before_start" => ("", "written before this destination began"),
         "settled" => ("good", "settled: delivered or not routed here"),
+        "running" => ("good", "running"),
         "waiting" => ("", "pending"),
         "backoff" | "releasing" => ("warn", "failed; will be retried"),
         "held" => ("bad", "held until an operator resumes it"),

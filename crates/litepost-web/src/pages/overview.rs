@@ -12,20 +12,23 @@ use serde::Deserialize;
 
 use super::charts::{charts, rate};
 use super::parts::{Table, badge, destination_link, link, number, pager, state};
+use super::running::DestinationCalls;
 use super::sources::{Totals, needs_attention};
 use super::{age, attention, page, replicas, size};
 use crate::history::History;
+use crate::running::RunningCalls;
 use crate::state::{Admin, Looked};
 
 /// Destinations, and outbox files, on one page.
 const PAGE: usize = 100;
 
-const DESTINATIONS: Table<9> = Table(
+const DESTINATIONS: Table<10> = Table(
     "Destinations",
     [
         ("Destination", ""),
         ("State", ""),
         ("Pending", "number"),
+        ("Running", "number"),
         ("Oldest", "number"),
         ("Blocked keys", "number"),
         ("Scheduled", "number"),
@@ -67,6 +70,7 @@ pub(super) async fn overview(
     destinations.sort_by_key(|(_, found)| ["bad", "warn", "good"].iter().position(|class| *class == state(found).0));
     let end = skip.saturating_add(PAGE);
     let next = (end < destinations.len().max(outboxes.len())).then(|| format!("/?skip={end}"));
+    let running = RunningCalls::now(&admin.shown);
     let body = html! {
         (totals.section())
         div id="attention" data-live {
@@ -78,7 +82,7 @@ pub(super) async fn overview(
         div id="destinations" data-live { @if !destinations.is_empty() {
             h2 { "Destinations" }
             (DESTINATIONS.render(&html! {
-                @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, &files[*index], found, &history)) }
+                @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, &files[*index], found, &history, &running)) }
             }))
         } }
         (replicas::section(single))
@@ -91,7 +95,13 @@ pub(super) async fn overview(
     page("/", "Overview", &body)
 }
 
-fn destination(file: usize, looked: &Looked, found: &DestinationStatus, history: &History) -> Markup {
+fn destination(
+    file: usize,
+    looked: &Looked,
+    found: &DestinationStatus,
+    history: &History,
+    running: &RunningCalls,
+) -> Markup {
     let name = found.destination.as_str();
     let (class, label) = state(found);
     let listed = |path, value: i64| {
@@ -102,6 +112,7 @@ fn destination(file: usize, looked: &Looked, found: &DestinationStatus, history:
         html! { a href=(destination_link(file, name)) { (looked.label(name)) } },
         badge(class, label),
         html! { (number(found.pending)) },
+        DestinationCalls::of(running, file, looked, found).map_or_else(|| html! { "-" }, |calls| calls.count()),
         html! { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) },
         listed("/blocked", found.blocked_keys),
         listed("/scheduled", found.scheduled),
