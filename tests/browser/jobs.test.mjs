@@ -87,3 +87,36 @@ test("a relay lists its running calls, and names the relay that has the others",
   await api("destinations/skip", { destination: "shop.exports", seqs: [3], wait_ms: 0, force: true });
   await section.getByText("running 0 calls").waitFor({ timeout: 90_000 });
 });
+
+test("a recurring event shows its last run, and runs once more on request", async () => {
+  const report = (more) => `[app.shop.recurring.report]\ntopic = "jobs"\ntype = "Report"\npayload = { token = "s3cret" }\n${more}`;
+  const reload = (more) => {
+    configure(report(more));
+    litepost("reload");
+  };
+  const reports = () => calls.filter((call) => call.event.type === "Report");
+  const row = page.getByRole("row", { name: /shop.report/ });
+  reload('cron = "* * * * * *"\nwait_for = "exports"');
+  await until("the report runs", () => reports().length === 1);
+  await open("/scheduled");
+  await row.getByText("for event 4 at shop.exports").waitFor();
+
+  reload('cron = "0 0 29 2 *"\nenabled = false');
+  reports()[0].response.writeHead(413).end();
+  await row.getByText("dead letter").waitFor();
+  await row.getByText("disabled").waitFor();
+  assert.match(JSON.stringify(await api("recurring/run", { name: "report" })), /is disabled/);
+  assert.match(JSON.stringify(await api("recurring/run", { name: "other" })), /has no recurring event/);
+
+  reload('cron = "0 0 29 2 *"');
+  const { recurring } = JSON.parse(litepost("status", "--json"));
+  await row.getByRole("button", { name: "Run now…" }).click();
+  await page.getByRole("heading", { name: "Preview" }).waitFor();
+  assert.doesNotMatch(await page.content(), /s3cret/);
+  await page.getByRole("button", { name: "Confirm" }).click();
+  await page.getByRole("heading", { name: "Event 5" }).waitFor();
+  await until("it runs again", () => reports().length === 2);
+  assert.deepEqual([reports()[1].event.key, reports()[1].event.payload], ["report", { token: "s3cret" }]);
+  assert.deepEqual(await api("recurring"), { recurring });
+  assert.deepEqual(JSON.stringify(await api("audit")).match(/run recurring|s3cret/g), ["run recurring"]);
+});

@@ -8,7 +8,8 @@ mod calendar;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use litepost_core::{Millis, Seq};
-use litepost_store::admin::{Admin, AdminTx, Commit, OwnEvent};
+use litepost_store::admin::{Admin, Commit};
+use litepost_store::operations::Occurrence;
 use litepost_store::{Snapshot, StoreError, locate, meta};
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +73,9 @@ pub struct Outlook {
     pub app: String,
     /// Its name within the app.
     pub name: String,
+    /// The type of its events.
+    #[serde(rename = "type")]
+    pub kind: String,
     /// Its expression.
     pub cron: String,
     /// The time zone of the expression.
@@ -92,6 +96,12 @@ pub struct Outlook {
 }
 
 impl Recurring {
+    /// Its name within the app.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Its name with that of its app, as `app.name`.
     #[must_use]
     pub fn full_name(&self) -> String {
@@ -108,6 +118,7 @@ impl Recurring {
         Ok(Outlook {
             app: self.app.clone(),
             name: self.name.clone(),
+            kind: self.kind.clone(),
             cron,
             time_zone,
             enabled: self.enabled,
@@ -139,12 +150,7 @@ impl Recurring {
     /// and zone; later ones leave another relay's expression alone.
     pub(crate) fn enqueue(&self, admin: &dyn Admin, is_first: bool, now: Millis) -> Result<ScheduleState, StoreError> {
         let tx = admin.begin("enqueueing a recurring event", Commit::VisibleFirst)?;
-        if tx.is_copy() {
-            return Err(StoreError::Refused {
-                message: "the outbox is a copy".into(),
-                way_out: "see `litepost adopt`",
-            });
-        }
+        Occurrence::require_original(&*tx)?;
         let mut row = match self.read(&*tx)? {
             Some(row) if !is_first => row,
             stored => self.registered(stored, now),
@@ -153,7 +159,7 @@ impl Recurring {
         let waiting_for = if due.is_some() { self.pending_occurrence(&*tx)? } else { None };
         let enqueued = due.filter(|_| waiting_for.is_none());
         if let Some(occurrence) = enqueued {
-            let seq = self.append(&*tx, occurrence, now)?;
+            let seq = self.occurrence(&tx.identity()?.origin, occurrence).append(&*tx, now)?;
             (row.time, row.last_at, row.last_seq) = (occurrence.0, Some(occurrence.0), Some(seq.0));
         }
         let json = serde_json::json!(row).to_string();
@@ -192,19 +198,16 @@ impl Recurring {
         }
     }
 
-    fn append(&self, tx: &dyn AdminTx, occurrence: Millis, now: Millis) -> Result<Seq, StoreError> {
-        let (id, headers) =
-            (self.id(&tx.identity()?.origin, occurrence), serde_json::json!({ "occurrence": rfc_3339(occurrence) }));
-        let Self { name, topic, kind, payload, .. } = self;
-        match tx
-            .append_event(OwnEvent { id: &id, topic, key: name, kind, payload, headers: &headers.to_string() }, now)?
-        {
-            Some(seq) => Ok(seq),
-            None => Err(StoreError::Refused {
-                message: "the outbox is full".into(),
-                way_out: "deliver the pending events, or raise max_pending or max_pending_bytes",
-            }),
-        }
+    /// An occurrence outside the schedule; `None` if that is disabled. Its id is random, because an inbox would drop a scheduled
+    /// occurrence with the same one.
+    #[must_use]
+    pub fn extra_occurrence(&self, now: Millis) -> Option<Occurrence> {
+        self.enabled.then(|| self.occurrence(&litepost_engine::rng::identity(), now))
+    }
+
+    fn occurrence(&self, origin: &str, time: Millis) -> Occurrence {
+        let Self { name, topic, kind, payload, .. } = self.clone();
+        Occurrence { name, id: self.id(origin, time), topic, kind, payload, time: rfc_3339(time) }
     }
 
     /// A UUID of version 7 whose random bits are a hash, so that an occurrence which a restore repeats keeps its id.

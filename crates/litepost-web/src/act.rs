@@ -20,9 +20,12 @@ const WAIT_MS_MAX: u64 = 25_000;
 pub(crate) async fn perform(
     admin: &Arc<Admin>,
     route: &'static OperationRoute,
-    request: Request,
+    mut request: Request,
     actor: &str,
 ) -> Result<Value, Refusal> {
+    if let Some(name) = &request.name {
+        (request.file, request.occurrence) = crate::recurring::extra_occurrence(&admin.shown, request.file, name)?;
+    }
     let sources = admin.shown.sources();
     let Some(source) = sources.get(request.file) else {
         return Err(Refusal::not_found(format!("there is no outbox {}", request.file)));
@@ -37,7 +40,7 @@ pub(crate) async fn perform(
         let operation = (route.parse)(&request)?;
         let warnings = operation.with_selector(|selector| selector.check(&[&*store])).transpose()?;
         let mut response = json!({ "dry_run": request.dry_run });
-        operator.run(&operation, |outcome| merge(&mut response, render(outcome)))?;
+        operator.run(&operation, |outcome| merge(&mut response, render(outcome, request.file)))?;
         Ok(with_warnings(response, warnings.unwrap_or_default()))
     };
     match tokio::task::spawn_blocking(work).await {
@@ -57,7 +60,7 @@ fn merge(response: &mut Value, part: Value) {
     }
 }
 
-fn render(outcome: Outcome) -> Value {
+fn render(outcome: Outcome, file: usize) -> Value {
     match outcome {
         Outcome::Replayed(letters) => json!({ "replayed": letters }),
         Outcome::ReplayedInOrder(done) => json!(done),
@@ -69,6 +72,10 @@ fn render(outcome: Outcome) -> Value {
         Outcome::Retried(done) => json!({ "retried": done }),
         Outcome::Skipped(seqs) => json!({ "skipped": seqs }),
         Outcome::Cancelled(cancelled) => json!({ "cancelled": cancelled }),
+        Outcome::Enqueued(event, None) => json!({ "enqueued": event }),
+        Outcome::Enqueued(event, Some(seq)) => {
+            json!({ "enqueued": event, "id": event.id, "seq": seq, "link": format!("/events/{file}/{seq}") })
+        }
         Outcome::HolesAccepted(holes) => json!({ "holes": holes }),
         Outcome::LossAccepted(confirmed) => json!({ "confirmed_up_to": confirmed }),
         Outcome::Rewound(done) => json!({ "rewound": done }),

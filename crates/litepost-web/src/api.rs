@@ -64,6 +64,7 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
         &["file", "topic", "after", "limit"],
     ),
     ("/api/running", "This relay's running calls to handlers and webhooks, longest first", &[], &[]),
+    ("/api/recurring", "This relay's recurring events, as in `litepost status --json`", &[], &[]),
     ("/api/history", "Throughput, backlog and latency of the last hour, oldest first", &[], &["destination"]),
     (
         "/api/timeline/{file}/{seq}",
@@ -92,6 +93,7 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
     router
         .route("/api/timeline/{file}/{seq}", get(timeline))
         .route("/api/running", get(crate::running::list))
+        .route("/api/recurring", get(crate::recurring::list))
         .route("/api/progress", get(progress))
         .route("/api/audit", get(audit))
         .route("/api/status", get(status))

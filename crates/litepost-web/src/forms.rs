@@ -68,6 +68,9 @@ async fn act(
         let message = "nothing was cancelled: the event is due or cancelled already";
         return Err(Refusal::new(StatusCode::CONFLICT, message, "open the event to see its state").into());
     }
+    if let Some(event) = answer["link"].as_str() {
+        return Ok(Redirect::to(event).into_response());
+    }
     if confirmed {
         let path = if back.is_some() { "/blocked" } else { "/audit" };
         let target = link(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);

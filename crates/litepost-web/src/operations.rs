@@ -166,6 +166,13 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
         },
     },
     OperationRoute {
+        name: "recurring/run",
+        summary: "Enqueue one extra occurrence of a recurring event now; its schedule stays as it is",
+        needs: &["name"],
+        takes: &[],
+        parse: |body| Ok(Operation::RunRecurring { occurrence: body.occurrence.clone() }),
+    },
+    OperationRoute {
         name: "outbox/adopt",
         summary: "Deliver the pending events of a restored or copied outbox; duplicates are possible",
         needs: &[],
@@ -199,6 +206,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("topic", Kind::Text, "Only this topic"),
     ("key", Kind::Text, "Only this key"),
     ("id", Kind::Text, "The id of a scheduled event"),
+    ("name", Kind::Text, "The name of a recurring event of this outbox, or app.name"),
     ("dedup_key", Kind::Text, "With a topic: the deduplication key of a scheduled event"),
     ("type", Kind::Text, "Only this type"),
     ("dead_reason", Kind::Text, "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped"),
@@ -332,6 +340,7 @@ mod tests {
             AcceptLoss => Some("destinations/accept-loss"),
             Rewind => Some("destinations/rewind"),
             Cancel => Some("outbox/cancel"),
+            RunRecurring => Some("recurring/run"),
             Adopt => Some("outbox/adopt"),
             FastForward => Some("outbox/fast-forward"),
             // These need the configuration and a destination's ledger, which the listener does not have.

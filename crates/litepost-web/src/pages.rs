@@ -13,6 +13,7 @@ mod events;
 mod overview;
 pub(crate) mod parts;
 mod payload;
+mod recurring;
 mod replicas;
 mod running;
 mod sources;

@@ -276,6 +276,27 @@ mod system {
     }
 
     #[test]
+    fn run_now_is_refused_by_a_full_outbox_and_by_a_copy() {
+        let (place, copy) = (shop("max_pending = 1", "0 0 29 2 *"), Place::new());
+        place.good(&["run", "--until-idle"]);
+        place.good(&["backup", "--database", "shop.db", copy.path("shop.db").to_str().unwrap()]);
+        configure(&copy, "", "0 0 29 2 *");
+        place.good(&["pause", "shop.log"]);
+        place.good(&["enqueue", "--topic", "other", "--payload", "{}"]);
+        for (place, error) in [(&place, "the outbox is full"), (&copy, "the outbox is a copy")] {
+            let relay = Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None);
+            for body in [r#"{"name": "report"}"#, r#"{"name": "shop.report", "dry_run": true}"#] {
+                let url = format!("http://{}/api/recurring/run", relay.address);
+                let answer = Answer::of(
+                    Command::new("curl").args(["-s", "--noproxy", "*", "--json", body, &url]).output().unwrap(),
+                );
+                assert!(answer.says(error), "{answer:?}");
+            }
+            assert!(!place.good(&["audit"]).contains("run recurring"));
+        }
+    }
+
+    #[test]
     fn a_reload_adds_a_name_and_its_occurrence_ends_sleep() {
         let place = shop("sleep = '1h'", "0 9 * * *");
         place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\nsleep = '1h'\n{SINK}"));

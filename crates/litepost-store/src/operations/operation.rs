@@ -5,7 +5,8 @@ use std::time::Duration;
 use litepost_core::Seq;
 
 use super::{
-    Forgotten, InOrder, Incarnated, Lost, NewBody, Replayed, Resumed, Retried, RewindTo, Rewound, Scope, Selector,
+    Forgotten, InOrder, Incarnated, Lost, NewBody, Occurrence, Replayed, Resumed, Retried, RewindTo, Rewound, Scope,
+    Selector,
 };
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::{Cancellation, StoreError, Value};
@@ -34,6 +35,8 @@ pub enum Operation {
     Skip { destination: String, seqs: Vec<Seq>, scope: Scope, up_to: Option<Seq>, all: bool },
     /// Cancels scheduled events.
     Cancel { cancellation: Cancellation },
+    /// Enqueues an extra occurrence of a recurring event.
+    RunRecurring { occurrence: Occurrence },
     /// Continues after the gaps in the log.
     AcceptHoles { destination: String },
     /// Continues without the events that a restored destination has lost.
@@ -84,6 +87,8 @@ pub enum Outcome {
     Skipped(Vec<Seq>),
     /// False if no selected event was still scheduled.
     Cancelled(bool),
+    /// An extra occurrence, and its position unless this is a dry run.
+    Enqueued(Box<Occurrence>, Option<Seq>),
     /// The gaps, inclusive.
     HolesAccepted(Vec<(Seq, Seq)>),
     /// The highest position that the destination had confirmed.

@@ -39,6 +39,9 @@ impl Operator {
             }
             Operation::Skip { destination, seqs, .. } => Outcome::Skipped(self.skip(destination, seqs)?),
             Operation::Cancel { cancellation } => Outcome::Cancelled(self.cancel(cancellation)?),
+            Operation::RunRecurring { occurrence } => {
+                Outcome::Enqueued(Box::new(occurrence.clone()), self.run_recurring(occurrence)?)
+            }
             Operation::AcceptHoles { destination } => Outcome::HolesAccepted(self.accept_holes(destination)?),
             Operation::AcceptLoss { destination } => Outcome::LossAccepted(self.accept_loss(destination)?),
             Operation::Rewind { destination, to, reapply } => {

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::Seq;
 use litepost_store::Value as Payload;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{DeadLetters, NewBody, RewindTo, Scope};
+use litepost_store::operations::{DeadLetters, NewBody, Occurrence, RewindTo, Scope};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -59,6 +59,10 @@ pub(crate) struct Request {
     pub(crate) wait_ms: Option<u64>,
     pub(crate) force: bool,
     pub(crate) in_place: bool,
+    pub(crate) name: Option<String>,
+    /// Looked up from `name`.
+    #[serde(skip)]
+    pub(crate) occurrence: Occurrence,
 }
 
 /// Reads a time that is a string or a number as text for the shared parser.

@@ -99,7 +99,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
 }
 
 /// One badge for each state that the event has at some destination, with the destinations as a tooltip.
-fn delivery(journeys: &[Journey]) -> Markup {
+pub(super) fn delivery(journeys: &[Journey]) -> Markup {
     let mut states: Vec<((&str, &str), Vec<&str>)> = Vec::new();
     for journey in journeys {
         let state = match journey.standing.as_str() {

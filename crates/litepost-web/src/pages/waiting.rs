@@ -29,9 +29,17 @@ const BLOCKED: Table<6> = Table(
         ("Actions", "actions"),
     ],
 );
-const SCHEDULED: Table<6> = Table(
+const SCHEDULED: Table<7> = Table(
     "Scheduled events",
-    [("Event", ""), ("Destination", ""), ("Topic", "text"), ("Key", "text"), ("Due", ""), ("Actions", "actions")],
+    [
+        ("Event", ""),
+        ("Destination", ""),
+        ("Topic", "text"),
+        ("Key", "text"),
+        ("Type", "text"),
+        ("Due", ""),
+        ("Actions", "actions"),
+    ],
 );
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
@@ -135,6 +143,7 @@ async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQ
             html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
             optional(Some(&row.topic)),
             optional(row.key.as_deref()),
+            optional(Some(&row.kind)),
             html! { @if let Some(at) = row.next_attempt { (relative(at.0)) small { (when(at.0)) } } },
             html! {
                 (operation_form("outbox/cancel", &[("file", &query.file.to_string()), ("id", &row.id)], &html! {}, "Cancel…"))
@@ -142,15 +151,17 @@ async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQ
             },
         ])
     };
+    let recurring = super::recurring::section(&admin).await;
     let body = html! {
-        p class="lead" {
+        (recurring)
+        h2 { (count(found.total, "scheduled event")) }
+        p {
             "These events are sent at their " code { "deliver_after" } " time, and are listed once per destination. "
             "Cancelling one stops it for every destination. Skipping one makes it a dead letter of that destination. "
             "To send one at another time, cancel it and enqueue it again. "
             "Events that wait for a retry are under " a href=(link("/blocked", query.file, &[])) { "Blocked" } "."
         }
         (filter(&admin, &query))
-        h2 { (count(found.total, "scheduled event")) }
         @if !found.rows.is_empty() { (SCHEDULED.render(&html! { @for row in &found.rows { tr { (cells(row)) } } })) }
         (pages("/scheduled", &query, &found))
     };
