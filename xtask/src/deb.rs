@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use crate::dist::PROFILE;
 use crate::quickstart::Folder;
 use crate::shell::{cargo, command, read, root, run, target};
-use crate::{Finding, blocks, dist, sandbox, sbom};
+use crate::{Finding, blocks, dist, notices, sandbox, sbom};
 
 /// How often the relay is asked whether it answers, `POLL` apart: a minute.
 const POLLS_MAX: u32 = 600;
@@ -118,6 +118,7 @@ fn fill(program: &Path, tree: &Path) -> Result<()> {
     copy("contrib/systemd/litepost.service", "usr/lib/systemd/system/litepost.service")?;
     copy("contrib/deb/litepost.toml", "etc/litepost/litepost.toml")?;
     put("usr/share/doc/litepost/litepost.cdx.json", &sbom::document()?)?;
+    notices::write(program, &tree.join("usr/share/doc/litepost"))?;
     copy("LICENSE-MIT", "usr/share/doc/litepost/copyright")
 }
 
@@ -243,6 +244,7 @@ impl Machine {
                 return Err(Finding(format!("the package lacks {file}")).into());
             }
         }
+        notices::check(&self.root.join("usr/bin/litepost"), &self.root.join("usr/share/doc/litepost"))?;
         let needs = read(command("dpkg-deb", &["--field"]).arg(package).arg("Depends"))?;
         if needs.contains("libc6") == dist::is_static(&self.root.join("usr/bin/litepost"))?
             || !needs.contains("adduser")

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use crate::quickstart::Folder;
 use crate::shell::{cargo, command, read, root, run as sh, target};
 use crate::summary::Summary;
-use crate::{deb, npm, sbom, setup, wheel};
+use crate::{deb, notices, npm, sbom, setup, wheel};
 
 /// The Cargo profile of every package.
 pub const PROFILE: &str = "release-lto";
@@ -77,6 +77,7 @@ fn archive(program: &Path, out: &Path) -> Result<PathBuf> {
         command("cp", &["README.md", "LICENSE-MIT", "LICENSE-APACHE", "contrib/systemd/litepost.service"]).arg(&tree),
     )?;
     std::fs::write(tree.join("litepost.cdx.json"), sbom::document()?)?;
+    notices::write(program, &tree)?;
     let archive = out.join(format!("{name}.tar.gz"));
     let mut tar = command("tar", &["--owner=0", "--group=0", "--sort=name", "-czf"]);
     sh(tar.arg(&archive).arg(&name).current_dir(scratch.path()))?;
@@ -88,6 +89,7 @@ fn use_archive(archive: &Path) -> Result<()> {
     let folder = Folder::new()?;
     let jail = folder.path();
     sh(command("tar", &["--strip-components=1", "-xf"]).arg(archive).current_dir(jail))?;
+    notices::check(&jail.join("litepost"), jail)?;
     sh(command(jail.join("litepost"), &["demo", "--kills", "2"]).current_dir(jail))?;
     // In a static glibc binary, the getrandom crate reads /dev/urandom.
     std::fs::create_dir(jail.join("dev"))?;
@@ -140,17 +142,12 @@ fn answer_one(listener: &TcpListener, bodies: &mpsc::Sender<String>) -> Result<(
 
 /// The pure-Python wheel with the binary added as a script. A static binary satisfies every manylinux policy.
 fn platform_wheel(pure: &Path, program: &Path, out: &Path) -> Result<PathBuf> {
-    let tool = setup::venv("wheel")?.join("wheel");
-    let scratch = Folder::new()?;
-    sh(command(&tool, &["unpack", "--dest"]).arg(scratch.path()).arg(pure))?;
-    let name = format!("litepost-{VERSION}");
-    let tree = scratch.path().join(&name);
-    let scripts = tree.join(format!("{name}.data/scripts"));
-    std::fs::create_dir_all(&scripts)?;
-    std::fs::copy(program, scripts.join("litepost"))?;
     let tag = format!("py3-none-manylinux2014_{ARCH}");
-    let description = format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n");
-    std::fs::write(tree.join(format!("{name}.dist-info/WHEEL")), description)?;
-    sh(command(&tool, &["pack", "--dest-dir"]).arg(out).arg(&tree))?;
-    Ok(out.join(format!("{name}-{tag}.whl")))
+    wheel::repack_with_notices(pure, out, |program_path, metadata| {
+        std::fs::create_dir_all(program_path.with_file_name(""))?;
+        std::fs::copy(program, program_path)?;
+        let description = format!("Wheel-Version: 1.0\nGenerator: xtask\nRoot-Is-Purelib: false\nTag: {tag}\n");
+        Ok(std::fs::write(metadata.join("WHEEL"), description)?)
+    })?;
+    Ok(out.join(format!("litepost-{VERSION}-{tag}.whl")))
 }

@@ -32,6 +32,7 @@ mod model;
 mod mutants;
 mod mysql;
 mod node;
+mod notices;
 mod npm;
 mod package;
 mod peers;

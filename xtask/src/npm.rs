@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::blocks;
 use crate::quickstart::Folder;
 use crate::shell::{command, read, root, run as sh};
+use crate::{blocks, notices};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -58,12 +58,14 @@ fn package(program: &Path, out: &Path, compressor: &str) -> Result<PathBuf> {
     let tree = scratch.path().join("package");
     std::fs::create_dir(tree.join("bin"))?;
     sh(command("strip", &["-o"]).arg(tree.join("bin/litepost")).arg(program))?;
+    notices::write(program, &tree)?;
 
     let manifest = tree.join("package.json");
     // Edited by npm, which keeps the order of the conditions in `exports`.
     let fields = [("bin", json!({ "litepost": "bin/litepost" })), ("os", json!(["linux"])), ("cpu", json!([cpu]))];
     let fields = fields.map(|(name, value)| format!("{name}={value}"));
     sh(command("npm", &["pkg", "set", "--json"]).args(fields).current_dir(&tree))?;
+    sh(command("npm", &["pkg", "set", &format!("files[]={}", notices::FILE)]).current_dir(&tree))?;
     let written: Value = serde_json::from_str(&std::fs::read_to_string(&manifest)?)?;
     ensure!(written["version"] == VERSION, "clients/node/package.json does not have the version {VERSION}");
 

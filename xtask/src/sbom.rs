@@ -37,6 +37,8 @@ struct Library {
     cpe: Option<(&'static str, &'static str)>,
     license: &'static str,
     version: Version,
+    /// The file with its licence, relative to the crate that holds its source.
+    license_file: &'static str,
 }
 
 /// Where its version stands.
@@ -58,6 +60,7 @@ const LIBRARIES: [Library; 6] = [
         cpe: Some(("sqlite", "sqlite")),
         license: "blessing",
         version: Version::Header("sqlite3/sqlite3.h", "SQLITE_VERSION"),
+        license_file: "sqlite3/sqlite3.h",
     },
     Library {
         links: "z",
@@ -65,14 +68,23 @@ const LIBRARIES: [Library; 6] = [
         cpe: Some(("zlib", "zlib")),
         license: "Zlib",
         version: Version::Header("src/zlib/zlib.h", "ZLIB_VERSION"),
+        license_file: "src/zlib/LICENSE",
     },
-    Library { links: "rdkafka", name: "librdkafka", cpe: None, license: "BSD-2-Clause", version: Version::Metadata },
+    Library {
+        links: "rdkafka",
+        name: "librdkafka",
+        cpe: None,
+        license: "BSD-2-Clause",
+        version: Version::Metadata,
+        license_file: "librdkafka/LICENSES.txt",
+    },
     Library {
         links: "zstd",
         name: "zstd",
         cpe: Some(("facebook", "zstandard")),
         license: "BSD-3-Clause",
         version: Version::Metadata,
+        license_file: "zstd/LICENSE",
     },
     Library {
         links: "openssl",
@@ -80,8 +92,9 @@ const LIBRARIES: [Library; 6] = [
         cpe: Some(("openssl", "openssl")),
         license: "Apache-2.0",
         version: Version::SourceCrate("openssl-src"),
+        license_file: "openssl/LICENSE.txt",
     },
-    Library { links: "ring_core", name: "ring", cpe: None, license: "", version: Version::Own },
+    Library { links: "ring_core", name: "ring", cpe: None, license: "", version: Version::Own, license_file: "" },
 ];
 
 /// Writes it to a file, or says it; and has it judged.
@@ -97,6 +110,15 @@ pub fn sbom(args: &Args) -> Result<()> {
 
 /// The document as text.
 pub fn document() -> Result<String> {
+    Ok(serde_json::to_string_pretty(&bill()?.json()?)? + "\n")
+}
+
+/// Every crate and C library in the program.
+pub fn components() -> Result<Vec<Part>> {
+    Ok(bill()?.parts.into_values().collect())
+}
+
+fn bill() -> Result<Bill> {
     let tree = read(&mut cargo(&[
         "tree",
         "--locked",
@@ -120,7 +142,7 @@ pub fn document() -> Result<String> {
     for package in packages {
         bill.libraries(package, packages)?;
     }
-    Ok(serde_json::to_string_pretty(&bill.json()?)? + "\n")
+    Ok(bill)
 }
 
 /// As a step of `release`: the document is one, and true.
@@ -147,12 +169,22 @@ fn check(text: &str) -> Result<()> {
 
 /// What is known of a crate or a library.
 #[derive(Debug, PartialEq, Eq)]
-struct Part {
-    name: String,
-    version: String,
-    license: String,
+pub struct Part {
+    pub name: String,
+    pub version: String,
+    pub license: String,
+    pub license_source: Option<LicenseSource>,
     checksum: Option<String>,
     cpe: Option<String>,
+}
+
+/// Where a component's licence texts are.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LicenseSource {
+    /// In a crate's directory. The subdirectories of a crate that bundles a C library belong to that library.
+    Crate { directory: PathBuf, authors: Vec<String>, bundles_library: bool },
+    /// In one file of a C library.
+    File(PathBuf),
 }
 
 /// The parts by their package URL, and what each needs.
@@ -187,6 +219,7 @@ impl Bill {
                 name: name.to_owned(),
                 version: version.to_owned(),
                 license,
+                license_source: None,
                 checksum: None,
                 cpe: None,
             });
@@ -216,17 +249,24 @@ impl Bill {
         }
     }
 
-    /// Adds the C library of a package of the metadata, if it has one and is a part.
+    /// If a package of the metadata is a part, records where its source is, and adds its C library.
     fn libraries(&mut self, package: &Value, all: &[Value]) -> Result<()> {
         let text = |key: &str| package[key].as_str().unwrap_or_default();
         let url = format!("pkg:cargo/{}@{}", text("name"), text("version").replace('+', "%2B"));
         let links = text("links");
-        if links.is_empty() || !self.parts.contains_key(&url) {
-            return Ok(());
-        }
+        let Some(part) = self.parts.get_mut(&url) else { return Ok(()) };
         // ring has its version in the name, so that two of it can be linked.
         let known =
             LIBRARIES.iter().find(|known| known.links == links || links.starts_with(&format!("{}_", known.links)));
+        let mut folder = directory_of(package);
+        part.license_source = Some(LicenseSource::Crate {
+            directory: folder.clone(),
+            authors: serde_json::from_value(package["authors"].clone()).unwrap_or_default(),
+            bundles_library: known.is_some_and(|known| !matches!(known.version, Version::Own)),
+        });
+        if links.is_empty() {
+            return Ok(());
+        }
         let known =
             known.with_context(|| format!("{url} links {links:?}: say in xtask/src/sbom.rs which library that is"))?;
         let version = match known.version {
@@ -235,12 +275,12 @@ impl Bill {
                 text("version").rsplit_once('+').map(|(_, behind)| behind).unwrap_or_default().to_owned()
             }
             Version::SourceCrate(name) => {
-                let version =
-                    all.iter().find(|other| other["name"] == name).and_then(|other| other["version"].as_str());
+                let source = all.iter().find(|other| other["name"] == name).unwrap_or(&Value::Null);
+                folder = directory_of(source);
+                let version = source["version"].as_str();
                 version.and_then(|version| version.rsplit_once('+')).map(|(_, own)| own).unwrap_or_default().to_owned()
             }
             Version::Header(file, name) => {
-                let folder = Path::new(text("manifest_path")).parent().unwrap_or(Path::new("."));
                 defined(&std::fs::read_to_string(folder.join(file))?, name).unwrap_or_default()
             }
         };
@@ -251,7 +291,8 @@ impl Bill {
         let inside = format!("pkg:generic/{}@{version}", known.name);
         let cpe = known.cpe.map(|(vendor, product)| format!("cpe:2.3:a:{vendor}:{product}:{version}:*:*:*:*:*:*:*"));
         let (name, license) = (known.name.to_owned(), known.license.to_owned());
-        self.parts.insert(inside.clone(), Part { name, version, license, checksum: None, cpe });
+        let license_source = Some(LicenseSource::File(folder.join(known.license_file)));
+        self.parts.insert(inside.clone(), Part { name, version, license, license_source, checksum: None, cpe });
         self.needs.entry(inside.clone()).or_default();
         self.needs.entry(url).or_default().insert(inside);
         Ok(())
@@ -273,6 +314,10 @@ impl Bill {
             "dependencies": needs.collect::<Vec<_>>(),
         }))
     }
+}
+
+fn directory_of(package: &Value) -> PathBuf {
+    Path::new(package["manifest_path"].as_str().unwrap_or_default()).with_file_name("")
 }
 
 fn component(url: &str, part: &Part, kind: &str) -> Value {

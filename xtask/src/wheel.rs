@@ -10,7 +10,9 @@ use anyhow::{Context, Result, bail};
 
 use crate::quickstart::{self, Folder};
 use crate::shell::{command, read, root, run, target};
-use crate::{Finding, blocks, pythons, setup};
+use crate::{Finding, blocks, notices, pythons, setup};
+
+const DISTRIBUTION: &str = concat!("litepost-", env!("CARGO_PKG_VERSION"));
 
 /// Options of `cargo xtask wheel`.
 #[derive(clap::Args)]
@@ -188,6 +190,9 @@ pub fn used(wheel: &Path) -> Result<()> {
     run(&mut command("python3", &["-m", "venv", "--clear", &clean.display().to_string()]))?;
     let mut pip = command(clean.join("bin/pip"), &["install", "--quiet", "--no-index", "--no-deps"]);
     run(pip.arg(wheel))?;
+    let site = read(&mut command(clean.join("bin/python"), &["-c", "import site; print(site.getsitepackages()[0])"]))?;
+    let licenses = Path::new(site.trim()).join(format!("{DISTRIBUTION}.dist-info/licenses"));
+    notices::check(&clean.join("bin/litepost"), &licenses)?;
     let folder = read(&mut command("mktemp", &["--directory", "--tmpdir", "litepost-wheel-XXXXXX"]))?;
     let folder = Path::new(folder.trim());
     let done = journeys(&clean, folder);
@@ -220,6 +225,19 @@ fn journeys(clean: &Path, folder: &Path) -> Result<()> {
     here(&longer, "python", &["-c", SCRIPT])
 }
 
+/// Packs a copy of `wheel` into `out`. Before the notices are added, `edit` gets the paths of the binary and of `.dist-info`.
+pub fn repack_with_notices(wheel: &Path, out: &Path, edit: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
+    let tool = setup::venv("wheel")?.join("wheel");
+    let scratch = Folder::new()?;
+    run(command(&tool, &["unpack", "--dest"]).arg(scratch.path()).arg(wheel))?;
+    let tree = scratch.path().join(DISTRIBUTION);
+    let program = tree.join(format!("{DISTRIBUTION}.data/scripts/litepost"));
+    let metadata = tree.join(format!("{DISTRIBUTION}.dist-info"));
+    edit(&program, &metadata)?;
+    notices::write(&program, &metadata.join("licenses"))?;
+    run(command(&tool, &["pack", "--dest-dir"]).arg(out).arg(&tree))
+}
+
 /// The wheel, built anew.
 fn build(profile: &str) -> Result<PathBuf> {
     let maturin = setup::venv("wheel")?.join("maturin");
@@ -234,7 +252,7 @@ fn build(profile: &str) -> Result<PathBuf> {
         .filter(|path| path.extension().is_some_and(|end| end == "whl"))
         .collect();
     match (wheels.pop(), wheels.is_empty()) {
-        (Some(wheel), true) => Ok(wheel),
+        (Some(wheel), true) => repack_with_notices(&wheel, &out, |_, _| Ok(())).map(|()| wheel),
         _ => bail!("one wheel was expected in {}", out.display()),
     }
 }
