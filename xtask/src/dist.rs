@@ -43,7 +43,13 @@ pub fn run(args: &Args) -> Result<()> {
     summary.step("wheels", || {
         let pure = wheel::build_pure(&out)?;
         wheel::use_pure(&pure, &program)?;
-        wheel::used(&platform_wheel(&pure, &program, &out)?)
+        let [glibc, musl] = ["manylinux2014", "musllinux_1_2"].map(|policy| format!("{policy}_{ARCH}"));
+        let for_glibc = platform_wheel(&pure, &program, &glibc, &out)?;
+        let for_musl = platform_wheel(&pure, &program, &musl, &out)?;
+        for (platform, expected) in [(&*glibc, &for_glibc), (&*musl, &for_musl), ("macosx_14_0_arm64", &pure)] {
+            check_pip_chooses(expected, platform, &out)?;
+        }
+        wheel::used(&for_glibc)
     });
     summary.step("npm packages", || npm::release(&program, &out));
     summary.step("checksums", || {
@@ -140,9 +146,9 @@ fn answer_one(listener: &TcpListener, bodies: &mpsc::Sender<String>) -> Result<(
     Ok(request.get_mut().write_all(b"HTTP/1.1 204 No Content\r\n\r\n")?)
 }
 
-/// The pure-Python wheel with the binary added as a script. A static binary satisfies every manylinux policy.
-fn platform_wheel(pure: &Path, program: &Path, out: &Path) -> Result<PathBuf> {
-    let tag = format!("py3-none-manylinux2014_{ARCH}");
+/// The pure-Python wheel with the binary added as a script. A static binary satisfies every Linux policy.
+fn platform_wheel(pure: &Path, program: &Path, platform: &str, out: &Path) -> Result<PathBuf> {
+    let tag = format!("py3-none-{platform}");
     wheel::repack_with_notices(pure, out, |program_path, metadata| {
         std::fs::create_dir_all(program_path.with_file_name(""))?;
         std::fs::copy(program, program_path)?;
@@ -150,4 +156,14 @@ fn platform_wheel(pure: &Path, program: &Path, out: &Path) -> Result<PathBuf> {
         Ok(std::fs::write(metadata.join("WHEEL"), description)?)
     })?;
     Ok(out.join(format!("litepost-{VERSION}-{tag}.whl")))
+}
+
+/// Checks which of the wheels in `out` pip takes for `platform`.
+fn check_pip_chooses(expected: &Path, platform: &str, out: &Path) -> Result<()> {
+    let downloads = Folder::new()?;
+    let mut pip = command(setup::venv("wheel")?.join("pip"), &["download", "--quiet", "--no-index", "--no-deps"]);
+    sh(pip.args(["litepost", "--platform", platform, "--find-links"]).arg(out).current_dir(downloads.path()))?;
+    let is_chosen = downloads.path().join(expected.strip_prefix(out)?).is_file();
+    ensure!(is_chosen, "for {platform}, pip does not choose {}", expected.display());
+    Ok(())
 }
