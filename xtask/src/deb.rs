@@ -119,6 +119,7 @@ fn fill(program: &Path, tree: &Path) -> Result<()> {
     copy("contrib/deb/litepost.toml", "etc/litepost/litepost.toml")?;
     put("usr/share/doc/litepost/litepost.cdx.json", &sbom::document()?)?;
     notices::write(program, &tree.join("usr/share/doc/litepost"))?;
+    dist::copy_manual(&tree.join("usr/share/doc/litepost"))?;
     copy("LICENSE-MIT", "usr/share/doc/litepost/copyright")
 }
 
@@ -238,6 +239,7 @@ impl Machine {
             "usr/share/fish/vendor_completions.d/litepost.fish",
             "etc/litepost/litepost.toml",
             "usr/share/doc/litepost/copyright",
+            "usr/share/doc/litepost/docs/start/install.md",
             "usr/share/doc/litepost/litepost.cdx.json",
         ] {
             if !self.root.join(file).is_file() {

@@ -63,6 +63,12 @@ pub fn is_static(program: &Path) -> Result<bool> {
     Ok(!read(command("readelf", &["--dynamic"]).arg(program))?.contains("(NEEDED)"))
 }
 
+/// Copies the manual's pages into `directory`, at the paths that messages cite.
+pub fn copy_manual(directory: &Path) -> Result<()> {
+    let pages = read(&mut command("find", &["docs", "-name", "*.md", "-not", "-path", "docs/book/*"]))?;
+    read(command("cp", &["--parents"]).args(pages.lines()).arg(directory)).map(drop)
+}
+
 fn build() -> Result<PathBuf> {
     setup::compilers()?;
     // An explicit target keeps the flag away from procedural macros, which cannot be static.
@@ -84,6 +90,7 @@ fn archive(program: &Path, out: &Path) -> Result<PathBuf> {
     )?;
     std::fs::write(tree.join("litepost.cdx.json"), sbom::document()?)?;
     notices::write(program, &tree)?;
+    copy_manual(&tree)?;
     let archive = out.join(format!("{name}.tar.gz"));
     let mut tar = command("tar", &["--owner=0", "--group=0", "--sort=name", "-czf"]);
     sh(tar.arg(&archive).arg(&name).current_dir(scratch.path()))?;
@@ -96,6 +103,7 @@ fn use_archive(archive: &Path) -> Result<()> {
     let jail = folder.path();
     sh(command("tar", &["--strip-components=1", "-xf"]).arg(archive).current_dir(jail))?;
     notices::check(&jail.join("litepost"), jail)?;
+    ensure!(jail.join("docs/start/install.md").is_file(), "the archive lacks the manual");
     sh(command(jail.join("litepost"), &["demo", "--kills", "2"]).current_dir(jail))?;
     // In a static glibc binary, the getrandom crate reads /dev/urandom.
     std::fs::create_dir(jail.join("dev"))?;
