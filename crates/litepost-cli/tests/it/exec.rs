@@ -76,7 +76,10 @@ fn a_handler_whose_interpreter_lacks_the_package_gets_a_hint() {
     let sink = "type = 'handler'\nconnection = { python = 'mail:send', interpreter = ['python3', '-I', '-S'] }";
     place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.mail]\n{sink}"));
     let answer = place.litepost(&["check", "--connect", "--json"]);
-    assert!(answer.says("`python3 -m pip install litepost`, or set connection.interpreter"), "{answer:?}");
+    assert!(
+        answer.says("Python client for it (see docs/start/install.md), or set connection.interpreter"),
+        "{answer:?}"
+    );
 }
 
 #[test]

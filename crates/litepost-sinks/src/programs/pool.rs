@@ -266,8 +266,9 @@ fn with_package_hint(launch: &Launch, mut trouble: Unavailable) -> Unavailable {
     if ["No module named 'litepost'", "No module named litepost"].iter().any(|text| trouble.message.contains(text)) {
         let interpreter = launch.program.display();
         trouble.message = format!(
-            "{}; the interpreter {interpreter} lacks the package: run `{interpreter} -m pip install litepost`, or set \
-             connection.interpreter to the application's Python, such as [\".venv/bin/python\"]",
+            "{}; the interpreter {interpreter} lacks the package: install litepost's Python client for it \
+             (see docs/start/install.md), or set connection.interpreter to the application's Python, such as \
+             [\".venv/bin/python\"]",
             trouble.message
         );
     }
