@@ -75,7 +75,7 @@ async fn destination(
         div class="toolbar" { h2 { "Details" } a class="button" href=(link("/audit", file, &this[1..])) { "View audit log" } }
         (facts(&rows))
     };
-    Ok(page("/", &name, &body))
+    Ok(page("/", &looked.label(&name), &body))
 }
 
 fn totals(file: usize, found: &DestinationStatus) -> Markup {
