@@ -171,6 +171,8 @@ fn wait_for_makes_up_for_an_outage_of_its_destination_with_one_occurrence() {
         drain(&place, "01-02T12:00");
         drain(&place, "01-03T12:00");
         let status = at(&place, "01-03T13:00", &["status"]);
+        let last = expected[expected.len() - 2];
+        assert!(status.says(&format!("shop.report: the last occurrence was 2038-{last}")), "{status:?}");
         assert_eq!(
             status.says("shop.report: waits until shop.log has settled event 1"),
             pause[0] == "shop.log",

@@ -28,18 +28,19 @@ pub(super) fn print(rows: &[Outlook], out: &mut Out) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
-    let (mut table, now) = (output::table(["RECURRING", "CRON", "TIME ZONE", "LAST", "NEXT"]), clock::wall());
-    for Outlook { app, name, cron, time_zone, enabled, last_at, next_at, .. } in rows {
+    let (mut table, now) = (output::table(["RECURRING", "CRON", "TIME ZONE", "NEXT"]), clock::wall());
+    for Outlook { app, name, cron, time_zone, enabled, next_at, .. } in rows {
         let next = next_at.map(|at| rfc_3339(at) + if at <= now { " (due)" } else { "" });
         let next = if *enabled { next } else { Some("disabled".into()) };
-        let [last, next] = [last_at.map(rfc_3339), next].map(|time| time.unwrap_or_else(|| "-".into()));
-        table.add_row([format!("{app}.{name}"), cron.clone(), time_zone.clone(), last, next]);
+        table.add_row([format!("{app}.{name}"), cron.clone(), time_zone.clone(), next.unwrap_or_else(|| "-".into())]);
     }
     out.line(format_args!("\n{}", output::trimmed(&table)))?;
-    for Outlook { app, name, waiting_for, warning, .. } in rows {
+    let mut notes = String::new();
+    for Outlook { app, name, last_at, waiting_for, warning, .. } in rows {
+        let last = last_at.map(|at| format!("the last occurrence was {}", rfc_3339(at)));
         let wait =
             waiting_for.as_ref().map(|last| format!("waits until {} has settled event {}", last.destination, last.seq));
-        wait.iter().chain(warning).try_for_each(|note| out.line(format_args!("\n{app}.{name}: {note}")))?;
+        notes.extend(last.iter().chain(&wait).chain(warning).map(|note| format!("\n{app}.{name}: {note}")));
     }
-    Ok(())
+    if notes.is_empty() { Ok(()) } else { out.line(format_args!("{notes}")) }
 }
