@@ -52,7 +52,7 @@ pub struct Problem {
 }
 
 /// Marks a [`Problem::advice`]. Programs build the struct with literals, so it can get no field for that.
-const ADVICE_LABEL: &str = "valid, but may lose events";
+const ADVICE_LABEL: &str = "valid, but may be a mistake";
 
 impl Problem {
     /// A warning about a setting that may be intended.
