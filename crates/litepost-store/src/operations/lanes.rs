@@ -177,7 +177,7 @@ pub(super) fn require_unblocked(
                 format!(
                     "cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({line})"
                 ),
-                "revert `ordering` and `priority` until those events are delivered (see `litepost status`), or skip them",
+                "revert `ordering` and `priority` until a relay has delivered or skipped those events (see `litepost status`)",
             ));
         }
     }
