@@ -177,7 +177,6 @@ impl LaneTask {
                     return report;
                 }
                 End::Wanted => {
-                    tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or another relay");
                     let _ = self.writer.release(lease).await;
                     continue;
                 }
@@ -241,6 +240,12 @@ impl LaneTask {
     async fn is_still_held(&self, lease: &Lease) -> bool {
         let lease = lease.clone();
         self.writer.call(move |store| store.renew_all(&[&lease])).await.is_ok_and(|held| held == [true])
+    }
+
+    /// Waits for a handover request. It is logged at once, because the running calls can take long to finish.
+    async fn handover_requested(&self) {
+        self.reader.wanted(&self.destination, self.lane.index).await;
+        tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or another relay");
     }
 
     fn count_takeover(&self, report: &mut LaneReport, message: &str) {

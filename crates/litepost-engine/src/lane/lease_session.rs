@@ -304,7 +304,7 @@ impl<'a> LeaseSession<'a> {
                 self.wanted = false;
                 self.begin_stop();
             }
-            () = self.task.reader.wanted(&self.task.destination, self.task.lane.index), if !stopping => {
+            () = self.task.handover_requested(), if !stopping => {
                 self.wanted = true;
                 self.begin_stop();
             }

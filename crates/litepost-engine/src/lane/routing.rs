@@ -75,7 +75,7 @@ impl LaneTask {
                         return Err(End::Elsewhere(reason));
                     }
                     tokio::select! {
-                        () = self.reader.wanted(&self.destination, self.lane.index) => return Err(End::Wanted),
+                        () = self.handover_requested() => return Err(End::Wanted),
                         _ = self.pause(ASK_EVERY) => {}
                     }
                 }
