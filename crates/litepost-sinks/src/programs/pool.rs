@@ -22,6 +22,7 @@ use crate::sink::SinkContext;
 const IDLE_MS: (u32, u32) = (600_000, 10_000);
 /// How often a call that waits at the limit checks whether a process has ended or was retired.
 const CHECK_LIMIT_EVERY: Duration = Duration::from_millis(100);
+const LOG_LIMIT_EVERY_MS: i64 = 60_000;
 
 /// What distinguishes the processes of two handlers.
 #[derive(PartialEq)]
@@ -57,6 +58,7 @@ struct State {
     /// The processes that calls borrow, idle or not, and the number of those that are starting.
     started: Vec<Weak<Host>>,
     starting: usize,
+    limit_logged_at: Option<Millis>,
     /// The calls that wait for a process.
     waiting: VecDeque<oneshot::Sender<Loan>>,
     /// See [`Sharing::operated_at`].
@@ -217,6 +219,11 @@ impl Pool {
         let mut state = self.state();
         let has_room = state.count_usable() + state.starting < self.recipe.processes_max.unwrap_or(usize::MAX);
         state.starting += usize::from(has_room);
+        let now = clock::mono();
+        if state.starting == 0 && state.limit_logged_at.is_none_or(|at| at.plus(LOG_LIMIT_EVERY_MS) <= now) {
+            state.limit_logged_at = Some(now);
+            tracing::info!(destination = %self.recipe.destination, "a call waits for a process; connection.processes allows no more");
+        }
         has_room
     }
 

@@ -27,6 +27,7 @@ mod system {
         let calls = || std::fs::read_to_string(tenants.0.path("calls")).unwrap_or_default();
         (0..TENANTS).for_each(|tenant| tenants.send(tenant, "k", "e"));
         until("two jobs run", || calls().lines().count() >= 2);
+        until("the wait is logged", || crate::daemon::log_of(&tenants.0).contains("a call waits for a process"));
         tenants.0.write("job.py", handler("new"));
         tenants.0.good(&["reload"]);
         until("the others run beside them", || calls().lines().count() == TENANTS);
