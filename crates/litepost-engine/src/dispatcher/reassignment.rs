@@ -41,6 +41,9 @@ impl Reassignment {
         // The attempt changes the heartbeats itself, also if it is interrupted.
         self.memory.with_assignment(&self.destination, |assignment| assignment.usage = LaneUsage::default());
         let (blocking, destination) = (self.clone(), &self.destination.name);
+        if self.unused_lanes.is_none() {
+            tracing::info!(target: LOG_TARGET, %destination, "changing the lanes; all of them wait until the running calls have finished");
+        }
         let changed =
             tokio::task::spawn_blocking(move || blocking.change().inspect_err(|error| blocking.note_refusal(error)));
         let panicked = |error: tokio::task::JoinError| {

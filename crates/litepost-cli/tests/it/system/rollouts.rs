@@ -153,6 +153,7 @@ fn a_relay_takes_its_lanes_back_from_a_withdrawn_release() {
         let _relay = start(&old);
         shop.wait_for_lanes(2);
         let canary = start(&new);
+        wait_for_log(&new, "wait until the running calls have finished");
         wait_for_log(&old, STANDING_BY);
         shop.wait_for_lanes(lanes);
         shop.send("mail", 0..6);
