@@ -10,9 +10,10 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use litepost_core::pipeline::{Action, BlockedLine, BlockedState, DeliveryOrder, LaneState};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeliveryOrder, LaneState, PipelineAction};
 use litepost_core::{
-    Chunk, Event, EventRef, Line, LineKind, Millis, Now, Outcome, Pipeline, PipelineConfig, Rejection, Seq, TopicFilter,
+    ClockReading, Event, EventRef, LogChunk, Millis, OrderingGroup, OrderingGroupKind, Outcome, Pipeline,
+    PipelineConfig, Rejection, Seq, TopicFilter,
 };
 
 /// A quick run has fewer events, and judges no time.
@@ -22,7 +23,7 @@ const CHUNK: i64 = 4_000;
 /// About one event in a hundred. A prime, so that the rejections are spread over the keys.
 const REJECTED_EVERY: i64 = 101;
 
-fn chunks(topics: usize, size: i64) -> Vec<Arc<Chunk>> {
+fn chunks(topics: usize, size: i64) -> Vec<Arc<LogChunk>> {
     let topics: Vec<Arc<str>> = (0..topics).map(|n| format!("topic-{n}").into()).collect();
     let event = |seq: i64| {
         let at = usize::try_from(seq).unwrap_or(0);
@@ -32,13 +33,13 @@ fn chunks(topics: usize, size: i64) -> Vec<Arc<Chunk>> {
         event
     };
     let starts = (0..*EVENTS / size).map(|n| n * size);
-    starts.map(|start| Chunk::new((start + 1..=start + size).map(event).collect())).collect()
+    starts.map(|start| LogChunk::new((start + 1..=start + size).map(event).collect())).collect()
 }
 
 fn blocked(lines: i64) -> LaneState {
     let row = |n: i64| {
-        let line = Line { kind: LineKind::Key, name: format!("blocked-{n}").into() };
-        let row = BlockedLine {
+        let line = OrderingGroup { kind: OrderingGroupKind::Key, name: format!("blocked-{n}").into() };
+        let row = BlockedGroup {
             first: Seq(n + 1),
             waiting: 1,
             state: BlockedState::Held,
@@ -53,25 +54,25 @@ fn blocked(lines: i64) -> LaneState {
     LaneState { blocked: (0..lines).map(row).collect(), ..LaneState::default() }
 }
 
-fn pass(config: &PipelineConfig, state: &LaneState, chunks: &[Arc<Chunk>]) -> Duration {
-    let now = Now { wall: Millis(1), mono: Millis(1) };
+fn pass(config: &PipelineConfig, state: &LaneState, chunks: &[Arc<LogChunk>]) -> Duration {
+    let now = ClockReading { wall: Millis(1), mono: Millis(1) };
     let mut pipeline = Pipeline::new(config.clone(), state.clone(), now);
     let mut next = 0;
     let mut open = Vec::new();
     let start = Instant::now();
     loop {
         match pipeline.poll(now) {
-            Action::Read { .. } if next < chunks.len() => {
+            PipelineAction::Read { .. } if next < chunks.len() => {
                 pipeline.chunk(&chunks[next], now);
                 next += 1;
             }
-            Action::Deliver(delivery) => open.push(delivery),
-            Action::Settle(settlement) => {
+            PipelineAction::Deliver(delivery) => open.push(delivery),
+            PipelineAction::Settle(settlement) => {
                 if let Some(id) = settlement.id {
                     pipeline.settled(id);
                 }
             }
-            Action::Wait { .. } if open.is_empty() => break,
+            PipelineAction::Wait { .. } if open.is_empty() => break,
             _ => {
                 for delivery in open.drain(..) {
                     let outcomes = vec![Outcome::Delivered; delivery.events.len()];
@@ -85,7 +86,7 @@ fn pass(config: &PipelineConfig, state: &LaneState, chunks: &[Arc<Chunk>]) -> Du
     took
 }
 
-fn measure(name: &str, config: &PipelineConfig, state: &LaneState, chunks: &[Arc<Chunk>]) {
+fn measure(name: &str, config: &PipelineConfig, state: &LaneState, chunks: &[Arc<LogChunk>]) {
     let best = (0..5).map(|_| pass(config, state, chunks)).min().unwrap_or_default();
     let each = best.as_nanos() / u128::try_from(*EVENTS).unwrap_or(1);
     println!("{name:<44} {each:>6} ns per event");
@@ -93,8 +94,8 @@ fn measure(name: &str, config: &PipelineConfig, state: &LaneState, chunks: &[Arc
 }
 
 /// The time to deliver `chunks` if every `every`th event is rejected once; and the rejections.
-fn pass_with_rejections(config: &PipelineConfig, chunks: &[Arc<Chunk>], every: i64) -> (Duration, u32) {
-    let mut now = Now { wall: Millis(1), mono: Millis(1) };
+fn pass_with_rejections(config: &PipelineConfig, chunks: &[Arc<LogChunk>], every: i64) -> (Duration, u32) {
+    let mut now = ClockReading { wall: Millis(1), mono: Millis(1) };
     let mut pipeline = Pipeline::new(config.clone(), LaneState::default(), now);
     let fetch = |seq: &Seq| {
         let (at, size) = (usize::try_from(seq.0 - 1).ok()?, chunks[0].events().len());
@@ -104,12 +105,12 @@ fn pass_with_rejections(config: &PipelineConfig, chunks: &[Arc<Chunk>], every: i
     let start = Instant::now();
     while pipeline.totals().total() < *EVENTS {
         match pipeline.poll(now) {
-            Action::Read { .. } => unread.next().into_iter().for_each(|chunk| pipeline.chunk(chunk, now)),
-            Action::Fetch { seqs } => pipeline.fetched(seqs.iter().filter_map(fetch).collect(), now),
-            Action::Deliver(delivery) => open = Some(delivery),
-            Action::Settle(settlement) => settlement.id.into_iter().for_each(|id| pipeline.settled(id)),
+            PipelineAction::Read { .. } => unread.next().into_iter().for_each(|chunk| pipeline.chunk(chunk, now)),
+            PipelineAction::Fetch { seqs } => pipeline.fetched(seqs.iter().filter_map(fetch).collect(), now),
+            PipelineAction::Deliver(delivery) => open = Some(delivery),
+            PipelineAction::Settle(settlement) => settlement.id.into_iter().for_each(|id| pipeline.settled(id)),
             _ => {
-                now = Now { wall: now.wall.plus(100), mono: now.mono.plus(100) };
+                now = ClockReading { wall: now.wall.plus(100), mono: now.mono.plus(100) };
                 let Some(delivery) = open.take() else { continue };
                 let mut outcomes = vec![Outcome::Delivered; delivery.events.len()];
                 // Like a SQL destination, it stops at the first rejection.
@@ -127,7 +128,7 @@ fn pass_with_rejections(config: &PipelineConfig, chunks: &[Arc<Chunk>], every: i
 }
 
 /// What a rejection adds to the time of an undisturbed lane.
-fn rejection_cost(chunks: &[Arc<Chunk>], batch_events: usize, backlog: usize) -> Duration {
+fn rejection_cost(chunks: &[Arc<LogChunk>], batch_events: usize, backlog: usize) -> Duration {
     let window_bytes = backlog * chunks[0].events()[0].weight();
     let config = PipelineConfig { batch_events, window_bytes, ..PipelineConfig::default() };
     let best = |every| (0..5).map(|_| pass_with_rejections(&config, chunks, every)).min().unwrap_or_default();
@@ -136,7 +137,7 @@ fn rejection_cost(chunks: &[Arc<Chunk>], batch_events: usize, backlog: usize) ->
 }
 
 /// Returns the cost of a rejection at a backlog of 100,000, divided by that at 1,000.
-fn compare_backlogs(chunks: &[Arc<Chunk>], batch_events: usize) -> f64 {
+fn compare_backlogs(chunks: &[Arc<LogChunk>], batch_events: usize) -> f64 {
     let [small, large] = [1_000, 100_000].map(|backlog| rejection_cost(chunks, batch_events, backlog));
     let (name, ratio) =
         (format!("a rejection in batches of {batch_events}"), large.as_secs_f64() / small.as_secs_f64());

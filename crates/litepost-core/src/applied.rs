@@ -4,33 +4,33 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Event, Seq, SeqRanges, Split};
+use crate::{Event, LaneAssignment, Seq, SeqRanges};
 
 /// What a destination's ledger records for one lane, and for the lanes of earlier lane assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedEvents {
     /// The watermark: every event of the lane that was sent in order, up to this position, was applied.
     pub in_order: Seq,
     /// Events that were applied out of order.
     pub one_by_one: BTreeSet<Seq>,
     /// The watermarks of earlier lane assignments.
-    pub former: Vec<FormerLanes>,
+    pub former: Vec<FormerLaneWatermarks>,
 }
 
 /// The destination's watermarks for the lanes of an earlier lane assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormerLanes {
-    split: Split,
+pub struct FormerLaneWatermarks {
+    split: LaneAssignment,
     in_order: Vec<Seq>,
     /// For each lane, the positions that its watermark has passed without applying them.
     gaps: Vec<SeqRanges>,
     newest: Seq,
 }
 
-impl FormerLanes {
+impl FormerLaneWatermarks {
     /// `in_order` holds each lane's watermark: the events sent in order were applied up to that position.
     #[must_use]
-    pub fn new(split: Split, in_order: Vec<Seq>) -> Self {
+    pub fn new(split: LaneAssignment, in_order: Vec<Seq>) -> Self {
         let newest = in_order.iter().copied().max().unwrap_or_default();
         Self { split, in_order, gaps: Vec::new(), newest }
     }
@@ -54,7 +54,7 @@ impl FormerLanes {
     }
 }
 
-impl Applied {
+impl AppliedEvents {
     /// The highest position that the ledger records.
     #[must_use]
     pub fn newest(&self) -> Seq {
@@ -63,7 +63,7 @@ impl Applied {
     }
 
     /// Whether an event that is sent in order was applied. A watermark can pass a blocked event without applying it, so
-    /// use [`Applied::alone`] for those.
+    /// use [`AppliedEvents::alone`] for those.
     #[must_use]
     pub fn covers(&self, event: &Event) -> bool {
         event.seq <= self.in_order || self.alone(event.seq) || self.former.iter().any(|lanes| lanes.covers(event))
@@ -84,19 +84,19 @@ mod tests {
     fn a_mark_speaks_of_its_own_lane_only() {
         let mut event = Event::new(Seq(7), "id", "orders", "{}");
         event.key = Some("501".into());
-        let own = usize::try_from(Split::from(3).lane_of(&event)).unwrap();
+        let own = usize::try_from(LaneAssignment::from(3).lane_of(&event)).unwrap();
         let mut marks = vec![Seq(9); 3];
         marks[own] = Seq(6);
-        let applied = |marks: &[Seq]| Applied {
+        let applied = |marks: &[Seq]| AppliedEvents {
             in_order: Seq(2),
-            former: vec![FormerLanes::new(3.into(), marks.to_vec())],
-            ..Applied::default()
+            former: vec![FormerLaneWatermarks::new(3.into(), marks.to_vec())],
+            ..AppliedEvents::default()
         };
         assert!(!applied(&marks).covers(&event), "its own lane was not that far");
         assert_eq!(applied(&marks).newest(), Seq(9));
         marks[own] = Seq(7);
         assert!(applied(&marks).covers(&event));
-        let one = Applied { one_by_one: [Seq(7)].into(), ..Applied::default() };
+        let one = AppliedEvents { one_by_one: [Seq(7)].into(), ..AppliedEvents::default() };
         assert!(one.covers(&event) && one.alone(Seq(7)) && !one.alone(Seq(6)));
         assert!(!applied(&[]).covers(&event));
         assert!(applied(&[Seq(7); 3]).covers(&event), "it is the newest of all");

@@ -31,13 +31,13 @@ const UNAVAILABLE: &str = "__debezium_unavailable_value";
 #[must_use]
 #[inline]
 pub fn is_change(start: &[u8]) -> bool {
-    Fields::after_magic(start).is_some()
+    ChangeFieldReader::after_magic(start).is_some()
 }
 
 /// The JSON for a BLOB payload; `None` unless it is a well-formed captured change.
 #[must_use]
 pub fn render(stored: &[u8]) -> Option<String> {
-    let mut fields = Fields::after_magic(stored)?;
+    let mut fields = ChangeFieldReader::after_magic(stored)?;
     let (op, time, seq, source) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
     let mut json = String::with_capacity(2 * stored.len());
     if op == "m" {
@@ -61,23 +61,23 @@ pub fn render(stored: &[u8]) -> Option<String> {
 }
 
 #[derive(Clone, Copy)]
-enum Encoding {
+enum TextEncoding {
     Utf8,
     Utf16(fn([u8; 2]) -> u16),
 }
 
-struct Fields<'a> {
+struct ChangeFieldReader<'a> {
     rest: &'a [u8],
-    encoding: Encoding,
+    encoding: TextEncoding,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ChangeFieldReader<'a> {
     #[inline]
     fn after_magic(stored: &'a [u8]) -> Option<Self> {
         let (encoding, length) = match stored {
-            [b'l', b'i', ..] => (Encoding::Utf8, MAGIC.len()),
-            [b'l', 0, ..] => (Encoding::Utf16(u16::from_le_bytes), MAGIC_BYTES_MAX),
-            [0, b'l', ..] => (Encoding::Utf16(u16::from_be_bytes), MAGIC_BYTES_MAX),
+            [b'l', b'i', ..] => (TextEncoding::Utf8, MAGIC.len()),
+            [b'l', 0, ..] => (TextEncoding::Utf16(u16::from_le_bytes), MAGIC_BYTES_MAX),
+            [0, b'l', ..] => (TextEncoding::Utf16(u16::from_be_bytes), MAGIC_BYTES_MAX),
             _ => return None,
         };
         let (magic, rest) = stored.split_at_checked(length)?;
@@ -87,8 +87,8 @@ impl<'a> Fields<'a> {
 
     fn decode(&self, bytes: &'a [u8]) -> Option<Cow<'a, str>> {
         match self.encoding {
-            Encoding::Utf8 => std::str::from_utf8(bytes).ok().map(Cow::Borrowed),
-            Encoding::Utf16(unit) => {
+            TextEncoding::Utf8 => std::str::from_utf8(bytes).ok().map(Cow::Borrowed),
+            TextEncoding::Utf16(unit) => {
                 let (pairs, []) = bytes.as_chunks::<2>() else { return None };
                 char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<String, _>>().ok().map(Cow::Owned)
             }
@@ -103,8 +103,8 @@ impl<'a> Fields<'a> {
 
     fn next(&mut self) -> Option<Cow<'a, str>> {
         let (units, width) = match self.encoding {
-            Encoding::Utf8 => (self.rest.iter().position(|byte| *byte == b';')?, 1),
-            Encoding::Utf16(unit) => {
+            TextEncoding::Utf8 => (self.rest.iter().position(|byte| *byte == b';')?, 1),
+            TextEncoding::Utf16(unit) => {
                 (self.rest.as_chunks::<2>().0.iter().position(|pair| unit(*pair) == u16::from(b';'))?, 2)
             }
         };

@@ -1,6 +1,6 @@
 //! An event as it is delivered: read from the log once, shared by every destination, and never changed.
 //!
-//! Invariant: a [`Chunk`] is immutable once built, so destinations share it without a lock.
+//! Invariant: a [`LogChunk`] is immutable once built, so destinations share it without a lock.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -106,16 +106,16 @@ impl Event {
     }
 }
 
-/// A contiguous piece of the log, read in one go and shared by all destinations.
+/// Consecutive events of the log, read once and shared by all destinations.
 #[derive(Debug)]
-pub struct Chunk {
+pub struct LogChunk {
     events: Vec<Event>,
     pruned_upto: Seq,
     /// See [`EventRef::original`].
     original: Option<EventRef>,
 }
 
-impl Chunk {
+impl LogChunk {
     /// Wraps events that were read in one snapshot, in order.
     #[must_use]
     pub fn new(events: Vec<Event>) -> Arc<Self> {
@@ -141,17 +141,17 @@ impl Chunk {
     }
 }
 
-/// One event of a shared [`Chunk`]: cheap to clone, keeps the chunk alive.
+/// One event of a shared [`LogChunk`]: cheap to clone, keeps the chunk alive.
 #[derive(Clone, Debug)]
 pub struct EventRef {
-    chunk: Arc<Chunk>,
+    chunk: Arc<LogChunk>,
     index: usize,
 }
 
 impl EventRef {
     /// Refers to `chunk.events()[index]`; `None` when there is no such event.
     #[must_use]
-    pub fn new(chunk: &Arc<Chunk>, index: usize) -> Option<Self> {
+    pub fn new(chunk: &Arc<LogChunk>, index: usize) -> Option<Self> {
         (index < chunk.events.len()).then(|| Self { chunk: Arc::clone(chunk), index })
     }
 
@@ -165,7 +165,7 @@ impl EventRef {
     #[doc(hidden)]
     #[must_use]
     pub fn replaced_by(&self, event: Event) -> Self {
-        let chunk = Chunk { events: vec![event], pruned_upto: Seq::ZERO, original: Some(self.original().clone()) };
+        let chunk = LogChunk { events: vec![event], pruned_upto: Seq::ZERO, original: Some(self.original().clone()) };
         Self { chunk: Arc::new(chunk), index: 0 }
     }
 
@@ -179,7 +179,7 @@ impl EventRef {
 
 impl From<Event> for EventRef {
     fn from(event: Event) -> Self {
-        Self { chunk: Chunk::new(vec![event]), index: 0 }
+        Self { chunk: LogChunk::new(vec![event]), index: 0 }
     }
 }
 

@@ -11,28 +11,28 @@ use serde_json::value::RawValue;
 
 /// A JSON string whose lone surrogates have become replacement characters.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Lenient(String);
+struct LossyString(String);
 
-impl<'de> Deserialize<'de> for Lenient {
+impl<'de> Deserialize<'de> for LossyString {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
-            type Value = Lenient;
+        struct LossyStringVisitor;
+        impl Visitor<'_> for LossyStringVisitor {
+            type Value = LossyString;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string")
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Lenient, E> {
-                Ok(Lenient(String::from_utf8_lossy(bytes).into_owned()))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<LossyString, E> {
+                Ok(LossyString(String::from_utf8_lossy(bytes).into_owned()))
             }
 
-            fn visit_str<E>(self, text: &str) -> Result<Lenient, E> {
-                Ok(Lenient(text.to_owned()))
+            fn visit_str<E>(self, text: &str) -> Result<LossyString, E> {
+                Ok(LossyString(text.to_owned()))
             }
         }
         // Read as bytes, because serde_json refuses a lone surrogate in a `str`.
-        deserializer.deserialize_bytes(Text)
+        deserializer.deserialize_bytes(LossyStringVisitor)
     }
 }
 
@@ -41,7 +41,7 @@ impl<'de> Deserialize<'de> for Lenient {
 pub fn headers(text: &str) -> Option<BTreeMap<String, &RawValue>> {
     // SQLite stops reading text at the first NUL, and valid JSON contains none.
     let text = text.split('\0').next().unwrap_or(text);
-    let all: BTreeMap<Lenient, &RawValue> = serde_json::from_str(text).ok()?;
+    let all: BTreeMap<LossyString, &RawValue> = serde_json::from_str(text).ok()?;
     Some(all.into_iter().map(|(name, value)| (name.0, value)).collect())
 }
 
@@ -50,7 +50,7 @@ pub fn headers(text: &str) -> Option<BTreeMap<String, &RawValue>> {
 pub fn header_text(value: &RawValue) -> Option<String> {
     match value.get() {
         "null" => None,
-        text if text.starts_with('"') => serde_json::from_str::<Lenient>(text).ok().map(|text| text.0),
+        text if text.starts_with('"') => serde_json::from_str::<LossyString>(text).ok().map(|text| text.0),
         text => Some(text.to_owned()),
     }
 }

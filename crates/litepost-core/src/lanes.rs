@@ -1,6 +1,6 @@
 //! Ordering: which events must be sent in sequence, and which lane they belong to.
 //!
-//! An *ordering group* ([`Line`]) is a sequence of events that must be delivered in order. A *lane* is a fixed
+//! An *ordering group* ([`OrderingGroup`]) is a sequence of events that must be delivered in order. A *lane* is a fixed
 //! partition of those groups, and the unit that a relay leases. The hash that assigns groups to lanes is part of the
 //! storage format: it must never change, so it is implemented here (FNV-1a, 64 bit) and pinned by test vectors.
 
@@ -42,9 +42,9 @@ impl Ordering {
     }
 }
 
-/// The kind of a [`Line`], as stored in `litepost_blocked.line_kind`.
+/// The kind of an [`OrderingGroup`], as stored in `litepost_blocked.line_kind`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum LineKind {
+pub enum OrderingGroupKind {
     /// All events with this key.
     Key,
     /// All events of this topic (under `key` ordering: those without a key).
@@ -53,7 +53,7 @@ pub enum LineKind {
     Event,
 }
 
-impl LineKind {
+impl OrderingGroupKind {
     /// The word stored in the database.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -76,20 +76,20 @@ impl LineKind {
     }
 }
 
-/// An ordering group: a sequence of events that must be sent in order.
+/// A sequence of events that must be sent in order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Line {
+pub struct OrderingGroup {
     /// Whether `name` is a key, a topic or a position.
-    pub kind: LineKind,
+    pub kind: OrderingGroupKind,
     /// The key, the topic, or the seq in decimal.
     pub name: Box<str>,
 }
 
-impl Line {
+impl OrderingGroup {
     /// The ordering group that consists of one event.
     #[must_use]
     pub fn event(seq: Seq) -> Self {
-        Self { kind: LineKind::Event, name: seq.to_string().into_boxed_str() }
+        Self { kind: OrderingGroupKind::Event, name: seq.to_string().into_boxed_str() }
     }
 
     /// The ordering group of `event` under `ordering`.
@@ -100,12 +100,12 @@ impl Line {
     pub fn of(event: &Event, ordering: Ordering) -> Self {
         let (kind, name) = Self::parts(event, ordering);
         match kind {
-            LineKind::Event => Self::event(event.seq),
+            OrderingGroupKind::Event => Self::event(event.seq),
             _ => Self { kind, name: name.into() },
         }
     }
 
-    /// The ordering group in which `event` would be blocked: a keyless event's own if `blocked` has it, or else [`Line::of`].
+    /// The ordering group in which `event` would be blocked: a keyless event's own if `blocked` has it, or else [`OrderingGroup::of`].
     #[doc(hidden)]
     #[must_use]
     pub fn among<T>(blocked: &BTreeMap<Self, T>, event: &Event, ordering: Ordering) -> Self {
@@ -117,25 +117,25 @@ impl Line {
     #[must_use]
     pub fn hash(&self) -> u64 {
         match self.kind {
-            LineKind::Event => fnv1a(&self.name.parse::<i64>().unwrap_or(0).to_be_bytes()),
-            LineKind::Topic | LineKind::Key => fnv1a(self.name.as_bytes()),
+            OrderingGroupKind::Event => fnv1a(&self.name.parse::<i64>().unwrap_or(0).to_be_bytes()),
+            OrderingGroupKind::Topic | OrderingGroupKind::Key => fnv1a(self.name.as_bytes()),
         }
     }
 
-    /// As [`Line::of`], but borrowed, so that the hot path compares and hashes without allocating. The name is empty
-    /// for [`LineKind::Event`].
+    /// As [`OrderingGroup::of`], but borrowed, so that the hot path compares and hashes without allocating. The name is empty
+    /// for [`OrderingGroupKind::Event`].
     #[must_use]
-    pub fn parts(event: &Event, ordering: Ordering) -> (LineKind, &str) {
+    pub fn parts(event: &Event, ordering: Ordering) -> (OrderingGroupKind, &str) {
         match (ordering, &event.key) {
-            _ if event.deliver_after.is_some() => (LineKind::Event, ""),
-            (Ordering::None, _) => (LineKind::Event, ""),
-            (Ordering::Strict, _) | (Ordering::Key, None) => (LineKind::Topic, &event.topic),
-            (Ordering::Key, Some(key)) => (LineKind::Key, key),
+            _ if event.deliver_after.is_some() => (OrderingGroupKind::Event, ""),
+            (Ordering::None, _) => (OrderingGroupKind::Event, ""),
+            (Ordering::Strict, _) | (Ordering::Key, None) => (OrderingGroupKind::Topic, &event.topic),
+            (Ordering::Key, Some(key)) => (OrderingGroupKind::Key, key),
         }
     }
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for OrderingGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {:?}", self.kind.as_str(), self.name)
     }
@@ -161,11 +161,11 @@ impl Lane {
     }
 }
 
-/// A lane assignment: events go to lanes by the hash of their ordering group, modulo the number of lanes. Events of
-/// `priority` topics get the last lane to themselves and the others share the rest, so a backlog of other events does
-/// not delay them. Order is then kept only within a lane: among a key's priority events, and among its other events.
+/// Events go to lanes by the hash of their ordering group, modulo the number of lanes. Events of `priority` topics get
+/// the last lane to themselves and the others share the rest, so a backlog of other events does not delay them. Order
+/// is then kept only within a lane: among a key's priority events, and among its other events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Split {
+pub struct LaneAssignment {
     /// The number of lanes, including the priority lane.
     pub lanes: u32,
     /// How events form ordering groups.
@@ -174,7 +174,7 @@ pub struct Split {
     pub priority: TopicFilter,
 }
 
-impl Split {
+impl LaneAssignment {
     /// Which lane `event` belongs to.
     #[must_use]
     pub fn lane_of(&self, event: &Event) -> u32 {
@@ -189,12 +189,12 @@ impl Split {
 
     /// The lane of an ordering group outside the priority lane.
     #[must_use]
-    pub fn shared_lane_of(&self, line: &Line) -> u32 {
+    pub fn shared_lane_of(&self, line: &OrderingGroup) -> u32 {
         share(line.hash(), self.lanes.saturating_sub(u32::from(!self.priority.is_empty())))
     }
 }
 
-impl From<u32> for Split {
+impl From<u32> for LaneAssignment {
     /// With an order by key, and no priorities.
     fn from(lanes: u32) -> Self {
         Self { lanes, ordering: Ordering::Key, priority: TopicFilter::default() }
@@ -216,11 +216,11 @@ fn share(hash: u64, lanes: u32) -> u32 {
 /// The stable hash that assigns an event's ordering group to a lane and to a slot within it.
 #[must_use]
 pub fn line_hash(event: &Event, ordering: Ordering) -> u64 {
-    let (kind, name) = Line::parts(event, ordering);
+    let (kind, name) = OrderingGroup::parts(event, ordering);
     match kind {
         // Spread by position: consecutive events go to different lanes.
-        LineKind::Event => position_hash(event.seq),
-        LineKind::Topic | LineKind::Key => fnv1a(name.as_bytes()),
+        OrderingGroupKind::Event => position_hash(event.seq),
+        OrderingGroupKind::Topic | OrderingGroupKind::Key => fnv1a(name.as_bytes()),
     }
 }
 
@@ -260,7 +260,7 @@ mod tests {
         for key in [None, Some("501".into())] {
             event.key = key;
             for ordering in [Ordering::Strict, Ordering::Key, Ordering::None] {
-                assert_eq!(Line::of(&event, ordering).hash(), line_hash(&event, ordering));
+                assert_eq!(OrderingGroup::of(&event, ordering).hash(), line_hash(&event, ordering));
             }
         }
     }
@@ -268,15 +268,15 @@ mod tests {
     #[test]
     fn priority_topics_have_the_last_lane_for_themselves() {
         let mut event = Event::new(Seq(7), "id", "orders", "{}");
-        let plain = Split::from(3);
-        let split = Split { lanes: 4, priority: TopicFilter::parse(["alarms.*"]).unwrap(), ..3.into() };
+        let plain = LaneAssignment::from(3);
+        let split = LaneAssignment { lanes: 4, priority: TopicFilter::parse(["alarms.*"]).unwrap(), ..3.into() };
         assert_eq!((plain.priority_lane(), split.priority_lane()), (None, Some(3)));
         for key in (0..50).map(|n| format!("k{n}")) {
             event.key = Some(key.into());
             event.topic = "orders".into();
             assert_eq!(split.lane_of(&event), plain.lane_of(&event), "the others are where they would be without");
             for split in [&split, &plain] {
-                assert_eq!(split.shared_lane_of(&Line::of(&event, Ordering::Key)), plain.lane_of(&event));
+                assert_eq!(split.shared_lane_of(&OrderingGroup::of(&event, Ordering::Key)), plain.lane_of(&event));
             }
             event.topic = "alarms.fire".into();
             assert_eq!(split.lane_of(&event), 3);
@@ -290,12 +290,12 @@ mod tests {
     #[test]
     fn a_scheduled_event_stands_alone_and_a_keyless_one_stands_in_its_topic() {
         let mut event = Event::new(Seq(7), "id", "orders", "{}");
-        assert_eq!(Line::of(&event, Ordering::Key).to_string(), "topic \"orders\"");
+        assert_eq!(OrderingGroup::of(&event, Ordering::Key).to_string(), "topic \"orders\"");
         event.key = Some("501".into());
-        assert_eq!(Line::of(&event, Ordering::Key).to_string(), "key \"501\"");
-        assert_eq!(Line::of(&event, Ordering::Strict).to_string(), "topic \"orders\"");
-        assert_eq!(Line::of(&event, Ordering::None).to_string(), "event \"7\"");
+        assert_eq!(OrderingGroup::of(&event, Ordering::Key).to_string(), "key \"501\"");
+        assert_eq!(OrderingGroup::of(&event, Ordering::Strict).to_string(), "topic \"orders\"");
+        assert_eq!(OrderingGroup::of(&event, Ordering::None).to_string(), "event \"7\"");
         event.deliver_after = Some(crate::Millis(1));
-        assert_eq!(Line::of(&event, Ordering::Strict).to_string(), "event \"7\"");
+        assert_eq!(OrderingGroup::of(&event, Ordering::Strict).to_string(), "event \"7\"");
     }
 }

@@ -19,22 +19,31 @@ pub mod statement;
 mod stop;
 mod units;
 
-pub use applied::{Applied, FormerLanes};
-pub use event::{Chunk, Event, EventRef, Payload};
+pub use applied::{AppliedEvents, FormerLaneWatermarks};
+pub use event::{Event, EventRef, LogChunk, Payload};
 pub use filter::{
     HeaderFilter, INTERNAL_TOPIC_PREFIX, REPLICATION_TOPIC, TopicFilter, TopicPattern, TopicPatternError, is_for,
     is_internal_topic, is_statement,
 };
 pub use headers::{header_text, headers};
 pub use inline::InlineStr;
-pub use lanes::{Lane, Line, LineKind, Ordering, Split, fnv1a, line_hash};
+pub use lanes::{Lane, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, fnv1a, line_hash};
 pub use outcome::{DeadReason, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 #[doc(hidden)]
 pub use outcome::{TRACEBACK_MARK, split_traceback};
 pub use pipeline::{Pipeline, PipelineConfig};
 pub use ranges::SeqRanges;
 pub use retry::{BreakerPolicy, RetryPolicy};
-pub use statement::{Statement, StatementError, Value};
+pub use statement::{BindValue, Statement, StatementError};
 #[doc(hidden)]
-pub use stop::{Stop, StopReason};
-pub use units::{Millis, Now, Seq};
+pub use stop::{DeliveryStop, StopReason};
+pub use units::{ClockReading, Millis, Seq};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::DeliveryStop as Stop;
+#[doc(no_inline)]
+pub use self::{
+    AppliedEvents as Applied, BindValue as Value, ClockReading as Now, FormerLaneWatermarks as FormerLanes,
+    LaneAssignment as Split, LogChunk as Chunk, OrderingGroup as Line, OrderingGroupKind as LineKind,
+};

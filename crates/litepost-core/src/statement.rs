@@ -11,12 +11,16 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{BindArgs as Args, BindValue as Value};
+
 /// The `type` of a statement event.
 pub const STATEMENT_KIND: &str = "sql";
 
-/// A bind value.
+/// The value of a statement's parameter.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Value {
+pub enum BindValue {
     /// `null`
     Null,
     /// `true`, `false`
@@ -45,16 +49,16 @@ pub struct Statement {
     /// The SQL, in the target's dialect or with `?`, `?1`, `:name` or `$1` placeholders.
     pub sql: String,
     /// The values.
-    pub args: Args,
+    pub args: BindArgs,
 }
 
 /// Bind values by position or by name.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Args {
+pub enum BindArgs {
     /// `"args": [1, "a"]`
-    Positional(Vec<Value>),
+    Positional(Vec<BindValue>),
     /// `"args": {"id": 1}` for `:id`, `@id`, `$id`. In the order written.
-    Named(Vec<(String, Value)>),
+    Named(Vec<(String, BindValue)>),
 }
 
 /// Why a payload is not a valid statement. Such an event can never succeed.
@@ -95,7 +99,7 @@ pub enum StatementError {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wire<'a> {
+struct WireStatement<'a> {
     sql: String,
     #[serde(borrow, default)]
     args: Option<WireArgs<'a>>,
@@ -109,8 +113,8 @@ enum WireArgs<'a> {
 
 impl<'de: 'a, 'a> Deserialize<'de> for WireArgs<'a> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor<'a>(std::marker::PhantomData<&'a ()>);
-        impl<'de: 'a, 'a> serde::de::Visitor<'de> for Visitor<'a> {
+        struct WireArgsVisitor<'a>(std::marker::PhantomData<&'a ()>);
+        impl<'de: 'a, 'a> serde::de::Visitor<'de> for WireArgsVisitor<'a> {
             type Value = WireArgs<'a>;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("an array of arguments or an object of named ones")
@@ -126,33 +130,33 @@ impl<'de: 'a, 'a> Deserialize<'de> for WireArgs<'a> {
                 named(map).map(WireArgs::Named)
             }
         }
-        deserializer.deserialize_any(Visitor(std::marker::PhantomData))
+        deserializer.deserialize_any(WireArgsVisitor(std::marker::PhantomData))
     }
 }
 
 impl Statement {
     /// A statement with positional values.
     #[must_use]
-    pub fn new(sql: impl Into<String>, args: Vec<Value>) -> Self {
-        Self { sql: sql.into(), args: Args::Positional(args) }
+    pub fn new(sql: impl Into<String>, args: Vec<BindValue>) -> Self {
+        Self { sql: sql.into(), args: BindArgs::Positional(args) }
     }
 
     /// Reads a payload.
     pub fn parse(payload: &str) -> Result<Self, StatementError> {
-        let wire: Wire<'_> = serde_json::from_str(payload)?;
+        let wire: WireStatement<'_> = serde_json::from_str(payload)?;
         let args = match wire.args {
-            None => Args::Positional(Vec::new()),
+            None => BindArgs::Positional(Vec::new()),
             Some(WireArgs::Named(NamedArgs(entries))) => {
                 let named = entries.into_iter().enumerate();
                 let named = named.map(|(at, (name, raw))| Ok((name, parse_value(at + 1, raw.get())?)));
-                Args::Named(named.collect::<Result<_, StatementError>>()?)
+                BindArgs::Named(named.collect::<Result<_, StatementError>>()?)
             }
             Some(WireArgs::Positional(list)) => {
                 let mut values = Vec::with_capacity(list.len());
                 for (at, raw) in list.iter().enumerate() {
                     values.push(parse_value(at + 1, raw.get())?);
                 }
-                Args::Positional(values)
+                BindArgs::Positional(values)
             }
         };
         Ok(Self { sql: wire.sql, args })
@@ -166,7 +170,7 @@ impl Statement {
         push_string(&mut out, &self.sql);
         out.push_str(",\"args\":");
         match &self.args {
-            Args::Positional(values) => {
+            BindArgs::Positional(values) => {
                 out.push('[');
                 for (at, value) in values.iter().enumerate() {
                     if at > 0 {
@@ -176,7 +180,7 @@ impl Statement {
                 }
                 out.push(']');
             }
-            Args::Named(values) => {
+            BindArgs::Named(values) => {
                 out.push('{');
                 for (at, (name, value)) in values.iter().enumerate() {
                     if at > 0 {
@@ -217,28 +221,29 @@ fn parse_text(raw: &str) -> Result<String, StatementError> {
     }
 }
 
-fn parse_value(position: usize, raw: &str) -> Result<Value, StatementError> {
+fn parse_value(position: usize, raw: &str) -> Result<BindValue, StatementError> {
     match raw.as_bytes().first() {
-        Some(b'n') => Ok(Value::Null),
-        Some(b't') => Ok(Value::Bool(true)),
-        Some(b'f') => Ok(Value::Bool(false)),
-        Some(b'"') => parse_text(raw).map(Value::Text),
+        Some(b'n') => Ok(BindValue::Null),
+        Some(b't') => Ok(BindValue::Bool(true)),
+        Some(b'f') => Ok(BindValue::Bool(false)),
+        Some(b'"') => parse_text(raw).map(BindValue::Text),
         Some(b'{') => parse_tagged(position, raw),
         Some(b'[') => Err(StatementError::Argument {
             position,
             problem: "an array cannot be bound; wrap a JSON document as {\"$json\": …}".into(),
         }),
-        _ if raw.bytes().all(|b| b.is_ascii_digit() || b == b'-') => {
-            raw.parse().map(Value::Integer).map_err(|_| StatementError::IntegerRange { position, literal: raw.into() })
-        }
+        _ if raw.bytes().all(|b| b.is_ascii_digit() || b == b'-') => raw
+            .parse()
+            .map(BindValue::Integer)
+            .map_err(|_| StatementError::IntegerRange { position, literal: raw.into() }),
         _ => match raw.parse::<f64>() {
-            Ok(real) if real.is_finite() => Ok(Value::Real(real)),
+            Ok(real) if real.is_finite() => Ok(BindValue::Real(real)),
             _ => Err(StatementError::RealRange { position, literal: raw.into() }),
         },
     }
 }
 
-fn parse_tagged(position: usize, raw: &str) -> Result<Value, StatementError> {
+fn parse_tagged(position: usize, raw: &str) -> Result<BindValue, StatementError> {
     let problem = |problem: String| StatementError::Argument { position, problem };
     let mut entries = match serde_json::from_str(raw)? {
         WireArgs::Named(NamedArgs(entries)) => entries,
@@ -248,28 +253,28 @@ fn parse_tagged(position: usize, raw: &str) -> Result<Value, StatementError> {
         return Err(problem("an object must have exactly one of the documented $ keys".into()));
     };
     if tag == "$json" {
-        return Ok(Value::Json(body.get().to_owned()));
+        return Ok(BindValue::Json(body.get().to_owned()));
     }
     let text: String = serde_json::from_str(body.get())?;
     match tag.as_str() {
         "$blob" => {
-            BASE64.decode(&text).map(Value::Blob).map_err(|e| problem(format!("$blob is not valid base64: {e}")))
+            BASE64.decode(&text).map(BindValue::Blob).map_err(|e| problem(format!("$blob is not valid base64: {e}")))
         }
         "$float" => match text.as_str() {
-            "nan" => Ok(Value::Real(f64::NAN)),
-            "inf" => Ok(Value::Real(f64::INFINITY)),
-            "-inf" => Ok(Value::Real(f64::NEG_INFINITY)),
+            "nan" => Ok(BindValue::Real(f64::NAN)),
+            "inf" => Ok(BindValue::Real(f64::INFINITY)),
+            "-inf" => Ok(BindValue::Real(f64::NEG_INFINITY)),
             _ => Err(problem(format!("$float must be \"nan\", \"inf\" or \"-inf\", not {text:?}"))),
         },
         "$decimal" => {
             if is_decimal(&text) {
-                Ok(Value::Decimal(text))
+                Ok(BindValue::Decimal(text))
             } else {
                 Err(problem(format!("{text:?} is not a decimal number")))
             }
         }
-        "$timestamp" => Ok(Value::Timestamp(text)),
-        "$uuid" => Ok(Value::Uuid(text)),
+        "$timestamp" => Ok(BindValue::Timestamp(text)),
+        "$uuid" => Ok(BindValue::Uuid(text)),
         _ => Err(problem(format!("unknown tag {tag:?}; expected $blob, $float, $decimal, $timestamp, $uuid or $json"))),
     }
 }
@@ -293,25 +298,25 @@ fn push_tagged(out: &mut String, tag: &str, text: &str) {
     out.push('}');
 }
 
-fn push_value(out: &mut String, value: &Value) {
+fn push_value(out: &mut String, value: &BindValue) {
     match value {
-        Value::Null => out.push_str("null"),
-        Value::Bool(b) => out.push_str(if *b { "true" } else { "false" }),
-        Value::Integer(i) => {
+        BindValue::Null => out.push_str("null"),
+        BindValue::Bool(b) => out.push_str(if *b { "true" } else { "false" }),
+        BindValue::Integer(i) => {
             let _ = write!(out, "{i}");
         }
         // `{:?}` prints the shortest text that reads back as the same float, always with a point or exponent.
-        Value::Real(r) if r.is_finite() => {
+        BindValue::Real(r) if r.is_finite() => {
             let _ = write!(out, "{r:?}");
         }
-        Value::Real(r) if r.is_nan() => push_tagged(out, "float", "nan"),
-        Value::Real(r) => push_tagged(out, "float", if *r > 0.0 { "inf" } else { "-inf" }),
-        Value::Text(t) => push_string(out, t),
-        Value::Blob(b) => push_tagged(out, "blob", &BASE64.encode(b)),
-        Value::Decimal(t) => push_tagged(out, "decimal", t),
-        Value::Timestamp(t) => push_tagged(out, "timestamp", t),
-        Value::Uuid(t) => push_tagged(out, "uuid", t),
-        Value::Json(t) => {
+        BindValue::Real(r) if r.is_nan() => push_tagged(out, "float", "nan"),
+        BindValue::Real(r) => push_tagged(out, "float", if *r > 0.0 { "inf" } else { "-inf" }),
+        BindValue::Text(t) => push_string(out, t),
+        BindValue::Blob(b) => push_tagged(out, "blob", &BASE64.encode(b)),
+        BindValue::Decimal(t) => push_tagged(out, "decimal", t),
+        BindValue::Timestamp(t) => push_tagged(out, "timestamp", t),
+        BindValue::Uuid(t) => push_tagged(out, "uuid", t),
+        BindValue::Json(t) => {
             out.push_str("{\"$json\":");
             out.push_str(t);
             out.push('}');
@@ -325,20 +330,20 @@ mod tests {
 
     use super::*;
 
-    fn value() -> impl Strategy<Value = Value> {
+    fn value() -> impl Strategy<Value = BindValue> {
         prop_oneof![
-            Just(Value::Null),
-            any::<bool>().prop_map(Value::Bool),
-            any::<i64>().prop_map(Value::Integer),
-            any::<f64>().prop_map(Value::Real),
-            any::<String>().prop_map(Value::Text),
-            prop::collection::vec(any::<u8>(), 0..40).prop_map(Value::Blob),
+            Just(BindValue::Null),
+            any::<bool>().prop_map(BindValue::Bool),
+            any::<i64>().prop_map(BindValue::Integer),
+            any::<f64>().prop_map(BindValue::Real),
+            any::<String>().prop_map(BindValue::Text),
+            prop::collection::vec(any::<u8>(), 0..40).prop_map(BindValue::Blob),
         ]
     }
 
-    fn same(a: &Value, b: &Value) -> bool {
+    fn same(a: &BindValue, b: &BindValue) -> bool {
         match (a, b) {
-            (Value::Real(x), Value::Real(y)) => x.to_bits() == y.to_bits() || (x.is_nan() && y.is_nan()),
+            (BindValue::Real(x), BindValue::Real(y)) => x.to_bits() == y.to_bits() || (x.is_nan() && y.is_nan()),
             _ => a == b,
         }
     }
@@ -349,7 +354,7 @@ mod tests {
             let statement = Statement::new(sql, args);
             let back = Statement::parse(&statement.to_payload()).unwrap();
             prop_assert_eq!(&back.sql, &statement.sql);
-            let (Args::Positional(a), Args::Positional(b)) = (&statement.args, &back.args) else { panic!() };
+            let (BindArgs::Positional(a), BindArgs::Positional(b)) = (&statement.args, &back.args) else { panic!() };
             prop_assert!(a.len() == b.len() && a.iter().zip(b).all(|(x, y)| same(x, y)), "{:?} != {:?}", a, b);
         }
     }
@@ -364,11 +369,11 @@ mod tests {
             Statement::parse(r#"{"sql":"x","args":[9223372036854775807, -9223372036854775808, 1.0, 1e3]}"#)
                 .unwrap()
                 .args,
-            Args::Positional(vec![
-                Value::Integer(i64::MAX),
-                Value::Integer(i64::MIN),
-                Value::Real(1.0),
-                Value::Real(1000.0)
+            BindArgs::Positional(vec![
+                BindValue::Integer(i64::MAX),
+                BindValue::Integer(i64::MIN),
+                BindValue::Real(1.0),
+                BindValue::Real(1000.0)
             ])
         );
         assert_eq!(
@@ -385,9 +390,9 @@ mod tests {
             r#"{"sql":"x","args":{"a":{"$decimal":"-12.30"},"b":{"$json":{"k":[1, 2]}},"c":{"$uuid":"u"},"d":{"$timestamp":"t"}}}"#,
         )
         .unwrap();
-        let Args::Named(args) = &named.args else { panic!("{named:?}") };
-        assert_eq!(args[0], ("a".into(), Value::Decimal("-12.30".into())));
-        assert_eq!(args[1], ("b".into(), Value::Json(r#"{"k":[1, 2]}"#.into())));
+        let BindArgs::Named(args) = &named.args else { panic!("{named:?}") };
+        assert_eq!(args[0], ("a".into(), BindValue::Decimal("-12.30".into())));
+        assert_eq!(args[1], ("b".into(), BindValue::Json(r#"{"k":[1, 2]}"#.into())));
         assert_eq!(Statement::parse(&named.to_payload()).unwrap(), named);
         assert!(error("[[1]]").contains("argument 1: an array cannot be bound"));
         assert!(error(r#"[{"$blob":"?"}]"#).contains("argument 1: $blob is not valid base64"));

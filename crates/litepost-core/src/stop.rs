@@ -80,10 +80,10 @@ impl StopReason {
     }
 }
 
-/// A decoded stop.
+/// A stored reason not to deliver, decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Stop<'a> {
+pub struct DeliveryStop<'a> {
     /// Its kind.
     pub reason: StopReason,
     /// What has happened.
@@ -92,7 +92,7 @@ pub struct Stop<'a> {
     pub remedy: &'a str,
 }
 
-impl<'a> Stop<'a> {
+impl<'a> DeliveryStop<'a> {
     /// Decodes the message of [`Unavailable::stopped`], of this or an earlier release. `None` for any other message.
     #[must_use]
     pub fn read(message: &'a str) -> Option<Self> {
@@ -122,7 +122,7 @@ mod tests {
         for (reason, _) in CODES {
             for (_, phrase) in RELEASED_PHRASES {
                 let message = Unavailable::stopped(reason, phrase, phrase).message;
-                assert_eq!(Stop::read(&message), Some(Stop { reason, cause: phrase, remedy: phrase }));
+                assert_eq!(DeliveryStop::read(&message), Some(DeliveryStop { reason, cause: phrase, remedy: phrase }));
             }
         }
     }
@@ -148,8 +148,8 @@ mod tests {
             (StopReason::Other, "something new [stop: later_code]. Delivery has stopped. Run `litepost adopt`"),
         ];
         for (reason, message) in stored {
-            assert_eq!(Stop::read(message).map(|stop| stop.reason), Some(reason), "{message}");
+            assert_eq!(DeliveryStop::read(message).map(|stop| stop.reason), Some(reason), "{message}");
         }
-        assert_eq!(Stop::read("connection refused; run `litepost adopt`"), None);
+        assert_eq!(DeliveryStop::read("connection refused; run `litepost adopt`"), None);
     }
 }

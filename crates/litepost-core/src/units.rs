@@ -51,12 +51,12 @@ impl Millis {
     }
 }
 
-/// The two clocks, read together.
+/// The wall clock and the monotonic clock, read together.
 ///
 /// Timers run on `mono`, which never jumps. `wall` is used only for stored times, such as `deliver_after`, `expires_at`
 /// and retry times. Changing the clock can therefore make an event early or late, but cannot lose or duplicate it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Now {
+pub struct ClockReading {
     /// Wall time, milliseconds since the Unix epoch.
     pub wall: Millis,
     /// Monotonic time, milliseconds since an arbitrary start.

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use litepost_core::Split;
+use litepost_core::LaneAssignment;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::lease::cannot_start;
 use litepost_store::routing::{Configured, LanePosition, has_other_filter};
@@ -44,7 +44,7 @@ pub(crate) enum AssignmentStep {
 /// The state of one destination's configured assignment. It outlives the turns of the outbox.
 #[derive(Clone)]
 pub(crate) struct Assignment {
-    pub(crate) split: Split,
+    pub(crate) split: LaneAssignment,
     pub(crate) usage: LaneUsage,
     /// The trial starts of a handler.
     pub(crate) starts: Option<Starts>,

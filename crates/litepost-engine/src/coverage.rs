@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use litepost_core::pipeline::LeftToOthers;
-use litepost_core::{Split, TopicFilter};
+use litepost_core::pipeline::ExcludedEventKind;
+use litepost_core::{LaneAssignment, TopicFilter};
 use litepost_store::lanes::Routing;
 
 use crate::destination::{DestinationConfig, split_of};
@@ -20,9 +20,9 @@ pub struct Coverage {
 #[derive(Default)]
 struct Known {
     takers: Vec<Taker>,
-    wanted: Vec<(Routing, Split)>,
+    wanted: Vec<(Routing, LaneAssignment)>,
     /// The unrouted topics that have already been logged.
-    told: Vec<LeftToOthers>,
+    told: Vec<ExcludedEventKind>,
 }
 
 impl Known {
@@ -66,12 +66,12 @@ impl Coverage {
     }
 
     /// The filter and the lane assignment of each destination.
-    pub fn wanted(&self) -> Vec<(Routing, Split)> {
+    pub fn wanted(&self) -> Vec<(Routing, LaneAssignment)> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
     }
 
     /// Warns once about each topic that a lane passed over and no destination takes.
-    pub(crate) fn warn_of_unrouted(&self, left: Vec<LeftToOthers>) {
+    pub(crate) fn warn_of_unrouted(&self, left: Vec<ExcludedEventKind>) {
         const TOLD_MAX: usize = 100;
         if left.is_empty() {
             return;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::{Lane, PipelineConfig, Split};
+use litepost_core::{Lane, LaneAssignment, PipelineConfig};
 use litepost_store::lanes::Start;
 
 use crate::extra::ExtraSettings;
@@ -64,9 +64,9 @@ impl DestinationConfig {
 }
 
 /// The configured lane assignment of a destination.
-pub(crate) fn split_of(destination: &DestinationConfig) -> Split {
+pub(crate) fn split_of(destination: &DestinationConfig) -> LaneAssignment {
     let (ordering, priority) = (destination.pipeline.ordering, destination.pipeline.priority.clone());
-    Split { lanes: destination.lanes.max(1), ordering, priority }
+    LaneAssignment { lanes: destination.lanes.max(1), ordering, priority }
 }
 
 /// A lane's pipeline settings: the configured ones, limited by what the destination and the outbox allow.

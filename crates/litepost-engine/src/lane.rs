@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Stop};
+use litepost_core::{DeliveryStop, Lane, Millis, Pipeline, PipelineConfig};
 use litepost_store::lanes::{Lease, LeaseClaim};
 use litepost_store::routing::Configured;
 use tokio::sync::{Mutex, broadcast, watch};
@@ -341,7 +341,8 @@ impl LaneTask {
         *doubt |= lease.taken_over;
         let load = async {
             self.set_routing(lease).await?;
-            let is_adopted = |error: &str| Stop::read(error).is_some_and(|stop| self.adopts(stop.reason, lease, None));
+            let is_adopted =
+                |error: &str| DeliveryStop::read(error).is_some_and(|stop| self.adopts(stop.reason, lease, None));
             self.load(lease)
                 .await
                 .map_err(|error| if is_adopted(&error) { End::Behind(error) } else { End::Failed(error) })

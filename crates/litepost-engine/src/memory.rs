@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost_core::pipeline::Backoff;
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::pipeline::PipelineBackoff;
+use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::lanes::Routing;
 use litepost_store::{LaneWrite, StoreError};
 use tokio::sync::Notify;
@@ -42,7 +42,7 @@ pub(crate) struct Outage {
     /// See [`LaneWrite::last_operation`].
     pub(crate) operation: Option<(i64, Millis)>,
     /// `None` once the pause was ended.
-    pub(crate) backoff: Option<Backoff>,
+    pub(crate) backoff: Option<PipelineBackoff>,
     pub(crate) logged: Option<LoggedOutage>,
     pub(crate) times: Times,
     /// The newest event that the lane knew of.
@@ -142,8 +142,8 @@ impl LaneMemory {
     pub fn without_standby(
         &self,
         store: &dyn LaneWrite,
-        mut wanted: Vec<(Routing, Split)>,
-    ) -> Result<Vec<(Routing, Split)>, StoreError> {
+        mut wanted: Vec<(Routing, LaneAssignment)>,
+    ) -> Result<Vec<(Routing, LaneAssignment)>, StoreError> {
         let is_standing_by = |name: &str| self.state().assignments.get(name).is_some_and(Assignment::is_standing_by);
         if !wanted.iter().any(|(routing, _)| is_standing_by(&routing.destination)) {
             return Ok(wanted);
@@ -171,7 +171,7 @@ impl LaneMemory {
         for ((destination, _), outage) in &mut self.state().outages {
             if store.last_operation(destination)? != outage.operation {
                 outage.end_pause();
-            } else if head > outage.head && outage.backoff.as_ref().is_some_and(Backoff::has_early_probes) {
+            } else if head > outage.head && outage.backoff.as_ref().is_some_and(PipelineBackoff::has_early_probes) {
                 outage.woken_at.get_or_insert(clock::mono());
             }
         }

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use litepost_core::pipeline::{Delivery, Witness};
+use litepost_core::pipeline::{Delivery, WitnessEvent};
 use litepost_core::{Lane, Millis, Outcome};
 use metrics::{Counter, Histogram, Unit, counter, describe_counter, describe_histogram, histogram};
 
@@ -52,7 +52,7 @@ pub(crate) struct Underway {
     pub(crate) began: Instant,
     pub(crate) created: Vec<Millis>,
     /// Its last event, if that row is well-formed and so can be recognised by its id.
-    pub(crate) witness: Option<Witness>,
+    pub(crate) witness: Option<WitnessEvent>,
 }
 
 impl Meter {
@@ -81,7 +81,7 @@ impl Meter {
         Underway {
             began: now,
             created: delivery.events.iter().map(|event| event.created_at).collect(),
-            witness: sound.map(|event| Witness { seq: event.seq, id: event.id.clone() }),
+            witness: sound.map(|event| WitnessEvent { seq: event.seq, id: event.id.clone() }),
         }
     }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use litepost_core::{Chunk, Event, Seq};
+use litepost_core::{Event, LogChunk, Seq};
 
 use crate::clock;
 use crate::reader::{ReadError, ReaderHandle};
@@ -41,7 +41,7 @@ pub(crate) struct Looked {
 }
 
 impl Looked {
-    pub(crate) fn at(now: Instant, chunk: &Chunk, before: Option<Self>) -> Self {
+    pub(crate) fn at(now: Instant, chunk: &LogChunk, before: Option<Self>) -> Self {
         let since = |before: Self| now.saturating_duration_since(before.at).as_micros().max(1);
         let per_second = before.map_or(0, |before| chunk.events().len() as u128 * 1_000_000 / since(before));
         Self { at: now, each: chunk.events().last().map_or(0, Event::weight), per_second }
@@ -58,7 +58,7 @@ impl Looked {
 }
 
 /// The number of events in `chunk` after `after`.
-fn company(chunk: &Chunk, after: Seq) -> usize {
+fn company(chunk: &LogChunk, after: Seq) -> usize {
     chunk.events().iter().filter(|event| event.seq > after).count()
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn read(
     after: Seq,
     pace: Option<Pace>,
     looked: Option<Looked>,
-) -> Result<Arc<Chunk>, ReadError> {
+) -> Result<Arc<LogChunk>, ReadError> {
     let Some(pace) = pace else { return reader.read(after, false).await };
     if let Some(looked) = looked
         && !looked.rests(clock::instant(), 0, pace).is_zero()

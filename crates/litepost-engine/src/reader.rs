@@ -14,7 +14,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use litepost_core::{Chunk, EventRef, Seq};
+use litepost_core::{EventRef, LogChunk, Seq};
 use litepost_store::lanes::Wish;
 use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
@@ -117,7 +117,7 @@ impl Drop for Reader {
 
 struct Parked {
     after: Seq,
-    reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>,
+    reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>,
 }
 
 struct Worker {
@@ -132,7 +132,7 @@ struct Worker {
     share: Share,
     parked: Vec<Parked>,
     /// Recent chunks, for destinations that are a little behind the first one.
-    cache: VecDeque<(Arc<Chunk>, usize)>,
+    cache: VecDeque<(Arc<LogChunk>, usize)>,
     cache_bytes: usize,
     /// Whether a lane has requested events that another lane already got. Until then, only the newest chunk is cached, so the
     /// memory of earlier ones is reused.
@@ -269,7 +269,7 @@ impl Worker {
         }
     }
 
-    fn read(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>) {
+    fn read(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
         self.shared |= after < self.foremost;
         if !fresh && self.end == Some(after) {
             // The lane has caught up: it waits for the next check, which reads for all such lanes at once.
@@ -287,7 +287,7 @@ impl Worker {
     }
 
     /// Hands out the events after `after`, or parks the request if there are none.
-    fn answer(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>) {
+    fn answer(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
         if !fresh && let Some(chunk) = self.cached(after) {
             self.ahead.asked(after);
             match self.log.recognise().map_err(|error| self.explained(&error)) {
@@ -324,7 +324,7 @@ impl Worker {
         self.shared = false;
     }
 
-    fn hand_out(&mut self, chunk: Arc<Chunk>, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>) {
+    fn hand_out(&mut self, chunk: Arc<LogChunk>, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
         let last = chunk.events().last().map_or(Seq::ZERO, |event| event.seq);
         let _ = reply.send(Ok(chunk));
         self.foremost = self.foremost.max(last);
@@ -351,16 +351,16 @@ impl Worker {
     }
 
     /// A cached chunk that contains the position after `after`. It may begin earlier.
-    fn cached(&self, after: Seq) -> Option<Arc<Chunk>> {
+    fn cached(&self, after: Seq) -> Option<Arc<LogChunk>> {
         let wanted = after.next();
-        let holds = |chunk: &Chunk| match (chunk.events().first(), chunk.events().last()) {
+        let holds = |chunk: &LogChunk| match (chunk.events().first(), chunk.events().last()) {
             (Some(first), Some(last)) => first.seq <= wanted && wanted <= last.seq,
             _ => false,
         };
         self.cache.iter().rev().find(|(chunk, _)| holds(chunk)).map(|(chunk, _)| Arc::clone(chunk))
     }
 
-    fn read_log(&mut self, after: Seq) -> Result<Option<Arc<Chunk>>, ReadError> {
+    fn read_log(&mut self, after: Seq) -> Result<Option<Arc<LogChunk>>, ReadError> {
         self.end = None;
         let read = self.log.read_stored_after(after, self.chunk_events, self.share.chunk_bytes());
         let chunk = read.map_err(|error| self.explained(&error))?;
@@ -394,7 +394,7 @@ impl Worker {
         Ok(Some(chunk))
     }
 
-    fn remember(&mut self, chunk: &Arc<Chunk>) {
+    fn remember(&mut self, chunk: &Arc<LogChunk>) {
         let bytes = weight(chunk);
         self.cache.push_back((Arc::clone(chunk), bytes));
         self.cache_bytes += bytes;
@@ -456,7 +456,7 @@ impl Worker {
     }
 }
 
-fn weight(chunk: &Chunk) -> usize {
+fn weight(chunk: &LogChunk) -> usize {
     chunk.events().iter().map(litepost_core::Event::weight).sum()
 }
 

@@ -1,7 +1,7 @@
 //! The result of a run, which the command line turns into messages and an exit status.
 
 use litepost_core::Seq;
-use litepost_core::pipeline::Counters;
+use litepost_core::pipeline::DeliveryCounters;
 use serde::Serialize;
 
 /// How a lane's run ended.
@@ -87,7 +87,7 @@ impl LaneReport {
         self.takeovers += takeovers;
     }
 
-    pub(crate) fn add(&mut self, totals: Counters, blocked_lines: usize) {
+    pub(crate) fn add(&mut self, totals: DeliveryCounters, blocked_lines: usize) {
         self.delivered += totals.delivered;
         self.dead += totals.dead + totals.expired + totals.skipped;
         self.blocked_lines = blocked_lines;

@@ -5,14 +5,14 @@
 use std::collections::HashMap;
 
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Line, Seq};
+use litepost_core::{OrderingGroup, Seq};
 
 /// Which events of a lane are settled. A blocked key or paused topic leaves only its own events unsettled.
 #[derive(Clone, Debug)]
 pub struct Saved {
     by_all_lanes: Seq,
     cursor: Seq,
-    /// The first unsettled position, by [`Line::hash`].
+    /// The first unsettled position, by [`OrderingGroup::hash`].
     blocked: HashMap<u64, Seq>,
 }
 
@@ -38,7 +38,7 @@ impl Saved {
     #[must_use]
     pub fn is_settled(&self, seq: Seq, line_hash: u64) -> bool {
         let waits_in = |hash| self.blocked.get(&hash).is_some_and(|first| *first <= seq);
-        seq <= self.cursor && !waits_in(line_hash) && !waits_in(Line::event(seq).hash())
+        seq <= self.cursor && !waits_in(line_hash) && !waits_in(OrderingGroup::event(seq).hash())
     }
 
     /// Whether the event at `seq` is settled, whichever lane had it.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Rejection, Seq, SeqRanges, Unavailable};
+use litepost_core::{AppliedEvents, Event, EventRef, Lane, Ordering, Outcome, Rejection, Seq, SeqRanges, Unavailable};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::lineage::Lineage;
 
@@ -61,7 +61,7 @@ pub trait Sink: Send {
     /// The events that the destination has applied, if it records them. Called once after [`SinkFactory::connect`]. By then,
     /// `connect` must have made the destination refuse older fencing tokens, or a relay that lost its lease could still apply
     /// more events. It must also have compared the record with the log ([`SinkContext::log`]).
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         None
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{Delivery, DeliveryId};
-use litepost_core::{Applied, EventRef, Millis, Outcome, Pipeline, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::{AppliedEvents, EventRef, Millis, Outcome, Pipeline, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::Lease;
 use litepost_store::loss::LossReport;
@@ -63,7 +63,7 @@ impl Call {
 /// The result of connecting and asking the destination what it has applied.
 pub(crate) struct Opened {
     pub(crate) connection: Connection,
-    pub(crate) applied: Result<Option<Applied>, Unavailable>,
+    pub(crate) applied: Result<Option<AppliedEvents>, Unavailable>,
     /// See [`Answer::reached`].
     pub(crate) reached: Option<Seq>,
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use litepost_core::{Chunk, Seq};
+use litepost_core::{LogChunk, Seq};
 use litepost_store::StoreError;
 
 use crate::db::{Columns as _, Db};
@@ -47,7 +47,7 @@ impl Browser {
     }
 
     /// At most `max_events` events after `after`, and no further one once they weigh `max_bytes`.
-    pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+    pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError> {
         let [events, bytes] = [max_events, max_bytes].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         let chunk = log::decode(&self.db.query(DOING, range!("litepost_log"), &[&after.0, &events, &bytes])?)?;
         let last = chunk.events().last().map_or(after, |event| event.seq);

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use litepost_core::pipeline::Settlement;
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::StoredState;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::{Holding, Shown};
@@ -44,7 +44,7 @@ struct Lanes {
     name: String,
     charset: Charset,
     /// The lane assignments that this process has registered.
-    registered: HashMap<String, Split>,
+    registered: HashMap<String, LaneAssignment>,
     shown: Shown,
     /// Where the inspection of set-aside events resumes.
     inspected_upto: i64,
@@ -117,7 +117,7 @@ impl LaneWrite for Lanes {
         &self.db
     }
 
-    fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
+    fn register(&mut self, destination: &str, split: LaneAssignment, start: Start) -> Result<(), StoreError> {
         litepost_store::lease::check_lanes(&split)?;
         self.registered.insert(destination.to_owned(), split.clone());
         self.leases_written_by = None;

@@ -10,8 +10,8 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::pipeline::{BlockedLine, ScheduledRows};
-use litepost_core::{Chunk, Event, EventRef, InlineStr, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, ScheduledRows};
+use litepost_core::{Event, EventRef, InlineStr, LogChunk, Millis, Seq};
 use litepost_store::lanes::Wish;
 use litepost_store::meta;
 use litepost_store::{LogRead, Store as _, StoreError};
@@ -121,7 +121,7 @@ impl Log {
     }
 
     /// Checks the log after a read, and remembers how far it was read.
-    fn hand_out(&mut self, mut events: Vec<Event>, pruned_upto: Seq) -> Result<Arc<Chunk>, StoreError> {
+    fn hand_out(&mut self, mut events: Vec<Event>, pruned_upto: Seq) -> Result<Arc<LogChunk>, StoreError> {
         self.recognise()?;
         if let Some(last) = events.last().filter(|last| self.newest.as_ref().is_none_or(|(seq, _)| *seq < last.seq)) {
             self.newest = Some((last.seq, last.id.clone()));
@@ -129,12 +129,17 @@ impl Log {
         for event in events.iter_mut().filter(|event| event.source.is_none()) {
             event.source.clone_from(&self.default_source);
         }
-        Ok(Chunk::with_gaps(events, pruned_upto))
+        Ok(LogChunk::with_gaps(events, pruned_upto))
     }
 }
 
 impl LogRead for Log {
-    fn read_stored_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+    fn read_stored_after(
+        &mut self,
+        after: Seq,
+        max_events: usize,
+        max_bytes: usize,
+    ) -> Result<Arc<LogChunk>, StoreError> {
         let events = self.range(range!("litepost_log"), after, max_events, max_bytes)?;
         let Some(oldest) = events.first().map(|event| event.seq).filter(|seq| *seq > after.next()) else {
             return self.hand_out(events, Seq::ZERO);
@@ -157,7 +162,7 @@ impl LogRead for Log {
                 source: event.source.clone().or_else(|| Some(source.clone())),
                 ..event.clone()
             };
-            chunk = Chunk::new(chunk.events().iter().map(sourced).collect());
+            chunk = LogChunk::new(chunk.events().iter().map(sourced).collect());
         }
         Ok((0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect())
     }
@@ -171,7 +176,7 @@ impl LogRead for Log {
         if first_page.0 == limit { Ok(first_page.1) } else { read() }
     }
 
-    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError> {
+    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedGroup>, StoreError> {
         crate::lanes::scheduled(&self.db, destination, lane, which)
     }
 
@@ -239,7 +244,7 @@ impl LogRead for Log {
 }
 
 /// The events at these positions, ascending, from the log or set aside. Those that are gone are left out.
-pub(crate) fn fetch(db: &Db, seqs: &[Seq]) -> Result<Arc<Chunk>, StoreError> {
+pub(crate) fn fetch(db: &Db, seqs: &[Seq]) -> Result<Arc<LogChunk>, StoreError> {
     let mut rows = db.query(DOING, FETCH, &[&seqs.iter().map(|seq| seq.0).collect::<Vec<_>>()])?;
     rows.dedup_by_key(|row| row.column::<i64>(0).ok());
     decode(&rows)

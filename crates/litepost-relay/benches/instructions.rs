@@ -14,9 +14,9 @@ use litepost::connection::{self, Access, Options};
 use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Start};
 use litepost::log::LogReader;
 use litepost::{NewEvent, enqueue, schema};
-use litepost_core::pipeline::{Action, Counters, LaneState, Settlement};
+use litepost_core::pipeline::{DeliveryCounters, LaneState, PipelineAction, Settlement};
 use litepost_core::statement::Statement;
-use litepost_core::{Millis, Now, Outcome, Pipeline, PipelineConfig, Rejection, Seq, Value};
+use litepost_core::{BindValue, ClockReading, Millis, Outcome, Pipeline, PipelineConfig, Rejection, Seq};
 use litepost_relay::dialect::{Arguments, Dialect, translate};
 use rusqlite::{TransactionBehavior, params};
 
@@ -105,23 +105,23 @@ fn one_key_in_a_hundred_is_rejected(seq: Seq) -> Outcome {
 /// Reads the log and decides, for a destination that answers at once; nothing is settled. Returns how many were delivered.
 fn drain(folder: &Path, events: i64, answer: impl Fn(Seq) -> Outcome) -> i64 {
     let mut log = LogReader::open(folder.join("drain")).unwrap();
-    let now = Now { wall: Millis(1), mono: Millis(1) };
+    let now = ClockReading { wall: Millis(1), mono: Millis(1) };
     let mut pipeline = Pipeline::new(PipelineConfig::default(), LaneState::default(), now);
     let mut open = Vec::new();
     loop {
         match pipeline.poll(now) {
-            Action::Read { after } if after.0 < events => {
+            PipelineAction::Read { after } if after.0 < events => {
                 let left = usize::try_from(events - after.0).unwrap();
                 let chunk = log.read_after(after, left.min(CHUNK_EVENTS), CHUNK_BYTES).unwrap();
                 pipeline.chunk(&chunk, now);
             }
-            Action::Deliver(delivery) => open.push(delivery),
-            Action::Settle(settlement) => {
+            PipelineAction::Deliver(delivery) => open.push(delivery),
+            PipelineAction::Settle(settlement) => {
                 if let Some(id) = settlement.id {
                     pipeline.settled(id);
                 }
             }
-            Action::Wait { .. } if open.is_empty() => return pipeline.totals().delivered,
+            PipelineAction::Wait { .. } if open.is_empty() => return pipeline.totals().delivered,
             _ => {
                 for delivery in open.drain(..) {
                     let outcomes = delivery.events.iter().map(|event| answer(event.seq)).collect();
@@ -150,7 +150,7 @@ fn settle(folder: &Path, settlements: i64) {
 fn settle_with(store: &mut LaneStore, lease: &Lease, settlements: i64) {
     let (state, _) = store.load(DESTINATION, 0).unwrap();
     for n in 1..=settlements {
-        let added = Counters { delivered: 1, ..Counters::default() };
+        let added = DeliveryCounters { delivered: 1, ..DeliveryCounters::default() };
         let one = Settlement { acked: Seq(state.acked.0 + n), added, ..Settlement::default() };
         store.settle(&[(lease, &one)], Millis(n)).unwrap();
     }
@@ -160,7 +160,12 @@ fn settle_with(store: &mut LaneStore, lease: &Lease, settlements: i64) {
 fn dialect(statements: i64) {
     let sql = "INSERT INTO stock (id, k, n, note) VALUES (?, ?, ?, ?)";
     for n in 0..statements {
-        let args = vec![Value::Integer(n), Value::Integer(n % 1000), Value::Integer(7), Value::Text("a note".into())];
+        let args = vec![
+            BindValue::Integer(n),
+            BindValue::Integer(n % 1000),
+            BindValue::Integer(7),
+            BindValue::Text("a note".into()),
+        ];
         let payload = Statement::new(sql, args).to_payload();
         let statement = Statement::parse(&payload).unwrap();
         let translated = translate(&statement.sql, &Arguments::Positional(4), Dialect::Postgres).unwrap();

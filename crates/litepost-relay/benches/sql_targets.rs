@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 
 use litepost::connection::{Access, Options};
 use litepost::{NewEvent, enqueue_many, schema};
-use litepost_core::Value;
-use litepost_core::statement::{Args, Statement};
+use litepost_core::BindValue;
+use litepost_core::statement::{BindArgs, Statement};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{Rounds, Targets, argument, figure, quick};
@@ -207,13 +207,13 @@ fn expected(events: usize, mixed: bool) -> String {
     format!("{rows} {}", if mixed { rows * 8 } else { rows * 7 })
 }
 
-fn step(at: usize, mixed: bool) -> (&'static str, Vec<Value>) {
+fn step(at: usize, mixed: bool) -> (&'static str, Vec<BindValue>) {
     let id = i64::try_from(if mixed { at / 2 } else { at }).unwrap();
     if mixed && at % 2 == 1 {
-        return (UPDATE, vec![Value::Integer(1), Value::Integer(id)]);
+        return (UPDATE, vec![BindValue::Integer(1), BindValue::Integer(id)]);
     }
     let note = format!("a note of a common length, with the number {id}");
-    (INSERT, vec![Value::Integer(id), Value::Integer(id % 1_000), Value::Integer(7), Value::Text(note)])
+    (INSERT, vec![BindValue::Integer(id), BindValue::Integer(id % 1_000), BindValue::Integer(7), BindValue::Text(note)])
 }
 
 fn fill(events: usize, mixed: bool) -> TempDir {
@@ -288,7 +288,7 @@ fn hand(server: &Server, folder: &Path, savepoints: bool) -> Duration {
 }
 
 /// The next batch, and where it ends.
-fn batch(outbox: &Connection, after: i64) -> (i64, Vec<(String, Vec<Value>)>) {
+fn batch(outbox: &Connection, after: i64) -> (i64, Vec<(String, Vec<BindValue>)>) {
     let mut last = after;
     let mut read =
         outbox.prepare_cached("SELECT seq, payload FROM litepost_outbox WHERE seq > ?1 ORDER BY seq LIMIT ?2").unwrap();
@@ -298,7 +298,7 @@ fn batch(outbox: &Connection, after: i64) -> (i64, Vec<(String, Vec<Value>)>) {
         .map(|row| {
             let (seq, payload) = row.unwrap();
             last = seq;
-            let Statement { sql, args: Args::Positional(values) } = Statement::parse(&payload).unwrap() else {
+            let Statement { sql, args: BindArgs::Positional(values) } = Statement::parse(&payload).unwrap() else {
                 panic!()
             };
             (sql, values)
@@ -319,8 +319,8 @@ fn sqlite_by_hand(outbox: &Connection, folder: &Path, savepoints: bool) {
         let tx = target.transaction().unwrap();
         for (sql, values) in &steps {
             let values = values.iter().map(|value| match value {
-                Value::Integer(i) => rusqlite::types::Value::Integer(*i),
-                Value::Text(t) => rusqlite::types::Value::Text(t.clone()),
+                BindValue::Integer(i) => rusqlite::types::Value::Integer(*i),
+                BindValue::Text(t) => rusqlite::types::Value::Text(t.clone()),
                 other => panic!("{other:?}"),
             });
             if savepoints {
@@ -365,8 +365,8 @@ async fn postgres_by_hand(outbox: &Connection, url: &str, savepoints: bool) {
             let values: Vec<Box<dyn tokio_postgres::types::ToSql + Sync>> = values
                 .iter()
                 .map(|value| match value {
-                    Value::Integer(i) => Box::new(*i) as Box<dyn tokio_postgres::types::ToSql + Sync>,
-                    Value::Text(t) => Box::new(t.clone()),
+                    BindValue::Integer(i) => Box::new(*i) as Box<dyn tokio_postgres::types::ToSql + Sync>,
+                    BindValue::Text(t) => Box::new(t.clone()),
                     other => panic!("{other:?}"),
                 })
                 .collect();
@@ -397,8 +397,8 @@ async fn mysql_by_hand(outbox: &Connection, url: &str, savepoints: bool) {
         conn.query_drop("START TRANSACTION").await.unwrap();
         for (sql, values) in steps {
             let values = values.into_iter().map(|value| match value {
-                Value::Integer(i) => mysql_async::Value::Int(i),
-                Value::Text(t) => mysql_async::Value::Bytes(t.into_bytes()),
+                BindValue::Integer(i) => mysql_async::Value::Int(i),
+                BindValue::Text(t) => mysql_async::Value::Bytes(t.into_bytes()),
                 other => panic!("{other:?}"),
             });
             if savepoints {

@@ -8,7 +8,7 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::{LaneAssignment, Millis, Seq};
 use serde_json::Value as Json;
 
 pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
@@ -102,7 +102,7 @@ pub trait CursorAdmin: StateRead {
     fn replace_lanes(
         &self,
         destination: &str,
-        split: &Split,
+        split: &LaneAssignment,
         cursors: &[Cursor],
         settled: &SettledByLanes,
     ) -> Result<(), StoreError>;
@@ -191,7 +191,7 @@ pub trait DeadAdmin {
     fn purge(&self, destination: &str, dead_id: i64) -> Result<(), StoreError>;
 }
 
-/// Records what a relay loads as [`litepost_core::pipeline::Decisions`].
+/// Records what a relay loads as [`litepost_core::pipeline::OperatorDecisions`].
 pub trait DecisionAdmin {
     /// Inserts or replaces a pause.
     fn save_pause(&self, pause: &Pause) -> Result<(), StoreError>;

@@ -5,11 +5,11 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use litepost_core::{Millis, Now};
+use litepost_core::{ClockReading, Millis};
 
 /// Both clocks, read together.
-pub fn now() -> Now {
-    Now { wall: wall(), mono: mono() }
+pub fn now() -> ClockReading {
+    ClockReading { wall: wall(), mono: mono() }
 }
 
 /// Milliseconds since the Unix epoch; 0 for a clock before 1970.

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::{BlockedLine, LaneState, ScheduledRows, Settlement};
-use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
+use litepost_core::pipeline::{BlockedGroup, LaneState, ScheduledRows, Settlement};
+use litepost_core::{AppliedEvents, EventRef, LaneAssignment, LogChunk, Millis, Seq};
 
 use crate::horizon::Horizon;
 use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
@@ -40,7 +40,12 @@ impl Loaded {
 /// Reads the log.
 pub trait LogRead: Send {
     /// Reads the events after `after` as they are stored, including those that were set aside. Returns at least one if there is any.
-    fn read_stored_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError>;
+    fn read_stored_after(
+        &mut self,
+        after: Seq,
+        max_events: usize,
+        max_bytes: usize,
+    ) -> Result<Arc<LogChunk>, StoreError>;
 
     /// Reads single events, leaving out those that are gone.
     fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, StoreError>;
@@ -49,7 +54,7 @@ pub trait LogRead: Send {
     fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError>;
 
     /// Some rows of a lane's scheduled events, in any order.
-    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError>;
+    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedGroup>, StoreError>;
 
     /// The number of a lane's blocked lines, except for the scheduled events that are due after `due_by`.
     fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError>;
@@ -86,7 +91,7 @@ pub trait LaneWrite: Send {
     fn stored(&self) -> &dyn StoredState;
 
     /// Creates the lanes of a new destination. Fails if it exists with another split.
-    fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError>;
+    fn register(&mut self, destination: &str, split: LaneAssignment, start: Start) -> Result<(), StoreError>;
 
     /// Every lane, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
@@ -184,7 +189,7 @@ pub trait LaneWrite: Send {
     }
 
     /// Settles the events that the destination's ledger has and the lane's cursor lacks.
-    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
+    fn record_applied(&mut self, lease: &Lease, applied: &AppliedEvents) -> Result<(), StoreError> {
         let Some(settlement) = routing::unsaved(self.stored(), lease, applied)? else { return Ok(()) };
         self.settle(&[(lease, &settlement)], crate::clock::wall()).map(drop)
     }

@@ -4,7 +4,7 @@
 //! process. Invariant: an event only waits for earlier events, so no two wait for each other.
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Line, Seq};
+use litepost_core::{OrderingGroup, Seq};
 
 use crate::admin::{Blocked, KeyFilter};
 use crate::{Snapshot, StoreError};
@@ -18,7 +18,7 @@ pub fn may_wait(
     snapshot: &dyn Snapshot,
     destination: &str,
     lane: u32,
-    events: &[(Seq, Line)],
+    events: &[(Seq, OrderingGroup)],
     same_error: impl Fn(&str, &str) -> bool,
 ) -> Result<Vec<bool>, StoreError> {
     let others = snapshot.cursors()?.into_iter().filter(|other| other.destination == destination && other.lane != lane);
@@ -34,7 +34,7 @@ pub fn may_wait(
 
     // A key that is held by a dead letter begins after that letter.
     let first = |key: &Blocked| if key.row.state == BlockedState::Held { key.row.first.prev() } else { key.row.first };
-    let waits = |(seq, line): &(Seq, Line)| {
+    let waits = |(seq, line): &(Seq, OrderingGroup)| {
         slowest.is_some_and(|acked| acked < seq.prev()) || keys.iter().any(|key| first(key) < *seq && key.line != *line)
     };
     Ok(events.iter().map(waits).collect())

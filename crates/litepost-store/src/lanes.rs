@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::pipeline::Counters;
-use litepost_core::{Event, HeaderFilter, Lane, Millis, Seq, Split, TopicFilter, is_for};
+use litepost_core::pipeline::DeliveryCounters;
+use litepost_core::{Event, HeaderFilter, Lane, LaneAssignment, Millis, Seq, TopicFilter, is_for};
 
 pub use crate::holder::{HolderInfo, describe_holder, holder_is_gone};
 
@@ -25,7 +25,7 @@ pub struct FormerSplit {
     /// Its number.
     pub generation: i64,
     /// How events were assigned.
-    pub split: Split,
+    pub split: LaneAssignment,
     /// Whether what was applied under it stays applied; false after a rewind.
     pub counts: bool,
     /// What the destination had confirmed of each lane when it ended; empty when an operator has accepted that it is gone.
@@ -125,7 +125,7 @@ pub struct CursorRow {
     /// Delivery began behind this position.
     pub start_after: Seq,
     /// What became of the events so far.
-    pub counters: Counters,
+    pub counters: DeliveryCounters,
     /// The highest position that the destination has confirmed in order.
     pub reached: Seq,
     /// Who has the lane, if anybody.

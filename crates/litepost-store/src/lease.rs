@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use litepost_core::Split;
+use litepost_core::LaneAssignment;
 
 use crate::StoreError;
 use crate::lanes::{Acquire, Beat, HolderInfo, Lease, Wish};
@@ -52,7 +52,7 @@ pub struct LeaseRow {
     /// The holder's lease time in milliseconds.
     pub lease_ms: i64,
     /// The destination's lane assignment.
-    pub split: Split,
+    pub split: LaneAssignment,
 }
 
 /// Who asks for a lane.
@@ -61,7 +61,7 @@ pub struct Asks<'a> {
     /// The identity of the process.
     pub owner: &'a str,
     /// The lane assignment that it has registered.
-    pub known: Option<&'a Split>,
+    pub known: Option<&'a LaneAssignment>,
     /// A heartbeat that it has seen stop.
     pub observed: Option<&'a Beat>,
 }
@@ -204,7 +204,7 @@ pub fn is_due(owners: &[Option<String>], me: &str, lane: u32) -> bool {
 }
 
 /// Fails unless the number of lanes is within the limits.
-pub fn check_lanes(split: &Split) -> Result<(), StoreError> {
+pub fn check_lanes(split: &LaneAssignment) -> Result<(), StoreError> {
     if split.lanes == 0 || split.lanes > crate::operations::MAX_LANES {
         return Err(StoreError::BadSetting { setting: "lanes", rule: "between 1 and 1024" });
     }
@@ -212,7 +212,7 @@ pub fn check_lanes(split: &Split) -> Result<(), StoreError> {
 }
 
 /// An error unless the destination is split as we think.
-pub fn must_be(destination: &str, found: &Split, asked: &Split) -> Result<(), StoreError> {
+pub fn must_be(destination: &str, found: &LaneAssignment, asked: &LaneAssignment) -> Result<(), StoreError> {
     let destination = || destination.to_owned();
     if found.lanes != asked.lanes {
         return Err(StoreError::LaneCount { destination: destination(), found: found.lanes, asked: asked.lanes });

@@ -9,7 +9,7 @@ mod signature;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use litepost_core::{Millis, Seq, Stop};
+use litepost_core::{DeliveryStop, Millis, Seq};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -218,7 +218,7 @@ pub fn disputed_epoch(store: &dyn StoredState) -> Result<i64, StoreError> {
 
 /// A lane's stop, if an adoption ends it.
 #[must_use]
-pub fn dispute_of(lane: &Cursor) -> Option<Stop<'_>> {
+pub fn dispute_of(lane: &Cursor) -> Option<DeliveryStop<'_>> {
     lane.stop().filter(|stop| stop.reason.ends_with_adoption())
 }
 

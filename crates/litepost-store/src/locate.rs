@@ -2,7 +2,7 @@
 
 mod find;
 
-use litepost_core::{Event, Line, LineKind, Millis, Ordering, Seq};
+use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 use serde::Serialize;
 
 use crate::dead::DeadSummary;
@@ -386,12 +386,12 @@ pub(crate) fn passed_state(
 }
 
 /// Whether the event at `seq` belongs to an ordering group.
-fn contains(line: &Line, seq: Seq, event: Option<&Event>, ordering: Ordering) -> bool {
+fn contains(line: &OrderingGroup, seq: Seq, event: Option<&Event>, ordering: Ordering) -> bool {
     let name = &*line.name;
     match (line.kind, event.filter(|event| event.deliver_after.is_none())) {
-        (LineKind::Event, _) => name == seq.0.to_string(),
-        (LineKind::Key, Some(event)) => event.key.as_deref() == Some(name),
-        (LineKind::Topic, Some(event)) => {
+        (OrderingGroupKind::Event, _) => name == seq.0.to_string(),
+        (OrderingGroupKind::Key, Some(event)) => event.key.as_deref() == Some(name),
+        (OrderingGroupKind::Topic, Some(event)) => {
             *event.topic == *name && (ordering == Ordering::Strict || event.key.is_none())
         }
         (_, None) => false,

@@ -10,7 +10,7 @@ use std::fmt::Debug;
 use std::ops::{ControlFlow, RangeInclusive};
 
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Event, EventRef, Millis, Seq, Split};
+use litepost_core::{Event, EventRef, LaneAssignment, Millis, Seq};
 
 pub use self::inspect::{Inspect, StoredReceipt, Tally, VersionedEvent};
 pub use self::rows::{BlockedKey, BlockedTotals, Cursor, DeadError, Direction, Identity, TopicCount, UnroutedEvent};
@@ -115,7 +115,7 @@ pub trait CursorRead {
     fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError>;
 
     /// The destination's lane assignment; [`StoreError::UnknownDestination`] if it is not registered.
-    fn split(&self, destination: &str) -> Result<Split, StoreError>;
+    fn split(&self, destination: &str) -> Result<LaneAssignment, StoreError>;
 
     /// The destination's earlier lane assignments, oldest first.
     fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError>;

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, LaneState};
-use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
+use litepost_core::pipeline::{BlockedGroup, LaneState};
+use litepost_core::{Event, LaneAssignment, Millis, OrderingGroup, Seq, SeqRanges};
 use serde_json::Value as Json;
 
 use crate::StoreError;
@@ -47,7 +47,7 @@ pub struct LanePosition {
     /// Its cursor.
     pub acked: Seq,
     /// The destination's lane assignment.
-    pub split: Split,
+    pub split: LaneAssignment,
     /// Its fencing token.
     pub token: i64,
     /// Grows with each renewal of its lease.
@@ -190,7 +190,7 @@ pub trait StoredState {
         &self,
         destination: &str,
         lane: u32,
-        keys: (&[(Line, BlockedLine)], &[Line]),
+        keys: (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
         added: i64,
     ) -> Result<(), StoreError>;
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::check::Journal;
@@ -162,8 +162,8 @@ fn tell(journal: &mut File, word: &str, n: u64) -> Result<(), TortureError> {
 /// Event `n` of a producer. Without `schedules`, it is always due at once.
 fn event(producer: u64, n: u64, schedules: bool) -> NewEvent {
     let key = key(n);
-    let number = |n: u64| Value::Integer(i64::try_from(n).unwrap_or(i64::MAX));
-    let good = Value::Integer(if is_poison(n) { -1 } else { 1 });
+    let number = |n: u64| BindValue::Integer(i64::try_from(n).unwrap_or(i64::MAX));
+    let good = BindValue::Integer(if is_poison(n) { -1 } else { 1 });
     let event = NewEvent::statement(
         "posted",
         "INSERT INTO litepost_torture (p, n, good) VALUES (?, ?, ?)",

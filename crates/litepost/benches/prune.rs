@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use litepost::connection::{self, Access, Options};
 use litepost::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
 use litepost::{NewEvent, enqueue, schema};
-use litepost_core::pipeline::{Counters, Settlement};
+use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 use litepost_testkit::measure::{Samples, Targets, argument, figure, quick};
 use rusqlite::{TransactionBehavior, params};
@@ -126,7 +126,7 @@ fn settled(path: &Path, events: i64, payload_bytes: i64) -> LaneStore {
     let Acquire::Granted(lease) = store.acquire("shop.none", 0, &claim, None).unwrap() else {
         unreachable!("a file of our own")
     };
-    let added = Counters { delivered: events, ..Counters::default() };
+    let added = DeliveryCounters { delivered: events, ..DeliveryCounters::default() };
     let all = Settlement { acked: Seq(events), added, ..Settlement::default() };
     store.settle(&[(&lease, &all)], Millis(0)).unwrap();
     store

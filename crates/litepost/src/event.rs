@@ -4,7 +4,7 @@
 //! guards in the database are the one place that decides what an event may look like, whatever program writes it.
 
 use bytes::Bytes;
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_core::statement::{STATEMENT_KIND, Statement};
 
 /// The body of a [`NewEvent`].
@@ -118,7 +118,11 @@ impl NewEvent {
 
     /// A statement event: SQL with bind values for the database targets that take the topic `table`.
     #[must_use]
-    pub fn statement(table: impl Into<String>, sql: impl Into<String>, args: impl IntoIterator<Item = Value>) -> Self {
+    pub fn statement(
+        table: impl Into<String>,
+        sql: impl Into<String>,
+        args: impl IntoIterator<Item = BindValue>,
+    ) -> Self {
         let payload = Statement::new(sql, args.into_iter().collect()).to_payload();
         Self::new(table, payload).kind(STATEMENT_KIND)
     }

@@ -9,7 +9,7 @@ pub(crate) mod scan;
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost_core::{Chunk, EventRef, Seq};
+use litepost_core::{EventRef, LogChunk, Seq};
 use litepost_store::ledger::LaneHistory;
 use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
@@ -80,13 +80,13 @@ impl LogReader {
         self.default_source = source.map(Box::from);
     }
 
-    fn with_source(&self, chunk: Arc<Chunk>) -> Arc<Chunk> {
+    fn with_source(&self, chunk: Arc<LogChunk>) -> Arc<LogChunk> {
         let Some(source) = &self.default_source else { return chunk };
         let mut events = chunk.events().to_vec();
         for event in events.iter_mut().filter(|event| event.source.as_deref().is_none_or(str::is_empty)) {
             event.source = Some(source.clone());
         }
-        Chunk::with_gaps(events, chunk.pruned_upto())
+        LogChunk::with_gaps(events, chunk.pruned_upto())
     }
 
     /// Opens the log read-only: SQLite itself refuses every write.
@@ -128,7 +128,7 @@ impl LogReader {
 
     /// The events after `after`: at most `max_events`, stopping once their weight reaches `max_bytes`. The first event
     /// is returned whatever its size. Empty if there are none.
-    pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+    pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError> {
         let chunk = self.scanner.read(&self.connection, after, max_events, max_bytes)?;
         // Afterwards: whatever was done to the file before this was read is seen.
         self.recognise()?;
@@ -142,13 +142,13 @@ impl LogReader {
     }
 
     /// As [`LogReader::read_after`], but where pruning has passed `after`, the events that were set aside come first. The
-    /// chunk then has gaps, see [`Chunk::pruned_upto`], and is valid only for a lane that was loaded before it was read.
+    /// chunk then has gaps, see [`LogChunk::pruned_upto`], and is valid only for a lane that was loaded before it was read.
     pub fn read_stored_after(
         &mut self,
         after: Seq,
         max_events: usize,
         max_bytes: usize,
-    ) -> Result<Arc<Chunk>, StoreError> {
+    ) -> Result<Arc<LogChunk>, StoreError> {
         let chunk = self.read_after(after, max_events, max_bytes)?;
         let Some(oldest) = chunk.events().first().map(|event| event.seq).filter(|seq| *seq > after.next()) else {
             return Ok(chunk);
@@ -169,7 +169,7 @@ impl LogReader {
             }
         }
         let (events, upto) = if read > 0 { (decoder.finish(), upto) } else { (chunk, upto.min(oldest.prev())) };
-        Ok(self.with_source(Chunk::with_gaps(events.events().to_vec(), upto)))
+        Ok(self.with_source(LogChunk::with_gaps(events.events().to_vec(), upto)))
     }
 
     /// Forgets the events read so far, which no lane has received, so that [`LogReader::recognise`] no longer checks for them.
@@ -299,7 +299,7 @@ impl LogReader {
 }
 
 /// Those of these rows that are there.
-fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<Chunk>, StoreError> {
+fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<LogChunk>, StoreError> {
     let mut decoder = Decoder::default();
     let sql = format!("SELECT {} FROM {} WHERE seq = ?1", columns!(), aside::all_events(connection)?);
     let mut statement = connection.prepare_cached(&sql).doing(DOING)?;

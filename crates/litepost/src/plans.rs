@@ -7,8 +7,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
-use litepost_core::{DeadReason, Line, LineKind, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
 use litepost_store::browse::Wait;
 use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
 use rusqlite::Connection;
@@ -126,8 +126,8 @@ fn place(after_the_first: &str) -> Place {
 fn deliver(store: &mut LaneStore) {
     let claim = LeaseClaim { owner: "o".into(), holder_json: "{}".into(), lease_ms: 1_000 };
     let Acquire::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
-    let line = Line { kind: LineKind::Key, name: "3".into() };
-    let waits = BlockedLine {
+    let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "3".into() };
+    let waits = BlockedGroup {
         first: Seq(87),
         waiting: 1,
         state: BlockedState::Backoff,
@@ -140,13 +140,13 @@ fn deliver(store: &mut LaneStore) {
     let letter = DeadLetter { seq: Seq(87), reason: DeadReason::Permanent, attempts: 1, error_code: None, error: None };
     let first = Settlement {
         acked: Seq(90),
-        added: Counters { delivered: 89, ..Counters::default() },
+        added: DeliveryCounters { delivered: 89, ..DeliveryCounters::default() },
         blocked: vec![(line.clone(), waits)],
         ..Settlement::default()
     };
     let second = Settlement {
         acked: Seq(90),
-        added: Counters { dead: 1, ..Counters::default() },
+        added: DeliveryCounters { dead: 1, ..DeliveryCounters::default() },
         released: vec![line],
         dead: vec![letter],
         ..Settlement::default()

@@ -23,7 +23,7 @@ pub fn verify(connection: &Connection) -> Result<Verified, StoreError> {
 
 #[cfg(test)]
 mod tests {
-    use litepost_core::pipeline::{Counters, DeadLetter, Settlement};
+    use litepost_core::pipeline::{DeadLetter, DeliveryCounters, Settlement};
     use litepost_core::{DeadReason, Millis, Seq, SeqRanges};
 
     use super::*;
@@ -49,7 +49,7 @@ mod tests {
         let settlement = Settlement {
             acked: Seq(7),
             acked_above: SeqRanges::parse("9-9").unwrap(),
-            added: Counters { delivered: 7, dead: 1, ..Counters::default() },
+            added: DeliveryCounters { delivered: 7, dead: 1, ..DeliveryCounters::default() },
             dead: vec![DeadLetter {
                 seq: Seq(3),
                 reason: DeadReason::Permanent,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use litepost::NewEvent;
 use litepost::connection::{self, Access};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use rusqlite::TransactionBehavior;
 
 use crate::failure::Failure;
@@ -47,7 +47,7 @@ pub(crate) fn run(command: &DemoApp) -> Result<(), Failure> {
         let copy = NewEvent::statement(
             "order_copies",
             "INSERT INTO order_copies (id, customer, total) VALUES (?, ?, ?)",
-            [Value::Integer(i64::from(id)), Value::Text(customer.clone()), Value::Integer(total)],
+            [BindValue::Integer(i64::from(id)), BindValue::Text(customer.clone()), BindValue::Integer(total)],
         );
         litepost::enqueue(&tx, &copy.key(&customer))?;
         if id % ROLLED_BACK_EVERY == 0 {

@@ -3,7 +3,7 @@
 //! Invariant: nothing is changed, in the outbox or at the destination.
 
 use litepost::{LedgerProblem, Problem};
-use litepost_core::{Seq, Stop};
+use litepost_core::{DeliveryStop, Seq};
 use litepost_relay::config::{Destination, OutboxFile, Purpose};
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
@@ -48,8 +48,8 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
         Loss::NoLedger => match recheck(outbox, route)? {
             Rechecked::Intact => Answer::Intact,
             Rechecked::Unknown | Rechecked::Failed(..) => Answer::Unknown,
-            Rechecked::Lost(_, loss) => match Stop::read(&loss) {
-                Some(Stop { cause, remedy, .. }) => {
+            Rechecked::Lost(_, loss) => match DeliveryStop::read(&loss) {
+                Some(DeliveryStop { cause, remedy, .. }) => {
                     Answer::Lost(Failure::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
                 }
                 None => Answer::Accepted(harmless(&format!("{name}: {loss}"))),
@@ -80,7 +80,7 @@ pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Re
 pub(super) fn disputed(location: &Location, destination: &str) -> Result<Option<Problem>, Failure> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
-        let Stop { cause, remedy, .. } = lineage::dispute_of(cursor)?;
+        let DeliveryStop { cause, remedy, .. } = lineage::dispute_of(cursor)?;
         let found = LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() };
         Some(Problem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found })
     }))
@@ -106,7 +106,8 @@ impl Rechecked {
             Self::Lost(lane, loss) => {
                 let rewind =
                     format!("run `litepost rewind {destination} --to SEQ --reapply` with the first missing event");
-                let (cause, remedy) = Stop::read(&loss).map_or((&*loss, &*rewind), |stop| (stop.cause, stop.remedy));
+                let (cause, remedy) =
+                    DeliveryStop::read(&loss).map_or((&*loss, &*rewind), |stop| (stop.cause, stop.remedy));
                 (lane, LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() })
             }
         };
@@ -133,7 +134,7 @@ pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Rechec
             (context.lane.index, context.generation, context.confirmed) = (lane, generation, confirmed.0);
             match route.factory.recheck(&context).await {
                 Ok(None) => {}
-                Ok(Some(loss)) if route.factory.remembers() || Stop::read(&loss.message).is_some() => {
+                Ok(Some(loss)) if route.factory.remembers() || DeliveryStop::read(&loss.message).is_some() => {
                     return Rechecked::Lost(lane, loss.message);
                 }
                 Ok(Some(error)) | Err(error) => return Rechecked::Failed(lane, error.message),

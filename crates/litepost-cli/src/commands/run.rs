@@ -382,7 +382,7 @@ fn line(lane: &LaneReport, left_out: usize, is_split: bool) -> String {
             output::agreeing(lines, "key is", "keys are")
         ),
         Drained::Unavailable { error } => {
-            let state = if litepost_core::Stop::read(error).is_some() { "stopped" } else { "unavailable" };
+            let state = if litepost_core::DeliveryStop::read(error).is_some() { "stopped" } else { "unavailable" };
             format!("{delivered}; {state}: {}", output::harmless(error))
         }
         Drained::Stalled { expected, found } => format!(

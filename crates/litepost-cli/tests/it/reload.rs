@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::Value as Json;
@@ -70,7 +70,7 @@ fn produce(place: &Place, stop: &AtomicBool) -> i64 {
     while !stop.load(Ordering::Acquire) {
         n += 1;
         let tx = outbox.transaction().unwrap();
-        let event = NewEvent::statement("stock", "INSERT INTO stock (n) VALUES (?)", [Value::Integer(n)]);
+        let event = NewEvent::statement("stock", "INSERT INTO stock (n) VALUES (?)", [BindValue::Integer(n)]);
         enqueue(&tx, &event.key((n % 5).to_string())).unwrap();
         tx.commit().unwrap();
         std::thread::sleep(Duration::from_millis(2));
@@ -198,7 +198,7 @@ mod system {
         let relay = start(&place);
         let mut outbox = Connection::open(place.path("shop.db")).unwrap();
         let tx = outbox.transaction().unwrap();
-        enqueue(&tx, &NewEvent::statement("stock", "INSERT INTO nowhere VALUES (?)", [Value::Integer(1)]).key("k"))
+        enqueue(&tx, &NewEvent::statement("stock", "INSERT INTO nowhere VALUES (?)", [BindValue::Integer(1)]).key("k"))
             .unwrap();
         tx.commit().unwrap();
         until("its key is held", || look::<i64>(&place, "SELECT count(*) FROM litepost_blocked") == 1);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_testkit::until;
 use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process};
@@ -99,7 +99,7 @@ fn produce(place: &Place, stop: &AtomicBool) -> i64 {
     while !stop.load(Ordering::Acquire) {
         n += 1;
         let tx = outbox.transaction().unwrap();
-        let event = NewEvent::statement("stock", "INSERT INTO stock (n) VALUES (?)", [Value::Integer(n)]);
+        let event = NewEvent::statement("stock", "INSERT INTO stock (n) VALUES (?)", [BindValue::Integer(n)]);
         enqueue(&tx, &event.key((n % KEYS).to_string())).unwrap();
         tx.commit().unwrap();
         std::thread::sleep(Duration::from_millis(5));

@@ -3,20 +3,22 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::types::{BlockedLine, BlockedState, DeadLetter, Decisions, DeliveryOrder, Health, LeftToOthers};
-use super::{Opening, Pipeline};
+use super::types::{
+    BlockedGroup, BlockedState, DeadLetter, DeliveryOrder, ExcludedEventKind, LaneHealth, OperatorDecisions,
+};
+use super::{OpenRequestState, Pipeline};
 use crate::{
-    Applied, Chunk, DeadReason, Event, EventRef, Line, LineKind, Millis, Now, REPLICATION_TOPIC, Seq, is_for,
-    is_statement,
+    AppliedEvents, ClockReading, DeadReason, Event, EventRef, LogChunk, Millis, OrderingGroup, OrderingGroupKind,
+    REPLICATION_TOPIC, Seq, is_for, is_statement,
 };
 
 impl Pipeline {
-    /// The next piece of the log. Answers [`super::Action::Read`].
+    /// The next piece of the log. Answers [`super::PipelineAction::Read`].
     ///
     /// It must continue where the last one ended. A gap means that events were lost: the events before it are
     /// delivered, and the destination stalls until an operator decides.
-    pub fn chunk(&mut self, chunk: &Arc<Chunk>, now: Now) {
-        if self.scouted(chunk) {
+    pub fn chunk(&mut self, chunk: &Arc<LogChunk>, now: ClockReading) {
+        if self.take_lookahead_chunk(chunk) {
             return;
         }
         self.reading = false;
@@ -34,7 +36,7 @@ impl Pipeline {
             if event.seq > expected && self.decisions.accepts(expected, event.seq.prev()) {
                 self.pass_hole(expected, event.seq.prev(), now);
             } else if event.seq > expected {
-                self.hole = Some(Health::Stalled { expected, found: event.seq });
+                self.hole = Some(LaneHealth::Stalled { expected, found: event.seq });
                 return;
             }
             self.scanned = event.seq;
@@ -43,7 +45,7 @@ impl Pipeline {
     }
 
     /// Passes a gap whose loss an operator has accepted. Its positions are counted like events for other destinations.
-    fn pass_hole(&mut self, first: Seq, last: Seq, now: Now) {
+    fn pass_hole(&mut self, first: Seq, last: Seq, now: ClockReading) {
         let mut passed = 0;
         let mut seq = first;
         while seq <= last {
@@ -60,7 +62,7 @@ impl Pipeline {
         }
     }
 
-    fn admit(&mut self, chunk: &Arc<Chunk>, index: usize, event: &Event, now: Now) {
+    fn admit(&mut self, chunk: &Arc<LogChunk>, index: usize, event: &Event, now: ClockReading) {
         let known = self.accounted(event.seq);
         if !self.is_ours(event) {
             if !known {
@@ -118,22 +120,22 @@ impl Pipeline {
             return;
         }
         let statement = is_statement(event);
-        let same = |left: &LeftToOthers| left.statement == statement && left.topic == event.topic;
+        let same = |left: &ExcludedEventKind| left.statement == statement && left.topic == event.topic;
         if event.only_for.is_none() && self.left.len() < KINDS_MAX && !self.left.iter().rev().any(same) {
-            self.left.push(LeftToOthers { topic: Arc::clone(&event.topic), statement });
+            self.left.push(ExcludedEventKind { topic: Arc::clone(&event.topic), statement });
         }
     }
 
     /// Adds the event to its line if that is blocked. While stored lines are being rebuilt, an event before the line's
     /// first one is already settled.
-    fn joins_blocked_line(&mut self, event: &Event, known: bool, now: Now) -> bool {
+    fn joins_blocked_line(&mut self, event: &Event, known: bool, now: ClockReading) -> bool {
         // A dead letter is no longer in its line, although the line may start earlier because an older event was requeued.
         if known && self.decisions.buried.contains(&event.seq) {
             return false;
         }
         let Some(line) = self.perhaps_blocked_line(event) else { return false };
         let Some(entry) = self.blocked.get(&line).filter(|entry| event.seq >= entry.row.first) else { return false };
-        if self.grouping.keyed && line.kind == LineKind::Topic && entry.row.state != BlockedState::Held {
+        if self.grouping.keyed && line.kind == OrderingGroupKind::Topic && entry.row.state != BlockedState::Held {
             self.separate(&line, event.seq, known, now);
             return true;
         }
@@ -145,9 +147,9 @@ impl Pipeline {
         true
     }
 
-    fn schedule(&mut self, event: &Event, now: Now) {
-        let line = Line::event(event.seq);
-        let row = BlockedLine {
+    fn schedule(&mut self, event: &Event, now: ClockReading) {
+        let line = OrderingGroup::event(event.seq);
+        let row = BlockedGroup {
             first: event.seq,
             waiting: 1,
             state: BlockedState::Scheduled,
@@ -166,7 +168,7 @@ impl Pipeline {
     /// Whether a paused event can be held as soon as it is read: no event of its line is queued or in flight, and the
     /// destination has not already applied it.
     fn may_pause_now(&self, event: &Event) -> bool {
-        self.opening == Opening::Done
+        self.opening == OpenRequestState::Done
             && !self.applied.covers(event)
             && event.defect.is_none()
             && self.queued.as_ref().is_some_and(|queued| !queued.contains_key(&self.grouping.hash(event)))
@@ -175,14 +177,14 @@ impl Pipeline {
     }
 
     /// Holds a line that was not blocked, starting at this paused event.
-    pub(super) fn pause_line(&mut self, event: &Event, now: Now) {
+    pub(super) fn pause_line(&mut self, event: &Event, now: ClockReading) {
         let line = self.line_of(event);
-        let row = BlockedLine {
+        let row = BlockedGroup {
             first: event.seq,
             waiting: 1,
             state: BlockedState::Held,
             attempts: 0,
-            error_code: Some(Decisions::PAUSED.to_owned()),
+            error_code: Some(OperatorDecisions::PAUSED.to_owned()),
             error: None,
             blocked_at: now.wall,
             next_attempt: now.wall,
@@ -195,7 +197,7 @@ impl Pipeline {
 
     /// Ends the rebuild of the stored lines. Blocked events that were lost are counted like the rest of their gap, and
     /// empty lines are removed.
-    pub(super) fn finish_rebuild(&mut self, now: Now) {
+    pub(super) fn finish_rebuild(&mut self, now: ClockReading) {
         self.rebuilt = true;
         for line in self.blocked.lines() {
             let lost = self.blocked.write_off(&line, self.vanished);
@@ -208,9 +210,9 @@ impl Pipeline {
         }
     }
 
-    /// The fetched rows. Answers [`super::Action::Fetch`] with all of them or, when they are large, the first few. A
+    /// The fetched rows. Answers [`super::PipelineAction::Fetch`] with all of them or, when they are large, the first few. A
     /// missing row is a loss, like a gap in the log.
-    pub fn fetched(&mut self, events: Vec<EventRef>, now: Now) {
+    pub fn fetched(&mut self, events: Vec<EventRef>, now: ClockReading) {
         self.last_activity = now.mono;
         let mut asked = self.fetching.take().unwrap_or_default();
         let nothing = events.is_empty();
@@ -235,7 +237,7 @@ impl Pipeline {
                 }
                 Some((expected, line)) => {
                     let found = event.seq;
-                    self.hole = Some(Health::Stalled { expected, found });
+                    self.hole = Some(LaneHealth::Stalled { expected, found });
                     asked.push_front((expected, line));
                     break;
                 }
@@ -244,7 +246,7 @@ impl Pipeline {
         }
         if let (true, Some(&(expected, _))) = (nothing, asked.front()) {
             let found = Seq::ZERO;
-            self.hole = Some(Health::Stalled { expected, found });
+            self.hole = Some(LaneHealth::Stalled { expected, found });
         }
         // Rows that were not returned go back to their lines, and are fetched again once the returned ones have outcomes.
         for (_, line) in asked {
@@ -253,33 +255,33 @@ impl Pipeline {
     }
 
     /// Marks the line's row for the next settlement.
-    pub(super) fn save_line(&mut self, line: &Line, now: Millis) {
+    pub(super) fn save_line(&mut self, line: &OrderingGroup, now: Millis) {
         if let Some(entry) = self.blocked.get(line) {
             self.unsaved.block(line.clone(), entry.row.clone(), now);
         }
     }
 
     /// Removes an empty line, unless an operator holds it or the rebuild may find more of its events.
-    pub(super) fn release_if_empty(&mut self, line: &Line, now: Now) {
+    pub(super) fn release_if_empty(&mut self, line: &OrderingGroup, now: ClockReading) {
         let is_empty = self.blocked.get(line).is_some_and(|entry| match line.kind {
             _ if !entry.waiting.is_empty() => false,
-            LineKind::Event => self.rebuilt || entry.row.waiting == 0,
-            LineKind::Key | LineKind::Topic => self.rebuilt && entry.row.state != BlockedState::Held,
+            OrderingGroupKind::Event => self.rebuilt || entry.row.waiting == 0,
+            OrderingGroupKind::Key | OrderingGroupKind::Topic => self.rebuilt && entry.row.state != BlockedState::Held,
         });
         if is_empty {
             self.blocked.remove(line);
             self.unsaved.release(line.clone(), now.mono);
             // Otherwise a power cut brings the line back, with its later events that were delivered in order since. A single event
             // has none, and a sync after each call would delay the other workers.
-            if self.workers.is_none() || line.kind != LineKind::Event {
+            if self.workers.is_none() || line.kind != OrderingGroupKind::Event {
                 self.unsaved.require_durable();
             }
         }
     }
 }
 
-/// What becomes of an event that is next in its line and is not tried.
-pub(super) enum Fate {
+/// Why the next event of an ordering group is not attempted.
+pub(super) enum NotSentReason {
     /// It is dead-lettered: its row is malformed, it has expired, or an operator has skipped it.
     Buried(DeadLetter),
     /// It waits, and its line with it, until an operator resumes it.
@@ -290,13 +292,13 @@ pub(super) enum Fate {
 ///
 /// An event that the destination had applied when it was opened (`applied`) stays applied, even if it has since
 /// expired, or was skipped or paused.
-pub(super) fn fate(
+pub(super) fn not_sent_reason(
     event: &Event,
     order: DeliveryOrder,
-    decisions: &Decisions,
-    applied: &Applied,
-    now: Now,
-) -> Option<Fate> {
+    decisions: &OperatorDecisions,
+    applied: &AppliedEvents,
+    now: ClockReading,
+) -> Option<NotSentReason> {
     let is_applied = || match order {
         DeliveryOrder::InOrder => applied.covers(event),
         DeliveryOrder::OutOfOrder => applied.alone(event.seq),
@@ -306,9 +308,9 @@ pub(super) fn fate(
         Some(defect) => (DeadReason::Malformed, Some(defect.to_string())),
         None if is_applied() => return None,
         None if decisions.skips.contains(&event.seq) => (DeadReason::Skipped, None),
-        None if decisions.pauses(event) => return Some(Fate::Paused),
+        None if decisions.pauses(event) => return Some(NotSentReason::Paused),
         None if event.expires_at.is_some_and(|at| at <= now.wall) => (DeadReason::Expired, None),
         None => return None,
     };
-    Some(Fate::Buried(DeadLetter { seq: event.seq, reason, attempts: 0, error_code: None, error }))
+    Some(NotSentReason::Buried(DeadLetter { seq: event.seq, reason, attempts: 0, error_code: None, error }))
 }

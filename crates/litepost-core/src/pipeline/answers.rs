@@ -3,12 +3,13 @@
 use std::collections::HashSet;
 
 use super::repair::EarlyRetry;
-use super::slots::InFlight;
-use super::suspect::{Blame, is_throttled};
-use super::types::{BlockedLine, BlockedState, DeadLetter, DeliveryId, DeliveryOrder, OnDead};
-use super::{Phase, Pipeline};
+use super::slots::SentBatch;
+use super::suspect::{BreakerEffect, is_throttled};
+use super::types::{BlockedGroup, BlockedState, DeadLetter, DeliveryId, DeliveryOrder, OnDead};
+use super::{Pipeline, PipelinePhase};
 use crate::{
-    DeadReason, EventRef, Line, LineKind, Now, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
+    ClockReading, DeadReason, EventRef, OrderingGroup, OrderingGroupKind, Outcome, Rejection, RetryHint, Seq,
+    Unavailable, UnavailableKind,
 };
 
 /// The error code of a handler that has chosen its own delay, which then replaces the backoff.
@@ -17,8 +18,7 @@ const RETRY_REQUESTED: &str = "retry_requested";
 /// How long after an event's first failure a handler's failure to connect costs no attempt.
 const FREE_OUTAGE_MS: i64 = 3 * 86_400_000;
 
-/// What a rejection leads to.
-enum Verdict {
+enum RejectionAction {
     Dead(DeadReason),
     Again { delay_ms: i64, hold: bool },
 }
@@ -36,10 +36,16 @@ impl Pipeline {
         (self.may_defer_all, self.batch_timeout_ms) = (true, Some(timeout_ms));
     }
 
-    /// What became of a delivery: one outcome per event, in order. Answers [`super::Action::Deliver`].
+    /// What became of a delivery: one outcome per event, in order. Answers [`super::PipelineAction::Deliver`].
     ///
     /// `chance` yields numbers in `0.0..1.0`, for jitter.
-    pub fn outcomes(&mut self, id: DeliveryId, outcomes: Vec<Outcome>, now: Now, chance: &mut dyn FnMut() -> f64) {
+    pub fn outcomes(
+        &mut self,
+        id: DeliveryId,
+        outcomes: Vec<Outcome>,
+        now: ClockReading,
+        chance: &mut dyn FnMut() -> f64,
+    ) {
         self.screened_outcomes(id, outcomes, Vec::new(), now, chance);
     }
 
@@ -51,7 +57,7 @@ impl Pipeline {
         id: DeliveryId,
         outcomes: Vec<Outcome>,
         unsent: Vec<Seq>,
-        now: Now,
+        now: ClockReading,
         chance: &mut dyn FnMut() -> f64,
     ) {
         let answered = self.slots.iter_mut().enumerate().find_map(|(at, slot)| Some((at, slot.answered(id)?)));
@@ -70,7 +76,7 @@ impl Pipeline {
             self.slots[slot].bisection(delivery.order).answered(delivery.events.len(), first_sent, has_timed_out);
         }
         let blame = self.assess(slot, &delivery, &mut outcomes, now);
-        let InFlight { order, events, .. } = delivery;
+        let SentBatch { order, events, .. } = delivery;
         let hash = self.grouping.hash(&events[0]);
         let mut outage = None;
         let scouted = self.scout.sent.take_if(|sent| *sent == id).is_some();
@@ -97,12 +103,12 @@ impl Pipeline {
             }
         }
         let outage = match blame {
-            Blame::Destination => outage,
-            Blame::Event => None,
-            Blame::FailedProbe(trouble) => Some(trouble),
+            BreakerEffect::Destination => outage,
+            BreakerEffect::Event => None,
+            BreakerEffect::FailedProbe(trouble) => Some(trouble),
         };
         if outage.as_ref().is_some_and(|trouble| trouble.kind == UnavailableKind::Fenced) {
-            self.phase = Phase::LeaseLost;
+            self.phase = PipelinePhase::LeaseLost;
         }
         if is_unsent {
             self.breaker.unsent(id, now.mono);
@@ -113,17 +119,27 @@ impl Pipeline {
     }
 
     /// Learns about the link and the destination from the events that were sent.
-    fn assess(&mut self, slot: usize, delivery: &InFlight, outcomes: &mut [Outcome], now: Now) -> Blame {
+    fn assess(
+        &mut self,
+        slot: usize,
+        delivery: &SentBatch,
+        outcomes: &mut [Outcome],
+        now: ClockReading,
+    ) -> BreakerEffect {
         if self.screened.is_empty() {
             self.congestion.answered(delivery, outcomes, now.mono);
-            return self.blame(slot, delivery, outcomes, now);
+            return self.attribute_failure(slot, delivery, outcomes, now);
         }
         let sent = self.screened.sent(&delivery.events, outcomes);
         let (events, mut answers): (Vec<_>, Vec<_>) =
             sent.map(|(event, outcome)| (event.clone(), outcome.clone())).unzip();
-        let sent = InFlight { events, ..*delivery };
+        let sent = SentBatch { events, ..*delivery };
         self.congestion.answered(&sent, &mut answers, now.mono);
-        let blame = if answers.is_empty() { Blame::Destination } else { self.blame(slot, &sent, &mut answers, now) };
+        let blame = if answers.is_empty() {
+            BreakerEffect::Destination
+        } else {
+            self.attribute_failure(slot, &sent, &mut answers, now)
+        };
         self.screened
             .sent(&delivery.events, outcomes)
             .zip(answers)
@@ -137,7 +153,7 @@ impl Pipeline {
         events: Vec<EventRef>,
         outcomes: Vec<Outcome>,
         outage: &mut Option<Unavailable>,
-        now: Now,
+        now: ClockReading,
         chance: &mut dyn FnMut() -> f64,
     ) {
         let (mut back, mut rejected) = (Vec::new(), Vec::new());
@@ -193,7 +209,7 @@ impl Pipeline {
     }
 
     /// Takes the events of a line out of their slot, if the line has just been blocked.
-    pub(super) fn move_to_blocked_line(&mut self, slot: usize, hash: u64, now: Now) {
+    pub(super) fn move_to_blocked_line(&mut self, slot: usize, hash: u64, now: ClockReading) {
         if !self.blocked.has_hash(hash) {
             return;
         }
@@ -211,19 +227,26 @@ impl Pipeline {
     }
 
     /// Whether a dead letter for this rejection would hold the later events of its key.
-    fn holds_key(&self, line: &Line, rejection: &Rejection) -> bool {
+    fn holds_key(&self, line: &OrderingGroup, rejection: &Rejection) -> bool {
         let is_last_in_doubt =
-            rejection.code == super::Decisions::MAY_BE_APPLIED && rejection.retry_after_ms != Some(0);
+            rejection.code == super::OperatorDecisions::MAY_BE_APPLIED && rejection.retry_after_ms != Some(0);
         (self.config.on_dead == OnDead::Hold || is_last_in_doubt)
-            && line.kind != LineKind::Event
-            && &*rejection.code != super::Decisions::SUPERSEDED
+            && line.kind != OrderingGroupKind::Event
+            && &*rejection.code != super::OperatorDecisions::SUPERSEDED
     }
 
     /// Handles the first rejection of an event whose line was not blocked.
-    fn reject_first(&mut self, line: &Line, seq: Seq, rejection: Rejection, now: Now, chance: &mut dyn FnMut() -> f64) {
-        let verdict = self.judge(&rejection, 0, 0, 0, chance);
+    fn reject_first(
+        &mut self,
+        line: &OrderingGroup,
+        seq: Seq,
+        rejection: Rejection,
+        now: ClockReading,
+        chance: &mut dyn FnMut() -> f64,
+    ) {
+        let verdict = self.rejection_action(&rejection, 0, 0, 0, chance);
         let (longest, holds_key) = (self.longest_ms(&rejection), self.holds_key(line, &rejection));
-        let mut row = BlockedLine {
+        let mut row = BlockedGroup {
             first: seq,
             waiting: 1,
             state: BlockedState::Backoff,
@@ -234,12 +257,12 @@ impl Pipeline {
             next_attempt: now.wall,
         };
         let waiting = match verdict {
-            Verdict::Again { delay_ms, .. } => {
+            RejectionAction::Again { delay_ms, .. } => {
                 row.next_attempt = now.wall.plus(delay_ms);
                 Some(seq)
             }
-            Verdict::Dead(reason) => {
-                self.bury(obituary(seq, reason, 1, &row), now);
+            RejectionAction::Dead(reason) => {
+                self.add_dead_letter(new_dead_letter(seq, reason, 1, &row), now);
                 if !holds_key {
                     return;
                 }
@@ -249,7 +272,7 @@ impl Pipeline {
                 None
             }
         };
-        let hold = matches!(verdict, Verdict::Again { hold: true, .. });
+        let hold = matches!(verdict, RejectionAction::Again { hold: true, .. });
         self.blocked.add(line, row, waiting, now, longest);
         if hold {
             self.blocked.update(line, now, longest, |entry| {
@@ -267,7 +290,7 @@ impl Pipeline {
         events: Vec<EventRef>,
         outcomes: Vec<Outcome>,
         outage: &mut Option<Unavailable>,
-        now: Now,
+        now: ClockReading,
         chance: &mut dyn FnMut() -> f64,
     ) {
         let mut failed = HashSet::new();
@@ -305,9 +328,9 @@ impl Pipeline {
     }
 
     /// Takes the later events of failed lines out of the slot: they must not overtake.
-    pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<Line>, now: Now) {
+    pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<OrderingGroup>, now: ClockReading) {
         // A single-event line has no later events.
-        for hash in failed.iter().filter(|line| line.kind != LineKind::Event).map(Line::hash) {
+        for hash in failed.iter().filter(|line| line.kind != OrderingGroupKind::Event).map(OrderingGroup::hash) {
             for event in self.slots[slot].due.take_line(hash) {
                 let line = self.line_of(&event);
                 if failed.contains(&line) {
@@ -321,12 +344,12 @@ impl Pipeline {
     }
 
     /// Whether `seq` is what a blocked line tries next.
-    pub(super) fn is_front(&self, line: &Line, seq: Seq) -> bool {
+    pub(super) fn is_front(&self, line: &OrderingGroup, seq: Seq) -> bool {
         self.blocked.get(line).is_some_and(|entry| entry.waiting.front() == Some(&seq))
     }
 
     /// Removes the settled first event of a blocked line, so that the later ones may be sent.
-    pub(super) fn leave_line(&mut self, line: &Line, seq: Seq, now: Now) {
+    pub(super) fn leave_line(&mut self, line: &OrderingGroup, seq: Seq, now: ClockReading) {
         let longest = self.config.retry.longest_ms();
         self.blocked.update(line, now, longest, |entry| {
             debug_assert_eq!(entry.waiting.front(), Some(&seq), "only the front of a line may leave it");
@@ -344,7 +367,7 @@ impl Pipeline {
     }
 
     /// Notes that one event of the line is no longer being fetched or sent. After the last, the line is retried or, if empty, removed.
-    pub(super) fn back_in_line(&mut self, line: &Line, now: Now) {
+    pub(super) fn back_in_line(&mut self, line: &OrderingGroup, now: ClockReading) {
         let longest = self.config.retry.longest_ms();
         self.blocked.update(line, now, longest, |entry| {
             entry.travelling = entry.travelling.saturating_sub(1);
@@ -358,10 +381,10 @@ impl Pipeline {
     /// A rejection of an event whose line was blocked before.
     fn reject_again(
         &mut self,
-        line: &Line,
+        line: &OrderingGroup,
         seq: Seq,
         mut rejection: Rejection,
-        now: Now,
+        now: ClockReading,
         chance: &mut dyn FnMut() -> f64,
     ) {
         let Some(entry) = self.blocked.get(line) else {
@@ -379,10 +402,10 @@ impl Pipeline {
         if is_outage && now.wall.since(blocked_at) >= FREE_OUTAGE_MS {
             rejection.retry = RetryHint::Policy;
         }
-        let verdict = self.judge(&rejection, attempts, holds, now.wall.since(blocked_at), chance);
+        let verdict = self.rejection_action(&rejection, attempts, holds, now.wall.since(blocked_at), chance);
         let longest = self.longest_ms(&rejection);
         let hold_line = self.holds_key(line, &rejection);
-        let dead = matches!(verdict, Verdict::Dead(_));
+        let dead = matches!(verdict, RejectionAction::Dead(_));
         let mut row = None;
         self.blocked.update(line, now, longest, |entry| {
             entry.row.blocked_at = blocked_at;
@@ -391,21 +414,21 @@ impl Pipeline {
             entry.row.error = Some(rejection.message);
             entry.row.state = BlockedState::Backoff;
             match verdict {
-                Verdict::Again { delay_ms, hold: true } => {
+                RejectionAction::Again { delay_ms, hold: true } => {
                     entry.holds = holds.saturating_add(1);
                     entry.row.next_attempt = now.wall.plus(delay_ms);
                 }
-                Verdict::Again { delay_ms, hold: false } => {
+                RejectionAction::Again { delay_ms, hold: false } => {
                     entry.row.attempts = attempts.saturating_add(1);
                     entry.row.next_attempt = now.wall.plus(delay_ms);
                 }
-                Verdict::Dead(_) => row = Some(entry.row.clone()),
+                RejectionAction::Dead(_) => row = Some(entry.row.clone()),
             }
         });
-        let (Some(row), Verdict::Dead(reason), true) = (row, verdict, dead) else {
+        let (Some(row), RejectionAction::Dead(reason), true) = (row, verdict, dead) else {
             return;
         };
-        self.bury(obituary(seq, reason, attempts.saturating_add(1), &row), now);
+        self.add_dead_letter(new_dead_letter(seq, reason, attempts.saturating_add(1), &row), now);
         self.leave_line(line, seq, now);
         if hold_line {
             self.blocked.update(line, now, longest, |entry| {
@@ -422,38 +445,38 @@ impl Pipeline {
         self.config.retry.longest_ms().max(rejection.retry_after_ms.unwrap_or(0))
     }
 
-    fn judge(
+    fn rejection_action(
         &self,
         rejection: &Rejection,
         attempts: u32,
         holds: u32,
         age_ms: i64,
         chance: &mut dyn FnMut() -> f64,
-    ) -> Verdict {
+    ) -> RejectionAction {
         let retry = &self.config.retry;
         match rejection.retry {
-            RetryHint::Never => Verdict::Dead(DeadReason::Permanent),
-            RetryHint::Hold => Verdict::Again {
+            RetryHint::Never => RejectionAction::Dead(DeadReason::Permanent),
+            RetryHint::Hold => RejectionAction::Again {
                 delay_ms: retry.delay_ms(attempts.max(1).saturating_add(holds), rejection.retry_after_ms, chance()),
                 hold: true,
             },
             RetryHint::Policy => {
                 let attempts = attempts.saturating_add(1);
                 if retry.exhausted(attempts) {
-                    Verdict::Dead(DeadReason::MaxAttempts)
+                    RejectionAction::Dead(DeadReason::MaxAttempts)
                 } else if retry.max_age_ms.is_some_and(|max| age_ms >= max) {
-                    Verdict::Dead(DeadReason::MaxAge)
+                    RejectionAction::Dead(DeadReason::MaxAge)
                 } else {
                     let requested = rejection.retry_after_ms.filter(|_| rejection.code == RETRY_REQUESTED);
                     let backoff = || retry.delay_ms(attempts, rejection.retry_after_ms, chance());
-                    Verdict::Again { delay_ms: requested.unwrap_or_else(backoff), hold: false }
+                    RejectionAction::Again { delay_ms: requested.unwrap_or_else(backoff), hold: false }
                 }
             }
         }
     }
 }
 
-fn obituary(seq: Seq, reason: DeadReason, attempts: u32, row: &BlockedLine) -> DeadLetter {
+fn new_dead_letter(seq: Seq, reason: DeadReason, attempts: u32, row: &BlockedGroup) -> DeadLetter {
     DeadLetter { seq, reason, attempts, error_code: row.error_code.clone(), error: row.error.clone() }
 }
 

@@ -3,26 +3,26 @@
 //! Invariant: it holds no event, and affects only when and in which order lines are probed.
 
 use super::Pipeline;
-use super::breaker::Breaker;
-use super::suspect::Suspects;
-use super::throttle::Throttle;
-use super::types::Health;
+use super::breaker::CircuitBreaker;
+use super::suspect::OutageSuspects;
+use super::throttle::ThrottleState;
+use super::types::LaneHealth;
 use crate::Millis;
 
 /// The breaker of a stopped pipeline, and the events that it suspected.
 #[derive(Debug)]
-pub struct Backoff {
-    breaker: Breaker,
-    suspects: Suspects,
-    throttle: Throttle,
+pub struct PipelineBackoff {
+    breaker: CircuitBreaker,
+    suspects: OutageSuspects,
+    throttle: ThrottleState,
 }
 
-impl Backoff {
+impl PipelineBackoff {
     /// The end of the breaker's pause; `None` if it is closed.
     #[must_use]
     pub fn until(&self) -> Option<Millis> {
         match self.breaker.health() {
-            Health::Open { until, .. } => Some(*until),
+            LaneHealth::Open { until, .. } => Some(*until),
             _ => None,
         }
     }
@@ -43,15 +43,19 @@ impl Pipeline {
     /// Ends the pipeline. `None` if it has no outage and no suspect.
     #[doc(hidden)]
     #[must_use]
-    pub fn into_backoff(self) -> Option<Backoff> {
+    pub fn into_backoff(self) -> Option<PipelineBackoff> {
         let Self { mut breaker, suspects, throttle, .. } = self;
         breaker.abandon_probes();
-        (*breaker.health() != Health::Closed || !suspects.is_empty()).then_some(Backoff { breaker, suspects, throttle })
+        (*breaker.health() != LaneHealth::Closed || !suspects.is_empty()).then_some(PipelineBackoff {
+            breaker,
+            suspects,
+            throttle,
+        })
     }
 
     /// Continues the backoff of an earlier pipeline with the same configuration. To be called before the first poll.
     #[doc(hidden)]
-    pub fn resume_backoff(&mut self, Backoff { breaker, suspects, throttle }: Backoff) {
+    pub fn resume_backoff(&mut self, PipelineBackoff { breaker, suspects, throttle }: PipelineBackoff) {
         (self.breaker, self.throttle) = (breaker, throttle);
         self.suspects.resume(suspects);
     }
@@ -60,6 +64,7 @@ impl Pipeline {
     #[doc(hidden)]
     #[must_use]
     pub fn is_pausing(&self, now: Millis) -> bool {
-        self.suspects.early_probes == 0 && matches!(self.breaker.health(), Health::Open { until, .. } if now < *until)
+        self.suspects.early_probes == 0
+            && matches!(self.breaker.health(), LaneHealth::Open { until, .. } if now < *until)
     }
 }

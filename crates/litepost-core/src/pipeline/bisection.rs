@@ -9,7 +9,7 @@ const PARTS_AFTER_TIMEOUT: usize = 32;
 
 /// The batch size of one connection.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Bisection {
+pub(super) struct BatchBisection {
     limit: Option<usize>,
     /// How many of the next events belong to a batch that has failed.
     suspects: usize,
@@ -17,7 +17,7 @@ pub(super) struct Bisection {
     part: usize,
 }
 
-impl Bisection {
+impl BatchBisection {
     /// The most events in the next batch.
     pub(super) fn limit(self) -> usize {
         self.limit.unwrap_or(usize::MAX)

@@ -9,8 +9,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use super::repair::EarlyRetry;
-use super::types::{BlockedLine, BlockedState};
-use crate::{Line, LineKind, Millis, Now, Seq};
+use super::types::{BlockedGroup, BlockedState};
+use crate::{ClockReading, Millis, OrderingGroup, OrderingGroupKind, Seq};
 
 /// A scheduled event rechecks the wall clock at least this often, so that a clock change delays it by at most this much.
 const SCHEDULE_CHECK_MS: i64 = 60_000;
@@ -21,7 +21,7 @@ const ASKED_FOR_MAX_MS: i64 = 86_400_000;
 
 #[derive(Debug)]
 pub(super) struct BlockedEntry {
-    pub(super) row: BlockedLine,
+    pub(super) row: BlockedGroup,
     pub(super) waiting: VecDeque<Seq>,
     /// The number of `RetryHint::Hold` rejections. They lengthen the backoff, but do not count as attempts.
     pub(super) holds: u32,
@@ -43,22 +43,22 @@ impl BlockedEntry {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct BlockedLines {
-    lines: BTreeMap<Line, BlockedEntry>,
-    /// How many blocked lines have each [`Line::hash`]. It is a fast check for every event that is read, of which few are blocked.
+pub(super) struct BlockedGroups {
+    lines: BTreeMap<OrderingGroup, BlockedEntry>,
+    /// How many blocked lines have each [`OrderingGroup::hash`]. It is a fast check for every event that is read, of which few are blocked.
     hashes: HashMap<u64, usize>,
-    timetable: BTreeSet<(Millis, Line)>,
+    timetable: BTreeSet<(Millis, OrderingGroup)>,
     /// Events that an operator has skipped. They are due as soon as they are first in their line, whatever its state.
     skips: BTreeSet<Seq>,
 }
 
-impl BlockedLines {
-    /// Loads the stored rows. Their events are found by reading the log again from [`BlockedLines::first`].
-    pub(super) fn load(rows: BTreeMap<Line, BlockedLine>, skips: BTreeSet<Seq>, acked: Seq) -> Self {
+impl BlockedGroups {
+    /// Loads the stored rows. Their events are found by reading the log again from [`BlockedGroups::first`].
+    pub(super) fn load(rows: BTreeMap<OrderingGroup, BlockedGroup>, skips: BTreeSet<Seq>, acked: Seq) -> Self {
         let mut loaded = Self { skips, ..Self::default() };
         for (line, row) in rows {
             let (waiting, longest_ms) = (VecDeque::new(), ASKED_FOR_MAX_MS);
-            let follows = line.kind != LineKind::Event && row.first.prev() > acked;
+            let follows = line.kind != OrderingGroupKind::Event && row.first.prev() > acked;
             let early = EarlyRetry::default();
             let entry = BlockedEntry { row, waiting, holds: 0, early, due: None, travelling: 0, follows, longest_ms };
             loaded.insert(line, entry);
@@ -67,12 +67,12 @@ impl BlockedLines {
     }
 
     /// Inserts a line that is not blocked yet.
-    fn insert(&mut self, line: Line, entry: BlockedEntry) {
+    fn insert(&mut self, line: OrderingGroup, entry: BlockedEntry) {
         *self.hashes.entry(line.hash()).or_default() += 1;
         self.lines.insert(line, entry);
     }
 
-    /// Whether a blocked line has this [`Line::hash`]. A collision can give a false positive.
+    /// Whether a blocked line has this [`OrderingGroup::hash`]. A collision can give a false positive.
     pub(super) fn has_hash(&self, hash: u64) -> bool {
         self.hashes.contains_key(&hash)
     }
@@ -90,20 +90,20 @@ impl BlockedLines {
         self.lines.values().map(|entry| entry.row.first).min()
     }
 
-    pub(super) fn get(&self, line: &Line) -> Option<&BlockedEntry> {
+    pub(super) fn get(&self, line: &OrderingGroup) -> Option<&BlockedEntry> {
         self.lines.get(line)
     }
 
-    pub(super) fn lines(&self) -> Vec<Line> {
+    pub(super) fn lines(&self) -> Vec<OrderingGroup> {
         self.lines.keys().cloned().collect()
     }
 
-    pub(super) fn matching(&self, wanted: impl Fn(&BlockedEntry) -> bool) -> Vec<Line> {
+    pub(super) fn matching(&self, wanted: impl Fn(&BlockedEntry) -> bool) -> Vec<OrderingGroup> {
         self.lines.iter().filter(|(_, entry)| wanted(entry)).map(|(line, _)| line.clone()).collect()
     }
 
     /// Adds an event to a blocked line; false when the line is not blocked. `known`: its row counts the event already.
-    pub(super) fn wait(&mut self, line: &Line, seq: Seq, known: bool, now: Now) -> bool {
+    pub(super) fn wait(&mut self, line: &OrderingGroup, seq: Seq, known: bool, now: ClockReading) -> bool {
         let Some(entry) = self.lines.get_mut(line) else {
             return false;
         };
@@ -124,7 +124,14 @@ impl BlockedLines {
 
     /// Blocks a line from `row.first`, its only event so far. If later events of it are already held, because an
     /// operator had earlier ones delivered again, the event goes before them and the line stays held.
-    pub(super) fn add(&mut self, line: &Line, row: BlockedLine, waiting: Option<Seq>, now: Now, longest_ms: i64) {
+    pub(super) fn add(
+        &mut self,
+        line: &OrderingGroup,
+        row: BlockedGroup,
+        waiting: Option<Seq>,
+        now: ClockReading,
+        longest_ms: i64,
+    ) {
         let waiting = waiting.into_iter().collect();
         let early = EarlyRetry::default();
         let mut entry =
@@ -144,7 +151,13 @@ impl BlockedLines {
     }
 
     /// Changes a line and puts it back into the timetable.
-    pub(super) fn update(&mut self, line: &Line, now: Now, longest_ms: i64, change: impl FnOnce(&mut BlockedEntry)) {
+    pub(super) fn update(
+        &mut self,
+        line: &OrderingGroup,
+        now: ClockReading,
+        longest_ms: i64,
+        change: impl FnOnce(&mut BlockedEntry),
+    ) {
         if let Some(entry) = self.lines.get_mut(line) {
             let before = count(&entry.waiting);
             change(entry);
@@ -158,14 +171,14 @@ impl BlockedLines {
     }
 
     /// Subtracts from the line's row at most `most` events that the rebuild did not find in the log. Returns how many.
-    pub(super) fn write_off(&mut self, line: &Line, most: i64) -> i64 {
+    pub(super) fn write_off(&mut self, line: &OrderingGroup, most: i64) -> i64 {
         let Some(entry) = self.lines.get_mut(line) else { return 0 };
         let lost = (entry.row.waiting - count(&entry.waiting)).clamp(0, most);
         entry.row.waiting -= lost;
         lost
     }
 
-    pub(super) fn remove(&mut self, line: &Line) -> Option<BlockedEntry> {
+    pub(super) fn remove(&mut self, line: &OrderingGroup) -> Option<BlockedEntry> {
         let entry = self.lines.remove(line)?;
         if let Entry::Occupied(mut lines) = self.hashes.entry(line.hash()) {
             *lines.get_mut() -= 1;
@@ -185,18 +198,18 @@ impl BlockedLines {
     }
 
     /// The lines that are due, oldest timer first, at most `limit`.
-    pub(super) fn due(&self, now: Millis, limit: usize, acked: Seq) -> Vec<Line> {
+    pub(super) fn due(&self, now: Millis, limit: usize, acked: Seq) -> Vec<OrderingGroup> {
         let due = self.timetable.iter().take_while(|(due, _)| *due <= now);
         due.filter(|(_, line)| self.may_leave(line, acked)).take(limit).map(|(_, line)| line.clone()).collect()
     }
 
-    fn may_leave(&self, line: &Line, acked: Seq) -> bool {
+    fn may_leave(&self, line: &OrderingGroup, acked: Seq) -> bool {
         self.lines.get(line).is_none_or(|entry| entry.ready(acked).next().is_some())
     }
 
     /// Sets the monotonic timer for the row's wall-clock `next_attempt`. The delay is clamped, so that a clock that was
     /// set back while the relay was down cannot delay an event for years.
-    fn arm(&mut self, line: &Line, now: Now) {
+    fn arm(&mut self, line: &OrderingGroup, now: ClockReading) {
         let Some(entry) = self.lines.get_mut(line) else {
             return;
         };
@@ -230,9 +243,10 @@ mod tests {
 
     #[test]
     fn a_hash_is_known_for_as_long_as_any_line_has_it() {
-        let [key, topic] = [LineKind::Key, LineKind::Topic].map(|kind| Line { kind, name: "orders".into() });
+        let [key, topic] = [OrderingGroupKind::Key, OrderingGroupKind::Topic]
+            .map(|kind| OrderingGroup { kind, name: "orders".into() });
         assert_eq!(key.hash(), topic.hash());
-        let row = BlockedLine {
+        let row = BlockedGroup {
             first: Seq(1),
             waiting: 1,
             state: BlockedState::Held,
@@ -242,9 +256,9 @@ mod tests {
             blocked_at: Millis(0),
             next_attempt: Millis(0),
         };
-        let mut lines = BlockedLines::load([(key.clone(), row.clone())].into(), BTreeSet::new(), Seq::ZERO);
+        let mut lines = BlockedGroups::load([(key.clone(), row.clone())].into(), BTreeSet::new(), Seq::ZERO);
         for _ in 0..2 {
-            lines.add(&topic, row.clone(), None, Now { wall: Millis(0), mono: Millis(0) }, 0);
+            lines.add(&topic, row.clone(), None, ClockReading { wall: Millis(0), mono: Millis(0) }, 0);
         }
         for _ in 0..2 {
             lines.remove(&topic);

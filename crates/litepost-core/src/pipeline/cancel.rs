@@ -3,15 +3,15 @@
 //! Invariant: the driver reports a cancellation at the latest with the event's fetch, so a cancelled event is never in flight.
 
 use super::Pipeline;
-use crate::{Line, Now, Seq};
+use crate::{ClockReading, OrderingGroup, Seq};
 
 impl Pipeline {
     /// Settles these cancelled events without delivering them, and counts them as unrouted. Those that are not waiting in this
     /// lane, or are being fetched, are ignored. Call it directly after [`Pipeline::fetched`], and optionally at any earlier time.
     #[doc(hidden)]
-    pub fn cancelled(&mut self, seqs: &[Seq], now: Now) {
+    pub fn cancelled(&mut self, seqs: &[Seq], now: ClockReading) {
         for &seq in seqs {
-            if self.blocked.get(&Line::event(seq)).is_some() {
+            if self.blocked.get(&OrderingGroup::event(seq)).is_some() {
                 self.settle_unsent(seq, now);
             } else {
                 self.distant.note_cancelled(seq);
@@ -20,8 +20,8 @@ impl Pipeline {
     }
 
     /// Settles a scheduled event and counts it as unrouted, unless it is being fetched or sent.
-    pub(super) fn settle_unsent(&mut self, seq: Seq, now: Now) {
-        let line = Line::event(seq);
+    pub(super) fn settle_unsent(&mut self, seq: Seq, now: ClockReading) {
+        let line = OrderingGroup::event(seq);
         let is_travelling = self.blocked.get(&line).is_some_and(|entry| entry.travelling > 0);
         if self.is_front(&line, seq) && (!is_travelling || self.take_fetched(seq)) {
             self.suspects.forget(line.hash());

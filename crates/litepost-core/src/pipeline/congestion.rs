@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 
 use super::Pipeline;
 use super::breaker::HUNG_MS;
-use super::slots::InFlight;
+use super::slots::SentBatch;
 use super::types::DeliveryId;
 use crate::{EventRef, Millis, Outcome, Unavailable, UnavailableKind};
 
@@ -21,9 +21,9 @@ const GROWTH_MAX: usize = 2;
 /// A smaller event takes less than the default timeout even at 2,400 bit/s.
 const LARGE_EVENT_BYTES: usize = 8 << 10;
 
-/// What a lane knows about its link. Sizes are event weights.
+/// A lane's estimate of its link's capacity. Sizes are event weights.
 #[derive(Debug, Default)]
-pub(super) struct Congestion {
+pub(super) struct CongestionControl {
     is_ignored: bool,
     /// The most bytes in flight; `None` until a delivery has failed.
     limit: Option<usize>,
@@ -43,15 +43,15 @@ pub(super) struct Congestion {
 
 /// A delivery's use of the link.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Load {
+pub(super) struct LinkLoad {
     own: usize,
     /// The bytes that were in flight when it was sent.
     others: usize,
-    /// [`Congestion::strained`] at that time.
+    /// [`CongestionControl::strained`] at that time.
     strained: u64,
 }
 
-impl Congestion {
+impl CongestionControl {
     pub(super) fn is_limiting(&self) -> bool {
         self.limit.is_some()
     }
@@ -70,17 +70,17 @@ impl Congestion {
         self.in_flight == 0 || !self.is_crowded
     }
 
-    pub(super) fn sent(&mut self, id: DeliveryId, events: &[EventRef]) -> Load {
+    pub(super) fn sent(&mut self, id: DeliveryId, events: &[EventRef]) -> LinkLoad {
         let own = events.iter().map(|event| event.weight()).sum();
-        let load = Load { own, others: self.in_flight, strained: self.strained };
+        let load = LinkLoad { own, others: self.in_flight, strained: self.strained };
         self.in_flight += load.own;
         self.last_sent = id.0;
         load
     }
 
     /// Called once per answered delivery. Adds a note to the error of a large event that has failed alone.
-    pub(super) fn answered(&mut self, delivery: &InFlight, outcomes: &mut [Outcome], now: Millis) {
-        let Load { own, others, strained } = delivery.load;
+    pub(super) fn answered(&mut self, delivery: &SentBatch, outcomes: &mut [Outcome], now: Millis) {
+        let LinkLoad { own, others, strained } = delivery.load;
         let load = self.in_flight.max(own + others);
         self.in_flight -= own;
         if self.is_ignored {

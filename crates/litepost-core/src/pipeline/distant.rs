@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{BlockedLine, BlockedState, Phase, Pipeline};
-use crate::{Line, Millis, Now, Seq};
+use super::{BlockedGroup, BlockedState, Pipeline, PipelinePhase};
+use crate::{ClockReading, Millis, OrderingGroup, Seq};
 
 /// How far ahead the horizon is set. It is advanced when half of this is left.
 const LOOKAHEAD_MS: i64 = 20_000;
@@ -24,7 +24,7 @@ pub enum ScheduledRows {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Distant {
+pub(super) struct DistantScheduledEvents {
     /// `None` if every scheduled event stays in memory.
     horizon: Option<Millis>,
     /// Whether any event was left in the store.
@@ -33,7 +33,7 @@ pub(super) struct Distant {
     cancelled: BTreeSet<Seq>,
 }
 
-impl Distant {
+impl DistantScheduledEvents {
     /// Notes a cancelled event that is not in memory.
     pub(super) fn note_cancelled(&mut self, seq: Seq) {
         self.cancelled.extend(self.exist.then_some(seq));
@@ -53,7 +53,7 @@ impl Pipeline {
     #[doc(hidden)]
     pub fn leave_distant(&mut self, horizon: Millis, exist: bool) {
         let skipped = self.decisions.skips.iter().copied().filter(|_| exist).collect();
-        self.distant = Distant { horizon: Some(horizon), exist, skipped, cancelled: BTreeSet::new() };
+        self.distant = DistantScheduledEvents { horizon: Some(horizon), exist, skipped, cancelled: BTreeSet::new() };
     }
 
     /// Whether the store may have blocked lines that [`Pipeline::blocked_lines`] does not count.
@@ -65,9 +65,9 @@ impl Pipeline {
 
     /// The rows that are needed now. The driver must answer with [`Pipeline::scheduled_rows`] before it polls again.
     #[doc(hidden)]
-    pub fn next_scheduled_rows(&mut self, now: Now) -> Option<ScheduledRows> {
+    pub fn next_scheduled_rows(&mut self, now: ClockReading) -> Option<ScheduledRows> {
         let distant = &mut self.distant;
-        if self.saving.is_some() || self.phase != Phase::Running {
+        if self.saving.is_some() || self.phase != PipelinePhase::Running {
             return None;
         }
         if let Some(old) = distant.horizon.filter(|horizon| horizon.since(now.wall) < LOOKAHEAD_MS / 2) {
@@ -85,9 +85,9 @@ impl Pipeline {
 
     /// Answers [`Pipeline::next_scheduled_rows`].
     #[doc(hidden)]
-    pub fn scheduled_rows(&mut self, asked: &ScheduledRows, rows: Vec<BlockedLine>, now: Now) {
+    pub fn scheduled_rows(&mut self, asked: &ScheduledRows, rows: Vec<BlockedGroup>, now: ClockReading) {
         for row in rows {
-            let (seq, line) = (row.first, Line::event(row.first));
+            let (seq, line) = (row.first, OrderingGroup::event(row.first));
             if self.blocked.get(&line).is_some() || self.unsaved.has_line(&line) {
                 continue;
             }
@@ -104,7 +104,7 @@ impl Pipeline {
     pub(super) fn evict(&mut self, saved: Vec<Seq>) {
         let Some(horizon) = self.distant.horizon else { return };
         for seq in saved.into_iter().filter(|seq| !self.decisions.skips.contains(seq)) {
-            let line = Line::event(seq);
+            let line = OrderingGroup::event(seq);
             let is_distant = self.blocked.get(&line).is_some_and(|entry| {
                 entry.row.state == BlockedState::Scheduled && entry.row.next_attempt > horizon && entry.travelling == 0
             });

@@ -13,7 +13,7 @@ use crate::{DeadReason, Event, Outcome, Seq};
 const CODE: &str = "unanswered";
 
 #[derive(Debug, Default)]
-pub(super) struct Doubt {
+pub(super) struct InDoubtEvents {
     seqs: BTreeSet<Seq>,
     /// An earlier relay may have sent events up to this position.
     until: Seq,
@@ -21,7 +21,7 @@ pub(super) struct Doubt {
     pub(super) asking: bool,
 }
 
-impl Doubt {
+impl InDoubtEvents {
     pub(super) fn new(until: Seq) -> Self {
         Self { until, ..Self::default() }
     }

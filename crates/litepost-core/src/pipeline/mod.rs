@@ -1,7 +1,7 @@
 //! The delivery pipeline of one lane of one destination, as a state machine without I/O.
 //!
-//! The driver (the relay's lane loop, or the simulator) calls [`Pipeline::poll`] for the next [`Action`], performs it and reports
-//! the result. The pipeline decides, and the driver does the I/O. In this module, a *line* is an ordering group ([`Line`]).
+//! The driver (the relay's lane loop, or the simulator) calls [`Pipeline::poll`] for the next [`PipelineAction`], performs it and reports
+//! the result. The pipeline decides, and the driver does the I/O. In this module, a *line* is an ordering group ([`OrderingGroup`]).
 //!
 //! Invariants, which the property tests and the simulator check:
 //!
@@ -23,11 +23,11 @@ mod congestion;
 mod distant;
 mod doubt;
 mod grouping;
+mod lookahead;
 mod passed;
 mod plan;
 mod queue;
 mod repair;
-mod scout;
 mod screened;
 mod search;
 mod slots;
@@ -42,26 +42,39 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 #[doc(hidden)]
-pub use backoff::Backoff;
-use blocked::BlockedLines;
-use breaker::Breaker;
-use congestion::Congestion;
-use distant::Distant;
+pub use backoff::PipelineBackoff;
+use blocked::BlockedGroups;
+use breaker::CircuitBreaker;
+use congestion::CongestionControl;
+use distant::DistantScheduledEvents;
 #[doc(hidden)]
 pub use distant::ScheduledRows;
-use doubt::Doubt;
-use grouping::Grouping;
-use scout::Scout;
-use screened::Screened;
-use slots::Slot;
-use suspect::{Suspects, is_aside};
+use doubt::InDoubtEvents;
+use grouping::GroupingRule;
+use lookahead::LookaheadScan;
+use screened::ScreenedPositions;
+use slots::ConnectionSlot;
+use suspect::{OutageSuspects, is_aside};
 pub use types::{
-    Action, BlockedLine, BlockedState, Counters, DeadLetter, Decisions, Delivery, DeliveryId, DeliveryOrder, Finish,
-    Health, LaneState, LeftToOthers, OnDead, PipelineConfig, Settlement, SettlementId, Witness,
+    BlockedGroup, BlockedState, DeadLetter, Delivery, DeliveryCounters, DeliveryId, DeliveryOrder, ExcludedEventKind,
+    FinishReason, LaneHealth, LaneState, OnDead, OperatorDecisions, PipelineAction, PipelineConfig, Settlement,
+    SettlementId, WitnessEvent,
 };
-use unsaved::Unsaved;
+use unsaved::UnsavedProgress;
 
-use crate::{Applied, Event, EventRef, Line, Millis, Now, Seq, SeqRanges, Unavailable, UnavailableKind};
+use crate::{
+    AppliedEvents, ClockReading, Event, EventRef, Millis, OrderingGroup, Seq, SeqRanges, Unavailable, UnavailableKind,
+};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::PipelineBackoff as Backoff;
+#[doc(no_inline)]
+pub use self::{
+    BlockedGroup as BlockedLine, DeliveryCounters as Counters, ExcludedEventKind as LeftToOthers,
+    FinishReason as Finish, LaneHealth as Health, OperatorDecisions as Decisions, PipelineAction as Action,
+    WitnessEvent as Witness,
+};
 
 /// The delivery state machine of one lane of one destination. The module's documentation explains how to drive it.
 #[derive(Debug)]
@@ -72,8 +85,8 @@ pub struct Pipeline {
     may_defer_all: bool,
     /// See [`Pipeline::bisect_failed_batches`].
     batch_timeout_ms: Option<i64>,
-    screened: Screened,
-    grouping: Grouping,
+    screened: ScreenedPositions,
+    grouping: GroupingRule,
     /// See [`Pipeline::dispatch_per_event`].
     workers: Option<usize>,
     /// See [`Pipeline::keep_backlogs_in_window`].
@@ -94,50 +107,50 @@ pub struct Pipeline {
     /// The number of events in accepted gaps that the cursor had already passed. Some may have been in those blocked lines.
     vanished: i64,
     /// Whether the destination's watermark is known, or it keeps none.
-    opening: Opening,
+    opening: OpenRequestState,
     /// What the destination had applied when it was opened.
-    applied: Applied,
+    applied: AppliedEvents,
     /// Events that were sent and not acknowledged.
-    doubt: Doubt,
+    doubt: InDoubtEvents,
     reading: bool,
     /// The rows being fetched, each with its line.
-    fetching: Option<VecDeque<(Seq, Line)>>,
-    slots: Vec<Slot>,
+    fetching: Option<VecDeque<(Seq, OrderingGroup)>>,
+    slots: Vec<ConnectionSlot>,
     /// Bytes queued, due and in flight.
     window: usize,
-    blocked: BlockedLines,
-    distant: Distant,
-    unsaved: Unsaved,
-    saving: Option<Saving>,
+    blocked: BlockedGroups,
+    distant: DistantScheduledEvents,
+    unsaved: UnsavedProgress,
+    saving: Option<InFlightSettlement>,
     /// When the last save began, or the pipeline was created.
     saved_at: Millis,
-    breaker: Breaker,
-    congestion: Congestion,
-    suspects: Suspects,
-    throttle: throttle::Throttle,
-    scout: Scout,
+    breaker: CircuitBreaker,
+    congestion: CongestionControl,
+    suspects: OutageSuspects,
+    throttle: throttle::ThrottleState,
+    scout: LookaheadScan,
     /// Error codes of held lines that have since been delivered, until the driver takes them.
     repairs: Vec<String>,
     /// The slot that is asked first when slots take turns: for probes, and on a congested link.
     next_slot: usize,
     /// Set at a gap in the log: nothing after it is read until an operator decides.
-    hole: Option<Health>,
-    phase: Phase,
+    hole: Option<LaneHealth>,
+    phase: PipelinePhase,
     next_id: u64,
     last_activity: Millis,
     /// The topic of the last event and whether the filter matches it. Cached, because batches repeat topics.
     last_topic: Option<(Arc<str>, bool)>,
     /// The kinds of events that this destination does not take, until the driver collects them.
-    left: Vec<LeftToOthers>,
-    totals: Counters,
+    left: Vec<ExcludedEventKind>,
+    totals: DeliveryCounters,
     /// What an operator has decided.
-    decisions: Decisions,
+    decisions: OperatorDecisions,
     /// How many in-order events of each line (by hash) are queued or in flight. Tracked only while a topic or key is paused.
     queued: Option<HashMap<u64, u32>>,
 }
 
 #[derive(Debug)]
-struct Saving {
+struct InFlightSettlement {
     id: SettlementId,
     durable: bool,
     /// The scheduled events whose rows it writes.
@@ -145,14 +158,14 @@ struct Saving {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Opening {
+enum OpenRequestState {
     NotAsked,
     Asked,
     Done,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum PipelinePhase {
     Running,
     Stopping,
     LeaseLost,
@@ -161,17 +174,17 @@ enum Phase {
 impl Pipeline {
     /// Resumes a lane from its stored state.
     #[must_use]
-    pub fn new(config: PipelineConfig, state: LaneState, now: Now) -> Self {
-        let suspects = Suspects::new(state.blocked.values().filter(|row| is_aside(row)).count());
-        let blocked = BlockedLines::load(state.blocked, state.decisions.skips.clone(), state.acked);
+    pub fn new(config: PipelineConfig, state: LaneState, now: ClockReading) -> Self {
+        let suspects = OutageSuspects::new(state.blocked.values().filter(|row| is_aside(row)).count());
+        let blocked = BlockedGroups::load(state.blocked, state.decisions.skips.clone(), state.acked);
         // A stored blocked line records only its first event, so read the log again from the oldest of those.
         let scanned = blocked.first().map_or(state.acked, |first| first.prev().min(state.acked));
         let rebuild_until = state.acked_above.as_slice().last().map_or(state.acked, |r| r.1.max(state.acked));
         let mut pipeline = Self {
             may_defer_all: false,
             batch_timeout_ms: None,
-            screened: Screened::default(),
-            grouping: Grouping { ordering: config.ordering, keyed: false },
+            screened: ScreenedPositions::default(),
+            grouping: GroupingRule { ordering: config.ordering, keyed: false },
             workers: None,
             keeps_backlogs: false,
             suspended: false,
@@ -182,32 +195,32 @@ impl Pipeline {
             rebuild_until,
             rebuilt: blocked.is_empty(),
             vanished: 0,
-            opening: if config.watermark { Opening::NotAsked } else { Opening::Done },
-            applied: Applied::default(),
-            doubt: Doubt::new(state.doubt_until),
+            opening: if config.watermark { OpenRequestState::NotAsked } else { OpenRequestState::Done },
+            applied: AppliedEvents::default(),
+            doubt: InDoubtEvents::new(state.doubt_until),
             reading: false,
             fetching: None,
             slots: Vec::new(),
             window: 0,
             blocked,
-            distant: Distant::default(),
-            unsaved: Unsaved::default(),
+            distant: DistantScheduledEvents::default(),
+            unsaved: UnsavedProgress::default(),
             saving: None,
             saved_at: now.mono,
-            breaker: Breaker::new(config.breaker),
-            congestion: Congestion::default(),
+            breaker: CircuitBreaker::new(config.breaker),
+            congestion: CongestionControl::default(),
             suspects,
-            throttle: throttle::Throttle::default(),
-            scout: Scout::default(),
+            throttle: throttle::ThrottleState::default(),
+            scout: LookaheadScan::default(),
             repairs: Vec::new(),
             next_slot: 0,
             hole: None,
-            phase: Phase::Running,
+            phase: PipelinePhase::Running,
             next_id: 0,
             last_activity: now.mono,
             last_topic: None,
             left: Vec::new(),
-            totals: Counters::default(),
+            totals: DeliveryCounters::default(),
             queued: state.decisions.pauses_any().then(HashMap::new),
             decisions: state.decisions,
             config,
@@ -218,8 +231,10 @@ impl Pipeline {
 
     fn reset_slots(&mut self) {
         self.slots = match self.workers {
-            Some(workers) => vec![Slot::per_event(self.grouping, workers)],
-            None => (0..self.config.concurrency.max(1)).map(|at| Slot::for_batches(self.grouping, at)).collect(),
+            Some(workers) => vec![ConnectionSlot::per_event(self.grouping, workers)],
+            None => {
+                (0..self.config.concurrency.max(1)).map(|at| ConnectionSlot::for_batches(self.grouping, at)).collect()
+            }
         };
     }
 
@@ -229,26 +244,31 @@ impl Pipeline {
         self.suspended = suspended;
     }
 
-    /// The settlement is committed. Answers [`Action::Settle`].
+    /// The settlement is committed. Answers [`PipelineAction::Settle`].
     pub fn settled(&mut self, id: SettlementId) {
         if let Some(saved) = self.saving.take_if(|saving| saving.id == id) {
             self.evict(saved.scheduled);
         }
     }
 
-    /// Reports the destination's watermark, or that it is unavailable. Answers [`Action::Open`], which is repeated when
+    /// Reports the destination's watermark, or that it is unavailable. Answers [`PipelineAction::Open`], which is repeated when
     /// an event that was sent and not acknowledged has expired.
     ///
     /// `applied` is what the destination's ledger records. It can be ahead of the outbox, whose cursor is saved lazily. The
     /// watermark may have passed events of a stored blocked line without applying them, so such a line stays blocked until the log
     /// has been read again up to the watermark; every other event up to it has been applied. If the log ends before the ledger's
     /// newest position, it is not the log that the ledger describes, and the driver must refuse it instead of calling this.
-    pub fn opened(&mut self, applied: Result<Option<Applied>, Unavailable>, now: Now, chance: &mut dyn FnMut() -> f64) {
-        self.opening = Opening::NotAsked;
+    pub fn opened(
+        &mut self,
+        applied: Result<Option<AppliedEvents>, Unavailable>,
+        now: ClockReading,
+        chance: &mut dyn FnMut() -> f64,
+    ) {
+        self.opening = OpenRequestState::NotAsked;
         self.breaker.opened(applied.as_ref().err(), now.mono, chance());
         match applied {
             Ok(applied) => {
-                self.opening = Opening::Done;
+                self.opening = OpenRequestState::Done;
                 self.applied = applied.unwrap_or_default();
                 self.rebuild_until = self.rebuild_until.max(self.applied.newest());
                 // A repeated open reveals no blocked line that this pipeline does not know, so a finished rebuild stays valid.
@@ -262,19 +282,19 @@ impl Pipeline {
 
     /// The lease is gone, or about to be: nothing more may be delivered or written.
     pub fn lease_lost(&mut self) {
-        self.phase = Phase::LeaseLost;
+        self.phase = PipelinePhase::LeaseLost;
     }
 
     /// Stop: deliver nothing new, settle what is in flight, finish.
     pub fn shutdown(&mut self) {
-        if self.phase == Phase::Running {
-            self.phase = Phase::Stopping;
+        if self.phase == PipelinePhase::Running {
+            self.phase = PipelinePhase::Stopping;
         }
     }
 
     /// The destination's health.
     #[must_use]
-    pub fn health(&self) -> &Health {
+    pub fn health(&self) -> &LaneHealth {
         self.hole.as_ref().unwrap_or_else(|| self.breaker.health())
     }
 
@@ -287,11 +307,11 @@ impl Pipeline {
     /// Whether every event read so far is settled or blocked, saved or not. After [`Pipeline::shutdown`], only the save then remains.
     #[must_use]
     pub fn is_decided(&self) -> bool {
-        self.opening == Opening::Done && self.quiet() && self.rebuilt
+        self.opening == OpenRequestState::Done && self.quiet() && self.rebuilt
     }
 
     /// The kinds of events that this destination has not taken since the last call: a few kinds, not every event.
-    pub fn left_to_others(&mut self) -> Vec<LeftToOthers> {
+    pub fn left_to_others(&mut self) -> Vec<ExcludedEventKind> {
         std::mem::take(&mut self.left)
     }
 
@@ -304,7 +324,7 @@ impl Pipeline {
     /// Whether a gap in the log has stopped the lane, and no earlier event is queued or in flight.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
-        self.hole.is_some() && self.opening == Opening::Done && self.quiet()
+        self.hole.is_some() && self.opening == OpenRequestState::Done && self.quiet()
     }
 
     /// The last position read from the log.
@@ -327,13 +347,13 @@ impl Pipeline {
 
     /// The delivery counters since this pipeline was created.
     #[must_use]
-    pub fn totals(&self) -> Counters {
+    pub fn totals(&self) -> DeliveryCounters {
         self.totals
     }
 
     /// Nothing queued, due or in flight.
     fn quiet(&self) -> bool {
-        self.fetching.is_none() && self.slots.iter().all(Slot::is_idle)
+        self.fetching.is_none() && self.slots.iter().all(ConnectionSlot::is_idle)
     }
 
     /// Records that `seq` is settled or blocked, and advances the cursor as far as possible.
@@ -350,12 +370,12 @@ impl Pipeline {
         seq <= self.acked || self.acked_above.contains(seq)
     }
 
-    fn count(&mut self, now: Now, add: impl Fn(&mut Counters)) {
+    fn count(&mut self, now: ClockReading, add: impl Fn(&mut DeliveryCounters)) {
         add(&mut self.totals);
         self.unsaved.count(now.mono, add);
     }
 
-    fn count_delivered(&mut self, event: &Event, now: Now) {
+    fn count_delivered(&mut self, event: &Event, now: ClockReading) {
         if self.screened.contains(event.seq) {
             self.screened.left_out.push(event.seq);
             return self.count(now, |c| c.unrouted += 1);
@@ -364,7 +384,7 @@ impl Pipeline {
         self.unsaved.delivered(&event.topic, event.weight());
     }
 
-    fn bury(&mut self, letter: DeadLetter, now: Now) {
+    fn add_dead_letter(&mut self, letter: DeadLetter, now: ClockReading) {
         use crate::DeadReason::{Expired, Skipped};
         let letter = self.doubt.note(letter);
         match letter.reason {
@@ -372,7 +392,7 @@ impl Pipeline {
             Skipped => self.count(now, |c| c.skipped += 1),
             _ => self.count(now, |c| c.dead += 1),
         }
-        self.unsaved.bury(letter, now.mono);
+        self.unsaved.add_dead_letter(letter, now.mono);
     }
 
     /// Updates the window and the line's count for an event that is no longer queued or in flight.

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use super::admit::{Fate, fate};
-use super::breaker::Permit;
-use super::search::Mode;
-use super::slots::{InFlight, Slot};
+use super::admit::{NotSentReason, not_sent_reason};
+use super::breaker::BreakerPermit;
+use super::search::SendMode;
+use super::slots::{ConnectionSlot, SentBatch};
 use super::suspect::is_aside;
 use super::types::{
-    Action, BlockedLine, BlockedState, DeadLetter, Decisions, Delivery, DeliveryId, DeliveryOrder, Finish, SettlementId,
+    BlockedGroup, BlockedState, DeadLetter, Delivery, DeliveryId, DeliveryOrder, FinishReason, OperatorDecisions,
+    PipelineAction, SettlementId,
 };
-use super::{Opening, Phase, Pipeline, Saving};
-use crate::{DeadReason, EventRef, Line, Millis, Now, Rejection, Seq};
+use super::{InFlightSettlement, OpenRequestState, Pipeline, PipelinePhase};
+use crate::{ClockReading, DeadReason, EventRef, Millis, OrderingGroup, Rejection, Seq};
 
 /// A line that is being released may send at least this many of its events at a time, however many lines are due.
 const RELEASE_AT_ONCE: usize = 64;
@@ -24,82 +25,83 @@ const UNSAVED_BYTES_MAX: usize = 8 << 20;
 const UNSAVED_ROWS_MAX: usize = 2_000;
 
 impl Pipeline {
-    /// The next thing to do. Call until it answers [`Action::Wait`] or [`Action::Finished`].
-    pub fn poll(&mut self, now: Now) -> Action {
-        if self.phase == Phase::LeaseLost {
-            return Action::Finished(Finish::LeaseLost);
+    /// The next thing to do. Call until it answers [`PipelineAction::Wait`] or [`PipelineAction::Finished`].
+    pub fn poll(&mut self, now: ClockReading) -> PipelineAction {
+        if self.phase == PipelinePhase::LeaseLost {
+            return PipelineAction::Finished(FinishReason::LeaseLost);
         }
         self.move_slow_lines_out_of_window(now);
         if let Some(action) = self.save_if_due(now) {
             return action;
         }
-        if self.phase == Phase::Stopping {
+        if self.phase == PipelinePhase::Stopping {
             return self.wind_down();
         }
         // The events of the stored blocked lines are known now. That may have needed no read, because an operator can leave an empty line.
-        if !self.rebuilt && self.opening == Opening::Done && self.scanned >= self.rebuild_until {
+        if !self.rebuilt && self.opening == OpenRequestState::Done && self.scanned >= self.rebuild_until {
             self.finish_rebuild(now);
             if let Some(action) = self.save_if_due(now) {
                 return action;
             }
         }
         let permit = match self.breaker.permit(now.mono) {
-            Permit::Probe if !self.congestion.admits_probe() => Permit::Never,
+            BreakerPermit::Probe if !self.congestion.admits_probe() => BreakerPermit::Never,
             permit => permit,
         };
-        if self.opening != Opening::Done {
-            if self.opening == Opening::NotAsked && matches!(permit, Permit::All | Permit::Probe) {
-                self.opening = Opening::Asked;
-                return Action::Open;
+        if self.opening != OpenRequestState::Done {
+            if self.opening == OpenRequestState::NotAsked && matches!(permit, BreakerPermit::All | BreakerPermit::Probe)
+            {
+                self.opening = OpenRequestState::Asked;
+                return PipelineAction::Open;
             }
             // Meanwhile the log is read, so that the cursor passes the events for other destinations.
             if let Some(action) = self.next_read() {
                 return action;
             }
-            return Action::Wait { until: self.next_timer(permit, now) };
+            return PipelineAction::Wait { until: self.next_timer(permit, now) };
         }
-        if matches!(permit, Permit::All | Permit::Probe) {
-            let mode = if permit == Permit::Probe { Mode::Probe } else { Mode::Normal };
+        if matches!(permit, BreakerPermit::All | BreakerPermit::Probe) {
+            let mode = if permit == BreakerPermit::Probe { SendMode::Probe } else { SendMode::Normal };
             if let Some(delivery) = self.next_scout_probe(mode, now).or_else(|| self.next_delivery(mode, now)) {
-                return Action::Deliver(delivery);
+                return PipelineAction::Deliver(delivery);
             }
             if self.doubt.asking {
-                self.opening = Opening::Asked;
-                return Action::Open;
+                self.opening = OpenRequestState::Asked;
+                return PipelineAction::Open;
             }
             // Building a delivery can dead-letter expired events, which must be saved first.
             if let Some(action) = self.save_if_due(now) {
                 return action;
             }
             if let Some(seqs) = self.next_fetch(now) {
-                return Action::Fetch { seqs };
+                return PipelineAction::Fetch { seqs };
             }
         }
         if self.may_probe_early(now) {
-            let scouted = self.next_scout_probe(Mode::EarlyProbe, now);
+            let scouted = self.next_scout_probe(SendMode::EarlyProbe, now);
             if let Some(delivery) = scouted.or_else(|| self.next_early_probe(now)) {
-                return Action::Deliver(delivery);
+                return PipelineAction::Deliver(delivery);
             }
             // A retry that is due may be the only other event.
             if let Some(seqs) = self.next_fetch(now) {
-                return Action::Fetch { seqs };
+                return PipelineAction::Fetch { seqs };
             }
         }
         if let Some(action) = self.next_read().or_else(|| self.next_scout_read()) {
             return action;
         }
-        Action::Wait { until: self.next_timer(permit, now) }
+        PipelineAction::Wait { until: self.next_timer(permit, now) }
     }
 
     /// Whether other lines may be tried although the breaker is open.
-    fn may_probe_early(&self, now: Now) -> bool {
+    fn may_probe_early(&self, now: ClockReading) -> bool {
         self.suspects.early_probes > 0
-            && self.opening == Opening::Done
+            && self.opening == OpenRequestState::Done
             && self.breaker.allows_early_probe(now.mono)
             && self.congestion.admits_probe()
     }
 
-    fn next_read(&mut self) -> Option<Action> {
+    fn next_read(&mut self) -> Option<PipelineAction> {
         // An idle lane reads regardless, because only reading can reduce the ranges, of which many may be stored.
         let few_ranges = self.acked_above.as_slice().len() <= self.config.ranges_max || self.quiet();
         let is_busy = self.reading || self.scout.sent.is_some() || self.unsaved.urgent_rows() >= UNSAVED_ROWS_MAX;
@@ -108,14 +110,14 @@ impl Pipeline {
         }
         self.scout.stop_reading();
         self.reading = true;
-        Some(Action::Read { after: self.scanned })
+        Some(PipelineAction::Read { after: self.scanned })
     }
 
-    fn wind_down(&self) -> Action {
+    fn wind_down(&self) -> PipelineAction {
         if self.in_flight() > 0 || self.saving.is_some() || !self.unsaved.is_empty() {
-            Action::Wait { until: None }
+            PipelineAction::Wait { until: None }
         } else {
-            Action::Finished(Finish::Shutdown)
+            PipelineAction::Finished(FinishReason::Shutdown)
         }
     }
 
@@ -124,12 +126,12 @@ impl Pipeline {
         self.slots.iter().map(|slot| slot.in_flight.len() as u64).sum()
     }
 
-    fn save_if_due(&mut self, now: Now) -> Option<Action> {
+    fn save_if_due(&mut self, now: ClockReading) -> Option<PipelineAction> {
         if self.saving.is_some() || self.unsaved.is_empty() {
             return None;
         }
         let due = self.unsaved.durable()
-            || self.phase == Phase::Stopping
+            || self.phase == PipelinePhase::Stopping
             || self.save_time().is_some_and(|at| at <= now.mono);
         if !due {
             return None;
@@ -143,8 +145,8 @@ impl Pipeline {
         settlement.acked_above = self.acked_above.clone();
         let scheduled = settlement.blocked.iter().filter(|(_, row)| row.state == BlockedState::Scheduled);
         let scheduled = scheduled.map(|(_, row)| row.first).collect();
-        self.saving = Some(Saving { id, durable: settlement.durable, scheduled });
-        Some(Action::Settle(settlement))
+        self.saving = Some(InFlightSettlement { id, durable: settlement.durable, scheduled });
+        Some(PipelineAction::Settle(settlement))
     }
 
     fn save_time(&self) -> Option<Millis> {
@@ -169,8 +171,8 @@ impl Pipeline {
         self.unsaved.events() >= UNSAVED_EVENTS_MAX || self.unsaved.weight() >= UNSAVED_BYTES_MAX
     }
 
-    fn next_delivery(&mut self, mode: Mode, now: Now) -> Option<Delivery> {
-        let probe = mode == Mode::Probe;
+    fn next_delivery(&mut self, mode: SendMode, now: ClockReading) -> Option<Delivery> {
+        let probe = mode == SendMode::Probe;
         let (first, count) =
             (if probe || self.congestion.is_limiting() { self.next_slot } else { 0 }, self.slots.len());
         for slot in (first..count).chain(0..first) {
@@ -199,55 +201,62 @@ impl Pipeline {
     }
 
     /// A probe of a line beyond the window. It takes turns with the others, unless they have no untried line.
-    fn next_scout_probe(&mut self, mode: Mode, now: Now) -> Option<Delivery> {
-        let is_turn = !self.scout.had_turn || (mode == Mode::EarlyProbe && !self.suspects.untried);
-        if mode == Mode::Normal || !is_turn || !self.may_deliver() {
+    fn next_scout_probe(&mut self, mode: SendMode, now: ClockReading) -> Option<Delivery> {
+        let is_turn = !self.scout.had_turn || (mode == SendMode::EarlyProbe && !self.suspects.untried);
+        if mode == SendMode::Normal || !is_turn || !self.may_deliver() {
             return None;
         }
         let (slot, event) = self.take_scouted(now)?;
         let delivery = self.send(slot, DeliveryOrder::InOrder, vec![event], mode, now);
         (self.scout.sent, self.scout.had_turn) = (Some(delivery.id), true);
-        self.suspects.early_probes -= u32::from(mode == Mode::EarlyProbe);
+        self.suspects.early_probes -= u32::from(mode == SendMode::EarlyProbe);
         Some(delivery)
     }
 
     /// A probe while the breaker pauses: of an untried line, or of a suspect whose own backoff is over.
-    fn next_early_probe(&mut self, now: Now) -> Option<Delivery> {
+    fn next_early_probe(&mut self, now: ClockReading) -> Option<Delivery> {
         if !(self.suspects.untried || self.suspects.has_retry_due(now.mono)) || !self.may_deliver() {
             return None;
         }
         for slot in (self.next_slot..self.slots.len()).chain(0..self.next_slot) {
             for order in [DeliveryOrder::InOrder, DeliveryOrder::OutOfOrder] {
                 if !self.slots[slot].is_full()
-                    && let Some(sample) = self.take_sample(slot, order, Mode::EarlyProbe, now)
+                    && let Some(sample) = self.take_sample(slot, order, SendMode::EarlyProbe, now)
                 {
                     self.suspects.early_probes -= 1;
-                    return Some(self.send(slot, order, vec![sample], Mode::EarlyProbe, now));
+                    return Some(self.send(slot, order, vec![sample], SendMode::EarlyProbe, now));
                 }
             }
         }
-        self.suspects.untried = self.slots.iter().any(Slot::is_full);
+        self.suspects.untried = self.slots.iter().any(ConnectionSlot::is_full);
         None
     }
 
-    fn send(&mut self, slot: usize, order: DeliveryOrder, events: Vec<EventRef>, mode: Mode, now: Now) -> Delivery {
+    fn send(
+        &mut self,
+        slot: usize,
+        order: DeliveryOrder,
+        events: Vec<EventRef>,
+        mode: SendMode,
+        now: ClockReading,
+    ) -> Delivery {
         let upcoming = match order {
             DeliveryOrder::InOrder if self.config.names_upcoming => self.slots[slot].upcoming(&self.config),
             _ => Arc::default(),
         };
         self.next_id += 1;
         let id = DeliveryId(self.next_id);
-        if mode != Mode::Normal {
-            self.breaker.probing(id, mode == Mode::EarlyProbe, now.mono);
+        if mode != SendMode::Normal {
+            self.breaker.probing(id, mode == SendMode::EarlyProbe, now.mono);
             self.scout.had_turn = false;
         }
-        if mode != Mode::Normal || self.congestion.is_limiting() {
+        if mode != SendMode::Normal || self.congestion.is_limiting() {
             self.next_slot = (slot + 1) % self.slots.len();
         }
         let load = self.congestion.sent(id, &events);
         let (answers, slot) = (self.suspects.answers + self.in_flight(), &mut self.slots[slot]);
         let connection = slot.free.pop().unwrap_or_default();
-        slot.in_flight.push(InFlight {
+        slot.in_flight.push(SentBatch {
             id,
             order,
             events: events.clone(),
@@ -264,10 +273,12 @@ impl Pipeline {
     ///
     /// This happens only at the head, where every earlier event of the line is settled. A blocked line stores only its first unsettled
     /// event, so an event must never be settled, nor its line blocked, while an earlier one of its line may still be rejected.
-    fn settle_untried(&mut self, slot: usize, now: Now) {
+    fn settle_untried(&mut self, slot: usize, now: ClockReading) {
         use DeliveryOrder::{InOrder, OutOfOrder};
-        while let Some(fate) =
-            self.slots[slot].queue.front().and_then(|event| fate(event, InOrder, &self.decisions, &self.applied, now))
+        while let Some(fate) = self.slots[slot]
+            .queue
+            .front()
+            .and_then(|event| not_sent_reason(event, InOrder, &self.decisions, &self.applied, now))
         {
             if self.must_ask(&fate) {
                 return;
@@ -279,19 +290,21 @@ impl Pipeline {
             let hash = self.grouping.hash(&event);
             self.suspects.forget(hash);
             match fate {
-                Fate::Buried(letter) => {
+                NotSentReason::Buried(letter) => {
                     self.pass(event.seq);
-                    self.bury(letter, now);
+                    self.add_dead_letter(letter, now);
                 }
-                Fate::Paused => {
+                NotSentReason::Paused => {
                     self.pause_line(&event, now);
                     self.move_to_blocked_line(slot, hash, now);
                 }
             }
             self.slots[slot].queue.advance(hash);
         }
-        while let Some(fate) =
-            self.slots[slot].due.front().and_then(|event| fate(event, OutOfOrder, &self.decisions, &self.applied, now))
+        while let Some(fate) = self.slots[slot]
+            .due
+            .front()
+            .and_then(|event| not_sent_reason(event, OutOfOrder, &self.decisions, &self.applied, now))
         {
             if self.must_ask(&fate) {
                 return;
@@ -304,12 +317,12 @@ impl Pipeline {
             let hash = self.grouping.hash(&event);
             self.suspects.forget(hash);
             match fate {
-                Fate::Buried(letter) => self.bury_front(&line, letter, now),
-                Fate::Paused => {
+                NotSentReason::Buried(letter) => self.dead_letter_front(&line, letter, now),
+                NotSentReason::Paused => {
                     let longest = self.config.retry.longest_ms();
                     self.blocked.update(&line, now, longest, |entry| {
                         entry.row.state = BlockedState::Held;
-                        entry.row.error_code = Some(Decisions::PAUSED.to_owned());
+                        entry.row.error_code = Some(OperatorDecisions::PAUSED.to_owned());
                     });
                     self.unsaved.require_durable();
                 }
@@ -325,15 +338,16 @@ impl Pipeline {
 
     /// Whether the destination's ledger must be read first, because it may have applied the expired event in time. With
     /// a watermark there is only one slot, so nothing is in flight now.
-    fn must_ask(&mut self, fate: &Fate) -> bool {
-        let asks = matches!(fate, Fate::Buried(letter) if self.config.watermark && self.doubt.is_about(letter));
+    fn must_ask(&mut self, fate: &NotSentReason) -> bool {
+        let asks =
+            matches!(fate, NotSentReason::Buried(letter) if self.config.watermark && self.doubt.is_about(letter));
         self.doubt.asking |= asks;
         asks
     }
 
     /// Dead-letters the first event of a blocked line. A line that an operator or a dead letter holds stays held when
     /// its first event is skipped.
-    fn bury_front(&mut self, line: &Line, mut letter: DeadLetter, now: Now) {
+    fn dead_letter_front(&mut self, line: &OrderingGroup, mut letter: DeadLetter, now: ClockReading) {
         // An operator usually skips an event because it fails, so its dead letter keeps the failure.
         if letter.reason == DeadReason::Skipped
             && let Some(row) = self.blocked.get(line).map(|entry| &entry.row)
@@ -342,14 +356,14 @@ impl Pipeline {
         {
             letter.attempts = row.attempts;
             letter.error.clone_from(&row.error);
-            letter.error_code = row.error_code.clone().filter(|code| code != Decisions::PAUSED);
+            letter.error_code = row.error_code.clone().filter(|code| code != OperatorDecisions::PAUSED);
         }
         let held = self.blocked.get(line).filter(|entry| entry.row.state == BlockedState::Held);
         let kept = held.filter(|_| letter.reason == DeadReason::Skipped).map(|entry| entry.row.clone());
         let seq = letter.seq;
-        self.bury(letter, now);
+        self.add_dead_letter(letter, now);
         self.leave_line(line, seq, now);
-        if let Some(BlockedLine { error_code, error, .. }) = kept {
+        if let Some(BlockedGroup { error_code, error, .. }) = kept {
             self.blocked.update(line, now, self.config.retry.longest_ms(), |entry| {
                 entry.row.state = BlockedState::Held;
                 entry.row.error_code = error_code;
@@ -359,7 +373,7 @@ impl Pipeline {
     }
 
     /// Which rows of blocked lines to read: those that are due.
-    fn next_fetch(&mut self, now: Now) -> Option<Vec<Seq>> {
+    fn next_fetch(&mut self, now: ClockReading) -> Option<Vec<Seq>> {
         if self.fetching.is_some() || self.slots.iter().any(|slot| !slot.due.is_empty()) {
             return None;
         }
@@ -379,7 +393,13 @@ impl Pipeline {
         Some(seqs)
     }
 
-    fn ask_for(&mut self, due: Vec<Line>, limit: usize, asked: &mut Vec<(Seq, Line)>, now: Now) {
+    fn ask_for(
+        &mut self,
+        due: Vec<OrderingGroup>,
+        limit: usize,
+        asked: &mut Vec<(Seq, OrderingGroup)>,
+        now: ClockReading,
+    ) {
         let longest = self.config.retry.longest_ms();
         let share = if self.rations_blocked_lines() { 1 } else { (limit / due.len().max(1)).max(RELEASE_AT_ONCE) };
         let (skips, acked) = (&self.decisions.skips, self.acked);
@@ -409,17 +429,17 @@ impl Pipeline {
         }
     }
 
-    fn next_timer(&self, permit: Permit, now: Now) -> Option<Millis> {
+    fn next_timer(&self, permit: BreakerPermit, now: ClockReading) -> Option<Millis> {
         let save = if self.saving.is_none() { self.save_time() } else { None };
         let probe = match permit {
-            Permit::NotBefore(at) => Some(at),
+            BreakerPermit::NotBefore(at) => Some(at),
             _ => None,
         };
         let probes_early = self.may_probe_early(now);
         let retry = if probes_early { self.suspects.next_retry(now.mono) } else { None };
         // Due lines are not fetched while they cannot be tried, nor before the last fetch has been sent; see `next_fetch`.
-        let reads = (probes_early || matches!(permit, Permit::All | Permit::Probe))
-            && self.opening == Opening::Done
+        let reads = (probes_early || matches!(permit, BreakerPermit::All | BreakerPermit::Probe))
+            && self.opening == OpenRequestState::Done
             && self.fetching.is_none()
             && self.slots.iter().all(|slot| slot.due.is_empty());
         let due = if reads { self.blocked.next_due(self.acked) } else { None };

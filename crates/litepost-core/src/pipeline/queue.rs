@@ -4,23 +4,23 @@
 //! so that each event is indexed once and a lane without rejections pays nothing. Invariant: the first entry is never vacant.
 //!
 //! A gated queue offers only the first event of each line. The others are followers, and the next one is offered when the owner
-//! calls [`Queue::advance`].
+//! calls [`SendQueue::advance`].
 
 use std::collections::{HashMap, VecDeque, hash_map};
 use std::ops::{Index, Range};
 
-use super::grouping::Grouping;
+use super::grouping::GroupingRule;
 use crate::{EventRef, Seq};
 
 /// A link to no entry.
 const NONE: i64 = i64::MIN;
 
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    grouping: Grouping,
+pub(super) struct SendQueue {
+    grouping: GroupingRule,
     /// Set if the queue is gated: the followers of each line whose first event is offered or taken, by hash.
     followers: Option<HashMap<u64, VecDeque<EventRef>>>,
-    entries: VecDeque<Entry>,
+    entries: VecDeque<QueuedEvent>,
     /// The number of the first entry. The others are numbered consecutively.
     first: i64,
     /// The entries that are linked. Those before were put back, at most a delivery's worth.
@@ -30,7 +30,7 @@ pub(super) struct Queue {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct QueuedEvent {
     /// `None` once it was taken out of the middle.
     event: Option<EventRef>,
     seq: Seq,
@@ -38,8 +38,8 @@ struct Entry {
     previous: i64,
 }
 
-impl Queue {
-    pub(super) fn new(grouping: Grouping, is_gated: bool) -> Self {
+impl SendQueue {
+    pub(super) fn new(grouping: GroupingRule, is_gated: bool) -> Self {
         Self { grouping, followers: is_gated.then(HashMap::new), ..Self::default() }
     }
 
@@ -69,7 +69,7 @@ impl Queue {
     /// Adds an event that is later than the others of its line.
     pub(super) fn push_back(&mut self, event: EventRef) {
         let Some(followers) = &mut self.followers else {
-            return self.entries.push_back(Entry { seq: event.seq, event: Some(event), previous: NONE });
+            return self.entries.push_back(QueuedEvent { seq: event.seq, event: Some(event), previous: NONE });
         };
         match followers.entry(self.grouping.hash(&event)) {
             hash_map::Entry::Occupied(mut line) => line.get_mut().push_back(event),
@@ -114,7 +114,7 @@ impl Queue {
         self.remove(at)
     }
 
-    /// Takes out the event at an offset from [`Queue::with_offsets`]. Do not use an index into [`Queue::iter`]: it omits vacant entries.
+    /// Takes out the event at an offset from [`SendQueue::with_offsets`]. Do not use an index into [`SendQueue::iter`]: it omits vacant entries.
     pub(super) fn remove(&mut self, at: usize) -> Option<EventRef> {
         let event = self.entries.get_mut(at)?.event.take();
         while self.entries.front().is_some_and(|entry| entry.event.is_none()) {
@@ -137,7 +137,7 @@ impl Queue {
 
     fn insert(&mut self, event: EventRef) {
         let at = self.entries.partition_point(|entry| entry.seq <= event.seq);
-        self.entries.insert(at, Entry { seq: event.seq, event: Some(event), previous: NONE });
+        self.entries.insert(at, QueuedEvent { seq: event.seq, event: Some(event), previous: NONE });
         if at == 0 {
             self.indexed.start = self.indexed.start.max(self.first);
             self.first -= 1;
@@ -192,7 +192,7 @@ impl Queue {
     }
 }
 
-impl Index<usize> for Queue {
+impl Index<usize> for SendQueue {
     type Output = EventRef;
 
     fn index(&self, at: usize) -> &EventRef {
@@ -205,12 +205,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Chunk, Event, Ordering, line_hash};
+    use crate::{Event, LogChunk, Ordering, line_hash};
 
     proptest! {
         #[test]
         fn a_queue_behaves_like_a_sorted_list(steps in prop::collection::vec((0..9_u8, 0..6_usize), 0..400)) {
-            let (mut queue, mut list, mut sent) = (Queue::default(), Vec::<EventRef>::new(), Vec::new());
+            let (mut queue, mut list, mut sent) = (SendQueue::default(), Vec::<EventRef>::new(), Vec::new());
             let seqs = |events: &[EventRef]| events.iter().map(|event| event.seq).collect::<Vec<_>>();
             for (seq, (step, n)) in (1..).zip(steps) {
                 let mut event = Event::new(Seq(seq), "id", "orders", "");
@@ -218,7 +218,7 @@ mod tests {
                 let hash = line_hash(&event, Ordering::Key);
                 match step {
                     0..=3 => {
-                        list.extend(EventRef::new(&Chunk::new(vec![event]), 0));
+                        list.extend(EventRef::new(&LogChunk::new(vec![event]), 0));
                         list.last().into_iter().for_each(|event| queue.push_back(event.clone()));
                     }
                     4 | 5 => {

@@ -7,7 +7,7 @@
 use super::Pipeline;
 use super::blocked::BlockedEntry;
 use super::types::BlockedState;
-use crate::{EventRef, Millis, Now, Outcome, RetryHint};
+use crate::{ClockReading, EventRef, Millis, Outcome, RetryHint};
 
 /// Least time between the first two early retries of a line; doubles with each one.
 const FIRST_INTERVAL_MS: i64 = 1_000;
@@ -27,7 +27,7 @@ pub(super) struct EarlyRetry {
 
 impl EarlyRetry {
     /// The line's first event was rejected.
-    pub(super) fn rejected(&mut self, retry: RetryHint, retry_after_ms: Option<i64>, now: Now) {
+    pub(super) fn rejected(&mut self, retry: RetryHint, retry_after_ms: Option<i64>, now: ClockReading) {
         self.was_free = Some(retry == RetryHint::Hold);
         self.follows_repair = false;
         self.not_before = self.not_before.max(retry_after_ms.map(|pause| now.mono.plus(pause)));
@@ -48,7 +48,7 @@ impl Pipeline {
     }
 
     /// Makes the lines due that are held for `error_code`.
-    pub fn retry_held(&mut self, error_code: &str, now: Now) {
+    pub fn retry_held(&mut self, error_code: &str, now: ClockReading) {
         let may_retry = |entry: &BlockedEntry| entry.early.not_before.is_none_or(|at| at <= now.mono);
         for line in self.blocked.matching(|entry| held_for(entry) == Some(error_code) && may_retry(entry)) {
             self.blocked.update(&line, now, 0, |entry| {
@@ -70,7 +70,7 @@ impl Pipeline {
         codes.into_iter().map(str::to_owned).collect()
     }
 
-    pub(super) fn repaired(&mut self, error_code: String, now: Now) {
+    pub(super) fn repaired(&mut self, error_code: String, now: ClockReading) {
         self.retry_held(&error_code, now);
         if self.repairs.len() < REPAIRS_MAX && !self.repairs.contains(&error_code) {
             self.repairs.push(error_code);

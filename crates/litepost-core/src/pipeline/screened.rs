@@ -7,14 +7,14 @@ use crate::{EventRef, Outcome, Seq};
 
 /// The positions of such events. One with [`Outcome::Delivered`] was left out.
 #[derive(Debug, Default)]
-pub(super) struct Screened {
+pub(super) struct ScreenedPositions {
     /// The positions in the delivery whose outcomes are being handled, ascending.
     current: Vec<Seq>,
     /// Settled as left out, and not yet taken by the driver.
     pub(super) left_out: Vec<Seq>,
 }
 
-impl Screened {
+impl ScreenedPositions {
     pub(super) fn begin(&mut self, mut seqs: Vec<Seq>) {
         seqs.sort_unstable();
         self.current = seqs;

@@ -5,21 +5,21 @@
 
 use std::sync::Arc;
 
-use super::admit::fate;
-use super::bisection::Bisection;
-use super::congestion::Load;
-use super::grouping::Grouping;
-use super::queue::Queue;
-use super::types::{Decisions, DeliveryId, DeliveryOrder, PipelineConfig};
-use crate::{Applied, EventRef, Millis, Now};
+use super::admit::not_sent_reason;
+use super::bisection::BatchBisection;
+use super::congestion::LinkLoad;
+use super::grouping::GroupingRule;
+use super::queue::SendQueue;
+use super::types::{DeliveryId, DeliveryOrder, OperatorDecisions, PipelineConfig};
+use crate::{AppliedEvents, ClockReading, EventRef, Millis};
 
 #[derive(Debug, Default)]
-pub(super) struct Slot {
+pub(super) struct ConnectionSlot {
     /// The lane's next events.
-    pub(super) queue: Queue,
+    pub(super) queue: SendQueue,
     /// Events of blocked lines that are due, read again from the log.
-    pub(super) due: Queue,
-    pub(super) in_flight: Vec<InFlight>,
+    pub(super) due: SendQueue,
+    pub(super) in_flight: Vec<SentBatch>,
     /// The connections without a delivery. The last one is used first, so that a light load opens few.
     pub(super) free: Vec<usize>,
     is_per_event: bool,
@@ -28,29 +28,29 @@ pub(super) struct Slot {
     /// The batch size limit after a failure that an event may have caused, for in-order and out-of-order deliveries. It
     /// starts at one and doubles with each success, so that few other events fail together with a bad one.
     limit: [Option<usize>; 2],
-    bisections: [Bisection; 2],
+    bisections: [BatchBisection; 2],
 }
 
 #[derive(Debug)]
-pub(super) struct InFlight {
+pub(super) struct SentBatch {
     pub(super) id: DeliveryId,
     pub(super) order: DeliveryOrder,
     pub(super) events: Vec<EventRef>,
     pub(super) connection: usize,
     pub(super) sent_at: Millis,
-    /// The value of `Suspects::answers` up to which answers may belong to deliveries that began before this one.
+    /// The value of `OutageSuspects::answers` up to which answers may belong to deliveries that began before this one.
     pub(super) answers: u64,
-    pub(super) load: Load,
+    pub(super) load: LinkLoad,
 }
 
-impl Slot {
-    pub(super) fn for_batches(grouping: Grouping, connection: usize) -> Self {
-        let (queue, due) = (Queue::new(grouping, false), Queue::new(grouping, false));
+impl ConnectionSlot {
+    pub(super) fn for_batches(grouping: GroupingRule, connection: usize) -> Self {
+        let (queue, due) = (SendQueue::new(grouping, false), SendQueue::new(grouping, false));
         Self { queue, due, free: vec![connection], ..Self::default() }
     }
 
-    pub(super) fn per_event(grouping: Grouping, workers: usize) -> Self {
-        let (queue, due) = (Queue::new(grouping, true), Queue::new(grouping, true));
+    pub(super) fn per_event(grouping: GroupingRule, workers: usize) -> Self {
+        let (queue, due) = (SendQueue::new(grouping, true), SendQueue::new(grouping, true));
         Self { queue, due, free: (0..workers).rev().collect(), is_per_event: true, ..Self::default() }
     }
 
@@ -64,7 +64,7 @@ impl Slot {
     }
 
     /// Takes out a delivery that was answered, and frees its connection.
-    pub(super) fn answered(&mut self, id: DeliveryId) -> Option<InFlight> {
+    pub(super) fn answered(&mut self, id: DeliveryId) -> Option<SentBatch> {
         let delivery = self.in_flight.swap_remove(self.in_flight.iter().position(|delivery| delivery.id == id)?);
         self.free.push(delivery.connection);
         Some(delivery)
@@ -74,14 +74,14 @@ impl Slot {
         self.queue.is_empty() && self.due.is_empty() && self.in_flight.is_empty()
     }
 
-    pub(super) fn events(&self, order: DeliveryOrder) -> &Queue {
+    pub(super) fn events(&self, order: DeliveryOrder) -> &SendQueue {
         match order {
             DeliveryOrder::InOrder => &self.queue,
             DeliveryOrder::OutOfOrder => &self.due,
         }
     }
 
-    pub(super) fn events_mut(&mut self, order: DeliveryOrder) -> &mut Queue {
+    pub(super) fn events_mut(&mut self, order: DeliveryOrder) -> &mut SendQueue {
         match order {
             DeliveryOrder::InOrder => &mut self.queue,
             DeliveryOrder::OutOfOrder => &mut self.due,
@@ -101,7 +101,7 @@ impl Slot {
         }
     }
 
-    pub(super) fn bisection(&mut self, order: DeliveryOrder) -> &mut Bisection {
+    pub(super) fn bisection(&mut self, order: DeliveryOrder) -> &mut BatchBisection {
         &mut self.bisections[index(order)]
     }
 
@@ -125,10 +125,10 @@ impl Slot {
         &mut self,
         order: DeliveryOrder,
         config: &PipelineConfig,
-        decisions: &Decisions,
+        decisions: &OperatorDecisions,
         room: usize,
-        applied: &Applied,
-        now: Now,
+        applied: &AppliedEvents,
+        now: ClockReading,
     ) -> Vec<EventRef> {
         let limit = if self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
         let limit = limit.min(self.bisection(order).limit());
@@ -139,7 +139,9 @@ impl Slot {
         while events.len() < most {
             let Some(event) = queue.front() else { break };
             bytes += event.weight();
-            if !events.is_empty() && (bytes > bytes_max || fate(event, order, decisions, applied, now).is_some()) {
+            if !events.is_empty()
+                && (bytes > bytes_max || not_sent_reason(event, order, decisions, applied, now).is_some())
+            {
                 break;
             }
             events.extend(queue.pop_front());

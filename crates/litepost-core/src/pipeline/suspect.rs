@@ -5,17 +5,17 @@
 //!
 //! - An event is set aside only when it failed alone, another event was answered, and it failed alone again. That costs
 //!   no attempt. An outage therefore sets aside only events that were suspects before it began.
-//! - A failure leaves the breaker closed only if an earlier answer earned [`Suspects::credit`], or an answer arrived meanwhile.
+//! - A failure leaves the breaker closed only if an earlier answer earned [`OutageSuspects::credit`], or an answer arrived meanwhile.
 //! - While the breaker is open, each pause allows at most [`EARLY_PROBES`] extra requests, each to an untried line or to a
 //!   suspect whose own backoff is over.
 
 use std::collections::HashMap;
 
 use super::breaker::HUNG_MS;
-use super::slots::InFlight;
-use super::types::{BlockedLine, BlockedState, DeliveryOrder, Health};
+use super::slots::SentBatch;
+use super::types::{BlockedGroup, BlockedState, DeliveryOrder, LaneHealth};
 use super::{EventRef, Pipeline};
-use crate::{Millis, Now, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use crate::{ClockReading, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 
 /// Failures of single events before other lines are tried, unless an event has been to blame before.
 const FAILURES_BEFORE_SEARCH: u32 = 3;
@@ -28,11 +28,11 @@ const CREDIT_MAX: usize = 256;
 /// The error code of a line that was set aside.
 pub(super) const UNANSWERED: &str = "unavailable";
 
-/// What is known about events that made the destination unavailable.
+/// The events that may have made the destination unavailable.
 #[derive(Debug, Default)]
-pub(super) struct Suspects {
+pub(super) struct OutageSuspects {
     /// The first events of lines that failed alone, by line hash.
-    lines: HashMap<u64, Suspect>,
+    lines: HashMap<u64, SuspectEvent>,
     /// Deliveries that the destination has answered, at least in part.
     pub(super) answers: u64,
     /// Whether a delivery has failed since the last answer in a way that an event can cause.
@@ -58,7 +58,7 @@ pub(super) struct Suspects {
 }
 
 #[derive(Debug)]
-struct Suspect {
+struct SuspectEvent {
     seq: Seq,
     /// Answers up to this count belong to deliveries that began before it failed.
     answers: u64,
@@ -68,7 +68,7 @@ struct Suspect {
 }
 
 /// What an unavailable outcome means for the breaker.
-pub(super) enum Blame {
+pub(super) enum BreakerEffect {
     /// The outcomes decide.
     Destination,
     /// Probably the event's fault: the breaker stays closed.
@@ -77,7 +77,7 @@ pub(super) enum Blame {
     FailedProbe(Unavailable),
 }
 
-impl Suspects {
+impl OutageSuspects {
     /// `blamed` lines were set aside before the pipeline started.
     pub(super) fn new(blamed: usize) -> Self {
         Self { blamed, ..Self::default() }
@@ -131,7 +131,7 @@ impl Suspects {
 
     /// The event was throttled alone, so it gets no early probe.
     pub(super) fn note_throttled(&mut self, hash: u64, seq: Seq) {
-        self.lines.insert(hash, Suspect { seq, answers: self.answers, failures: 1, retry_at: None });
+        self.lines.insert(hash, SuspectEvent { seq, answers: self.answers, failures: 1, retry_at: None });
     }
 
     /// A delivery was throttled. Only probes count towards a search, so that the first one repeats a throttled event.
@@ -152,7 +152,7 @@ impl Suspects {
 }
 
 /// Whether a line waits because its first event was set aside.
-pub(super) fn is_aside(row: &BlockedLine) -> bool {
+pub(super) fn is_aside(row: &BlockedGroup) -> bool {
     row.state == BlockedState::Backoff && row.error_code.as_deref() == Some(UNANSWERED)
 }
 
@@ -182,10 +182,16 @@ impl Pipeline {
     ///
     /// Nothing is set aside for a destination with a ledger: it may have applied events that it has not acknowledged,
     /// and it names the failing statement anyway.
-    pub(super) fn blame(&mut self, slot: usize, delivery: &InFlight, outcomes: &mut [Outcome], now: Now) -> Blame {
+    pub(super) fn attribute_failure(
+        &mut self,
+        slot: usize,
+        delivery: &SentBatch,
+        outcomes: &mut [Outcome],
+        now: ClockReading,
+    ) -> BreakerEffect {
         let (order, events) = (delivery.order, &delivery.events[..]);
         if self.config.watermark {
-            return Blame::Destination;
+            return BreakerEffect::Destination;
         }
         let was_aside = order == DeliveryOrder::OutOfOrder && matches!(events, [event] if self.was_set_aside(event));
         if outcomes.iter().any(is_answer) {
@@ -195,17 +201,17 @@ impl Pipeline {
         }
         let Some(trouble) = troubles(outcomes).next().cloned() else {
             self.slots[slot].widen(order, events);
-            return Blame::Destination;
+            return BreakerEffect::Destination;
         };
         if troubles(outcomes).all(is_throttled) {
-            return self.blame_throttled(slot, delivery, outcomes, trouble, now);
+            return self.attribute_throttling(slot, delivery, outcomes, trouble, now);
         }
         if !troubles(outcomes).all(can_be_its_own) {
             self.suspects.early_probes = 0;
             self.suspects.credit = 0;
-            return Blame::Destination;
+            return BreakerEffect::Destination;
         }
-        let closed = *self.breaker.health() == Health::Closed;
+        let closed = *self.breaker.health() == LaneHealth::Closed;
         let asks_for_pause = troubles(outcomes).any(|trouble| trouble.retry_after_ms.is_some());
         // A connection that drops during a long batch is the link's fault, and `congestion.rs` chooses the next size.
         let is_dropped = trouble.kind == UnavailableKind::Connect && now.mono.since(delivery.sent_at) >= HUNG_MS;
@@ -218,13 +224,13 @@ impl Pipeline {
             outcomes[0] = Outcome::Rejected(Rejection { retry_after_ms: trouble.retry_after_ms, ..rejection });
         }
         if closed && (set_aside || (tolerated && !asks_for_pause)) {
-            return Blame::Event;
+            return BreakerEffect::Event;
         }
         let is_per_event = self.workers.is_some();
         let hung =
             trouble.kind == UnavailableKind::Timeout || (is_per_event && now.mono.since(delivery.sent_at) >= HUNG_MS);
         let begins_pause =
-            !matches!(self.breaker.health(), Health::Open { .. }) && !self.breaker.is_early_probe(delivery.id);
+            !matches!(self.breaker.health(), LaneHealth::Open { .. }) && !self.breaker.is_early_probe(delivery.id);
         if asks_for_pause || (hung && !is_per_event) {
             // Requests that hang would fill every pause.
             self.suspects.early_probes = 0;
@@ -233,7 +239,7 @@ impl Pipeline {
             self.suspects.early_probes = if searches { EARLY_PROBES } else { u32::from(hung) };
             self.suspects.untried = true;
         }
-        if set_aside { Blame::FailedProbe(trouble) } else { Blame::Destination }
+        if set_aside { BreakerEffect::FailedProbe(trouble) } else { BreakerEffect::Destination }
     }
 
     pub(super) fn was_set_aside(&self, event: &EventRef) -> bool {
@@ -260,7 +266,7 @@ impl Pipeline {
     }
 
     /// Returns whether the event is set aside, and whether the failure is tolerated without a pause.
-    fn note_failure(&mut self, delivery: &InFlight, closed: bool, now: Now) -> (bool, bool) {
+    fn note_failure(&mut self, delivery: &SentBatch, closed: bool, now: ClockReading) -> (bool, bool) {
         let (in_flight, policy) = (self.in_flight(), self.config.breaker);
         let suspects = &mut self.suspects;
         let was_overtaken = self.workers.is_some() && suspects.answers > delivery.answers;
@@ -288,7 +294,9 @@ impl Pipeline {
             }
             None => {
                 let answers = suspects.answers + in_flight;
-                suspects.lines.insert(hash, Suspect { seq: event.seq, answers, failures: 1, retry_at: retry_at(1) });
+                suspects
+                    .lines
+                    .insert(hash, SuspectEvent { seq: event.seq, answers, failures: 1, retry_at: retry_at(1) });
                 (false, has_credit)
             }
         }

@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::slots::InFlight;
-use super::suspect::{Blame, UNANSWERED};
-use super::types::{DeliveryOrder, Health};
+use super::slots::SentBatch;
+use super::suspect::{BreakerEffect, UNANSWERED};
+use super::types::{DeliveryOrder, LaneHealth};
 use super::{EventRef, Pipeline};
-use crate::{BreakerPolicy, Millis, Now, Outcome, Rejection, Seq, Unavailable};
+use crate::{BreakerPolicy, ClockReading, Millis, Outcome, Rejection, Seq, Unavailable};
 
 /// Early probes after an answer. `search.rs` keeps the last one for a line that arrives during the pause.
 const PROBES: u32 = 3;
@@ -24,11 +24,10 @@ const DEBT_MAX: u32 = 12 * COST;
 /// How many recently throttled lines add no debt when they are throttled again.
 const RECENT_MAX: usize = 8;
 
-/// What is known about throttled deliveries.
 #[derive(Debug, Default)]
-pub(super) struct Throttle {
+pub(super) struct ThrottleState {
     /// The events that were throttled alone since the breaker opened. They are back in their queues.
-    events: BTreeMap<Seq, Throttled>,
+    events: BTreeMap<Seq, ThrottledDelivery>,
     /// The queues whose batch was throttled as a whole since then.
     batches: Vec<(usize, DeliveryOrder)>,
     /// Whether early probes were allowed since the last answer.
@@ -40,14 +39,14 @@ pub(super) struct Throttle {
 }
 
 #[derive(Debug)]
-struct Throttled {
+struct ThrottledDelivery {
     slot: usize,
     /// The end of the pause that the destination has asked for.
     until: Millis,
     message: String,
 }
 
-impl Throttle {
+impl ThrottleState {
     /// The destination has answered a delivery.
     pub(super) fn answered(&mut self) {
         (self.has_probed, self.debt) = (false, self.debt.saturating_sub(1));
@@ -67,29 +66,29 @@ impl Throttle {
 }
 
 impl Pipeline {
-    /// As [`Pipeline::blame`], for a throttled delivery. An event of a blocked line is set aside at once.
-    pub(super) fn blame_throttled(
+    /// As [`Pipeline::attribute_failure`], for a throttled delivery. An event of a blocked line is set aside at once.
+    pub(super) fn attribute_throttling(
         &mut self,
         slot: usize,
-        delivery: &InFlight,
+        delivery: &SentBatch,
         outcomes: &mut [Outcome],
         trouble: Unavailable,
-        now: Now,
-    ) -> Blame {
+        now: ClockReading,
+    ) -> BreakerEffect {
         let is_probe = self.breaker.is_probe(delivery.id);
-        let mut blame = Blame::Destination;
+        let mut blame = BreakerEffect::Destination;
         match (&delivery.events[..], delivery.order) {
             ([event], DeliveryOrder::OutOfOrder) => {
                 outcomes[0] = self.throttled_outcome(event, &trouble.message, trouble.retry_after_ms);
-                if self.was_set_aside(event) && *self.breaker.health() == Health::Closed {
-                    return Blame::Event;
+                if self.was_set_aside(event) && *self.breaker.health() == LaneHealth::Closed {
+                    return BreakerEffect::Event;
                 }
                 self.throttle.charge(Some(self.grouping.hash(event)));
-                blame = Blame::FailedProbe(trouble.clone());
+                blame = BreakerEffect::FailedProbe(trouble.clone());
             }
             ([event], DeliveryOrder::InOrder) => {
                 let (hash, until) = (self.grouping.hash(event), now.mono.plus(trouble.retry_after_ms.unwrap_or(0)));
-                self.throttle.events.insert(event.seq, Throttled { slot, until, message: trouble.message });
+                self.throttle.events.insert(event.seq, ThrottledDelivery { slot, until, message: trouble.message });
                 self.throttle.charge(Some(hash));
                 self.suspects.note_throttled(hash, event.seq);
             }
@@ -119,14 +118,14 @@ impl Pipeline {
 
     /// Called after each answer. When a probe has closed the breaker, it sets aside the throttled events that must still wait, and
     /// after an early probe all of them.
-    pub(super) fn set_throttled_aside(&mut self, was_early_probe: bool, now: Now) {
-        if *self.breaker.health() != Health::Closed {
+    pub(super) fn set_throttled_aside(&mut self, was_early_probe: bool, now: ClockReading) {
+        if *self.breaker.health() != LaneHealth::Closed {
             return;
         }
         for (slot, order) in std::mem::take(&mut self.throttle.batches).into_iter().filter(|_| was_early_probe) {
             self.slots[slot].narrow(order);
         }
-        for (seq, Throttled { slot, until, message }) in std::mem::take(&mut self.throttle.events) {
+        for (seq, ThrottledDelivery { slot, until, message }) in std::mem::take(&mut self.throttle.events) {
             let left_ms = until.since(now.mono);
             let queue = &mut self.slots[slot].queue;
             let at = queue.with_offsets().find(|(_, event)| event.seq == seq).map(|(at, _)| at);

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::{
-    BreakerPolicy, DeadReason, Event, EventRef, HeaderFilter, InlineStr, Lane, Line, Millis, Ordering, RetryPolicy,
-    Seq, SeqRanges, TopicFilter, UnavailableKind,
+    BreakerPolicy, DeadReason, Event, EventRef, HeaderFilter, InlineStr, Lane, Millis, Ordering, OrderingGroup,
+    RetryPolicy, Seq, SeqRanges, TopicFilter, UnavailableKind,
 };
 
 /// A destination's delivery settings.
@@ -17,7 +17,7 @@ pub struct PipelineConfig {
     pub ordering: Ordering,
     /// Which lane this pipeline drives.
     pub lane: Lane,
-    /// Topics whose events have the last lane for themselves; see [`crate::Split`].
+    /// Topics whose events have the last lane for themselves; see [`crate::LaneAssignment`].
     pub priority: TopicFilter,
     /// Which topics the destination takes.
     pub topics: TopicFilter,
@@ -106,16 +106,16 @@ pub struct LaneState {
     /// The settled or blocked positions after `acked`.
     pub acked_above: SeqRanges,
     /// The blocked ordering groups.
-    pub blocked: BTreeMap<Line, BlockedLine>,
+    pub blocked: BTreeMap<OrderingGroup, BlockedGroup>,
     /// What an operator has decided.
-    pub decisions: Decisions,
+    pub decisions: OperatorDecisions,
     /// A relay that exited without saving its progress may have delivered events up to this position. Set by the driver; not stored.
     pub doubt_until: Seq,
 }
 
 /// A kind of event that a destination does not take.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeftToOthers {
+pub struct ExcludedEventKind {
     /// Their topic.
     pub topic: Arc<str>,
     /// Whether they are statements: some destinations take nothing else.
@@ -124,7 +124,7 @@ pub struct LeftToOthers {
 
 /// An operator's decisions about a destination. Each lane applies those that concern it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Decisions {
+pub struct OperatorDecisions {
     /// Events to skip when they are next in their ordering group.
     pub skips: BTreeSet<Seq>,
     /// Settled events, such as dead letters that were not requeued, which must not rejoin a blocked group when the log is read again.
@@ -139,7 +139,7 @@ pub struct Decisions {
     pub holes: SeqRanges,
 }
 
-impl Decisions {
+impl OperatorDecisions {
     /// The `error_code` of an ordering group that is paused.
     pub const PAUSED: &'static str = "paused";
 
@@ -174,7 +174,7 @@ impl Decisions {
 
 /// One row of `litepost_blocked`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BlockedLine {
+pub struct BlockedGroup {
     /// The event that is tried next. From this position on, every event of the ordering group is unsettled.
     pub first: Seq,
     /// The number of blocked events, including `first`.
@@ -231,9 +231,9 @@ impl BlockedState {
     }
 }
 
-/// Delivery counters: the number of events by how they were settled.
+/// The number of events, by how they were settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub struct DeliveryCounters {
     /// Confirmed by the destination.
     pub delivered: i64,
     /// Moved to the dead letters (other reasons than the next two).
@@ -246,7 +246,7 @@ pub struct Counters {
     pub unrouted: i64,
 }
 
-impl Counters {
+impl DeliveryCounters {
     /// All of them together.
     #[must_use]
     pub const fn total(&self) -> i64 {
@@ -298,19 +298,19 @@ pub struct Settlement {
     /// The settled or blocked positions after the cursor.
     pub acked_above: SeqRanges,
     /// What is added to the lane's counters.
-    pub added: Counters,
+    pub added: DeliveryCounters,
     /// The number of delivered events by topic; each topic appears once.
     pub delivered: Vec<(Arc<str>, i64)>,
     /// Blocked ordering groups to write.
-    pub blocked: Vec<(Line, BlockedLine)>,
+    pub blocked: Vec<(OrderingGroup, BlockedGroup)>,
     /// Blocked ordering groups to remove.
-    pub released: Vec<Line>,
+    pub released: Vec<OrderingGroup>,
     /// Events to copy to the dead letters.
     pub dead: Vec<DeadLetter>,
     /// The highest position that the destination has confirmed in order. Set by the driver, since the pipeline does not know it.
     pub reached: Seq,
     /// One delivered event of this settlement, to detect a restore. Set by the driver.
-    pub witness: Option<Witness>,
+    pub witness: Option<WitnessEvent>,
     /// Whether it must be synced before the pipeline continues, because it records an exception, such as a blocked
     /// event or a dead letter, that a destination's watermark is about to pass.
     pub durable: bool,
@@ -319,7 +319,7 @@ pub struct Settlement {
 /// An event that must still be in the log when its settlement is written. If its position holds another event or none,
 /// the file was overwritten with an older copy after the read, and the settlement does not apply to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Witness {
+pub struct WitnessEvent {
     /// Its position.
     pub seq: Seq,
     /// Its id.
@@ -341,9 +341,9 @@ pub struct DeadLetter {
     pub error: Option<String>,
 }
 
-/// What the driver is to do next.
+/// What the driver must do next.
 #[derive(Clone, Debug)]
-pub enum Action {
+pub enum PipelineAction {
     /// Connect to the destination, make it refuse older fencing tokens, read its watermark, and answer with
     /// [`super::Pipeline::opened`]. Only for destinations that keep a watermark; it precedes the first delivery, and may be repeated.
     Open,
@@ -368,12 +368,12 @@ pub enum Action {
         until: Option<Millis>,
     },
     /// The pipeline has ended. After a shutdown, nothing is in flight and nothing is unsaved.
-    Finished(Finish),
+    Finished(FinishReason),
 }
 
 /// Why a pipeline ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finish {
+pub enum FinishReason {
     /// It was asked to stop.
     Shutdown,
     /// Another relay has the lease: nothing more may be written.
@@ -382,7 +382,7 @@ pub enum Finish {
 
 /// The destination's health as this lane sees it, and as `status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Health {
+pub enum LaneHealth {
     /// Delivering.
     Closed,
     /// Unavailable; the next probe comes at `until` (monotonic).

@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::types::{BlockedLine, Counters, DeadLetter, Settlement};
-use crate::{Line, Millis};
+use super::types::{BlockedGroup, DeadLetter, DeliveryCounters, Settlement};
+use crate::{Millis, OrderingGroup};
 
 #[derive(Debug, Default)]
-pub(super) struct Unsaved {
-    added: Counters,
+pub(super) struct UnsavedProgress {
+    added: DeliveryCounters,
     delivered: HashMap<Arc<str>, i64>,
     /// The topic of the last event, not in `delivered` yet: batches repeat topics.
     last: Option<(Arc<str>, i64)>,
-    lines: BTreeMap<Line, Option<BlockedLine>>,
+    lines: BTreeMap<OrderingGroup, Option<BlockedGroup>>,
     dead: Vec<DeadLetter>,
     durable: bool,
     since: Option<Millis>,
@@ -24,7 +24,7 @@ pub(super) struct Unsaved {
     weight: usize,
 }
 
-impl Unsaved {
+impl UnsavedProgress {
     pub(super) fn is_empty(&self) -> bool {
         self.since.is_none()
     }
@@ -43,7 +43,7 @@ impl Unsaved {
     }
 
     /// Adds to the counters and marks the cursor as moved.
-    pub(super) fn count(&mut self, now: Millis, add: impl FnOnce(&mut Counters)) {
+    pub(super) fn count(&mut self, now: Millis, add: impl FnOnce(&mut DeliveryCounters)) {
         let before = self.added.total();
         add(&mut self.added);
         self.events += self.added.total() - before;
@@ -56,7 +56,7 @@ impl Unsaved {
     }
 
     /// Whether the line's stored row is about to change.
-    pub(super) fn has_line(&self, line: &Line) -> bool {
+    pub(super) fn has_line(&self, line: &OrderingGroup) -> bool {
         self.lines.contains_key(line)
     }
 
@@ -83,18 +83,18 @@ impl Unsaved {
     }
 
     /// A line to write.
-    pub(super) fn block(&mut self, line: Line, row: BlockedLine, now: Millis) {
+    pub(super) fn block(&mut self, line: OrderingGroup, row: BlockedGroup, now: Millis) {
         self.lines.insert(line, Some(row));
         self.touch(now);
     }
 
     /// A line to remove.
-    pub(super) fn release(&mut self, line: Line, now: Millis) {
+    pub(super) fn release(&mut self, line: OrderingGroup, now: Millis) {
         self.lines.insert(line, None);
         self.touch(now);
     }
 
-    pub(super) fn bury(&mut self, letter: DeadLetter, now: Millis) {
+    pub(super) fn add_dead_letter(&mut self, letter: DeadLetter, now: Millis) {
         self.dead.push(letter);
         self.durable = true;
         self.touch(now);

@@ -4,9 +4,9 @@
 //! nothing in flight; `queue.rs` holds the others back.
 
 use super::Pipeline;
-use super::slots::InFlight;
-use super::types::{BlockedLine, BlockedState, Delivery, DeliveryOrder};
-use crate::{Millis, Now, Seq};
+use super::slots::SentBatch;
+use super::types::{BlockedGroup, BlockedState, Delivery, DeliveryOrder};
+use crate::{ClockReading, Millis, Seq};
 
 /// A line whose calls take this long may be moved out of the window.
 const SLOW_CALL_MS: i64 = 100;
@@ -58,7 +58,7 @@ impl Pipeline {
     }
 
     /// The calls whose lines have a backlog, if a worker is idle because such backlogs keep the lane from reading.
-    fn clogging(&self) -> impl Iterator<Item = (usize, &InFlight)> {
+    fn clogging(&self) -> impl Iterator<Item = (usize, &SentBatch)> {
         let slot = &self.slots[0];
         let is_clogged =
             self.window >= self.config.window_bytes || self.acked_above.as_slice().len() > self.config.ranges_max;
@@ -77,7 +77,7 @@ impl Pipeline {
 
     /// Records the line of each such call that is slow as a blocked line, which takes one row and no room in the window. The call
     /// goes on as the line's first event.
-    pub(super) fn move_slow_lines_out_of_window(&mut self, now: Now) {
+    pub(super) fn move_slow_lines_out_of_window(&mut self, now: ClockReading) {
         let slow = self.clogging().filter(|(_, call)| now.mono.since(call.sent_at) >= SLOW_CALL_MS);
         for at in slow.map(|(at, _)| at).collect::<Vec<_>>() {
             let event = self.slots[0].in_flight[at].events[0].clone();
@@ -85,7 +85,7 @@ impl Pipeline {
             if self.blocked.get(&line).is_some() || !self.slots[0].due.occupy(hash) {
                 continue;
             }
-            let row = BlockedLine {
+            let row = BlockedGroup {
                 first: event.seq,
                 waiting: 1,
                 state: BlockedState::Releasing,

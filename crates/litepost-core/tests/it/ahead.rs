@@ -1,7 +1,7 @@
 //! Delivery while nothing can be saved: somebody else has the file's write lock.
 
-use litepost_core::pipeline::{Action, LaneState};
-use litepost_core::{Chunk, Event, Millis, Now, Outcome, Pipeline, PipelineConfig, Seq};
+use litepost_core::pipeline::{LaneState, PipelineAction};
+use litepost_core::{ClockReading, Event, LogChunk, Millis, Outcome, Pipeline, PipelineConfig, Seq};
 
 /// What a crash would bring again has a bound: so many events, and so many bytes.
 #[test]
@@ -14,29 +14,29 @@ fn only_so_much_is_delivered_before_it_is_saved() {
 
 /// How many events a pipeline delivers when no save ends.
 fn delivered_unsaved(payload: &str) -> usize {
-    let at = |ms: i64| Now { wall: Millis(1_000_000 + ms), mono: Millis(ms) };
+    let at = |ms: i64| ClockReading { wall: Millis(1_000_000 + ms), mono: Millis(ms) };
     let config = PipelineConfig { batch_events: 1_000, ..PipelineConfig::default() };
     let mut pipeline = Pipeline::new(config, LaneState::default(), at(0));
     let (mut ms, mut delivered, mut saving) = (0, 0, None);
     while delivered < 300_000 {
         match pipeline.poll(at(ms)) {
-            Action::Open => pipeline.opened(Ok(None), at(ms), &mut || 0.5),
-            Action::Read { after } => {
+            PipelineAction::Open => pipeline.opened(Ok(None), at(ms), &mut || 0.5),
+            PipelineAction::Read { after } => {
                 let event = |n| Event::new(Seq(after.0 + n), "", "t", payload);
-                pipeline.chunk(&Chunk::new((1..=1_000).map(event).collect()), at(ms));
+                pipeline.chunk(&LogChunk::new((1..=1_000).map(event).collect()), at(ms));
             }
-            Action::Deliver(delivery) => {
+            PipelineAction::Deliver(delivery) => {
                 delivered += delivery.events.len();
                 pipeline.outcomes(delivery.id, vec![Outcome::Delivered; delivery.events.len()], at(ms), &mut || 0.5);
             }
-            Action::Settle(settlement) => saving = settlement.id,
-            Action::Wait { .. } if saving.is_some() => break,
+            PipelineAction::Settle(settlement) => saving = settlement.id,
+            PipelineAction::Wait { .. } if saving.is_some() => break,
             _ => {}
         }
         ms += 1;
     }
     pipeline.settled(saving.expect("the first save is under way"));
-    assert!(matches!(pipeline.poll(at(ms)), Action::Settle(_)), "the rest is saved, and delivery goes on");
-    assert!(matches!(pipeline.poll(at(ms)), Action::Deliver(_)));
+    assert!(matches!(pipeline.poll(at(ms)), PipelineAction::Settle(_)), "the rest is saved, and delivery goes on");
+    assert!(matches!(pipeline.poll(at(ms)), PipelineAction::Deliver(_)));
     delivered
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{
-    Action, BlockedLine, BlockedState, Counters, Decisions, DeliveryOrder, Finish, Health, LaneState, OnDead,
+    BlockedGroup, BlockedState, DeliveryCounters, DeliveryOrder, FinishReason, LaneHealth, LaneState, OnDead,
+    OperatorDecisions, PipelineAction,
 };
 use litepost_core::{
-    Chunk, DeadReason, EventRef, Line, LineKind, Millis, Outcome, PipelineConfig, Rejection, RetryPolicy, Seq,
-    SeqRanges, Unavailable, UnavailableKind,
+    DeadReason, EventRef, LogChunk, Millis, OrderingGroup, OrderingGroupKind, Outcome, PipelineConfig, Rejection,
+    RetryPolicy, Seq, SeqRanges, Unavailable, UnavailableKind,
 };
 
 use crate::steps::{MINUTE, Steps, log, rejected, steps};
@@ -17,7 +18,7 @@ fn trouble(kind: UnavailableKind) -> Unavailable {
 }
 
 fn paused_topic(topic: &str) -> LaneState {
-    let decisions = Decisions { paused_topics: [topic.into()].into(), ..Decisions::default() };
+    let decisions = OperatorDecisions { paused_topics: [topic.into()].into(), ..OperatorDecisions::default() };
     LaneState { decisions, ..LaneState::default() }
 }
 
@@ -61,7 +62,7 @@ fn a_line_whose_events_have_gone_through_is_forgotten_and_flows() {
     steps.deliver_all();
     assert_eq!((steps.pipeline.blocked_lines(), steps.pipeline.acked()), (0, Seq(4)));
     steps.log.extend(log("t/k t/k t/k t/k t/k").pop());
-    steps.pipeline.chunk(&Chunk::new(steps.log[4..].to_vec()), steps.now);
+    steps.pipeline.chunk(&LogChunk::new(steps.log[4..].to_vec()), steps.now);
     assert_eq!(steps.next().unwrap().order, DeliveryOrder::InOrder);
 }
 
@@ -72,7 +73,7 @@ fn a_hole_in_the_log_stalls_the_lane_until_its_loss_is_accepted_as_a_whole() {
     let accepted = |first, last, acked_above: &str| {
         let mut holes = SeqRanges::default();
         holes.insert_range(Seq(first), Seq(last));
-        let decisions = Decisions { holes, ..Decisions::default() };
+        let decisions = OperatorDecisions { holes, ..OperatorDecisions::default() };
         LaneState { decisions, acked_above: SeqRanges::parse(acked_above).unwrap(), ..LaneState::default() }
     };
     for state in [LaneState::default(), accepted(3, 3, ""), accepted(4, 4, ""), accepted(4, 9, "")] {
@@ -81,7 +82,7 @@ fn a_hole_in_the_log_stalls_the_lane_until_its_loss_is_accepted_as_a_whole() {
         assert_eq!((seqs, steps.pipeline.is_stalled()), (vec![1, 2], false), "what is before it is on its way");
         steps.answer(delivery, vec![Outcome::Delivered; 2]);
         assert!(steps.next().is_none() && steps.pipeline.is_stalled());
-        assert_eq!(*steps.pipeline.health(), Health::Stalled { expected: Seq(3), found: Seq(5) });
+        assert_eq!(*steps.pipeline.health(), LaneHealth::Stalled { expected: Seq(3), found: Seq(5) });
     }
     // What was settled before it was lost is not counted again.
     for (state, lost) in [(accepted(3, 4, ""), 2), (accepted(1, 9, "4-4"), 1), (accepted(3, 4, "3-4"), 0)] {
@@ -89,8 +90,8 @@ fn a_hole_in_the_log_stalls_the_lane_until_its_loss_is_accepted_as_a_whole() {
         assert_eq!(steps.deliver_all(), [[1, 2, 5, 6]]);
         steps.pass(MINUTE);
         steps.next();
-        assert_eq!((steps.pipeline.acked(), steps.pipeline.health()), (Seq(6), &Health::Closed));
-        assert_eq!(steps.counted(), Counters { delivered: 4, unrouted: lost, ..Counters::default() });
+        assert_eq!((steps.pipeline.acked(), steps.pipeline.health()), (Seq(6), &LaneHealth::Closed));
+        assert_eq!(steps.counted(), DeliveryCounters { delivered: 4, unrouted: lost, ..DeliveryCounters::default() });
         assert_eq!(steps.pipeline.totals(), steps.counted());
     }
 }
@@ -105,10 +106,10 @@ fn a_row_of_a_blocked_line_that_is_missing_stalls_the_lane() {
         steps.pass(10 * MINUTE);
         steps.log.retain(|event| event.seq.0 == found);
         // The second in place of the first, or nothing.
-        let chunk = Chunk::new(steps.log.clone());
-        assert!(matches!(steps.pipeline.poll(steps.now), Action::Fetch { .. }));
+        let chunk = LogChunk::new(steps.log.clone());
+        assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Fetch { .. }));
         steps.pipeline.fetched(EventRef::new(&chunk, 0).into_iter().collect(), steps.now);
-        assert_eq!(*steps.pipeline.health(), Health::Stalled { expected: Seq(expected), found: Seq(found) });
+        assert_eq!(*steps.pipeline.health(), LaneHealth::Stalled { expected: Seq(expected), found: Seq(found) });
     }
 }
 
@@ -117,25 +118,25 @@ fn another_relay_at_the_destination_ends_the_lane_and_an_outage_does_not() {
     let config = PipelineConfig { watermark: true, ..PipelineConfig::default() };
     for (kind, ends) in [(UnavailableKind::Fenced, true), (UnavailableKind::Connect, false)] {
         let mut steps = steps(config.clone(), LaneState::default(), log("t"));
-        assert!(matches!(steps.pipeline.poll(steps.now), Action::Open));
-        let Action::Read { .. } = steps.pipeline.poll(steps.now) else { panic!("asked twice") };
-        steps.pipeline.chunk(&Chunk::new(steps.log.clone()), steps.now);
+        assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Open));
+        let PipelineAction::Read { .. } = steps.pipeline.poll(steps.now) else { panic!("asked twice") };
+        steps.pipeline.chunk(&LogChunk::new(steps.log.clone()), steps.now);
         steps.pipeline.opened(Err(trouble(kind)), steps.now, &mut || 1.0);
         assert!(steps.next().is_none());
-        assert_eq!(steps.finished, ends.then_some(Finish::LeaseLost));
+        assert_eq!(steps.finished, ends.then_some(FinishReason::LeaseLost));
         if !ends {
-            let Health::Open { until, .. } = *steps.pipeline.health() else { panic!("it is not open") };
+            let LaneHealth::Open { until, .. } = *steps.pipeline.health() else { panic!("it is not open") };
             assert_eq!((until, steps.until), (Millis(250), Some(Millis(250))), "asked again then, and not before");
             assert!(!steps.pipeline.is_decided());
             steps.pass(250);
             assert_eq!(steps.deliver_all(), [[1]]);
-            assert_eq!(*steps.pipeline.health(), Health::Closed);
+            assert_eq!(*steps.pipeline.health(), LaneHealth::Closed);
         }
     }
     let mut steps = steps(PipelineConfig::default(), LaneState::default(), log("t"));
     steps.pipeline.lease_lost();
     assert!(steps.next().is_none());
-    assert_eq!(steps.finished, Some(Finish::LeaseLost));
+    assert_eq!(steps.finished, Some(FinishReason::LeaseLost));
 }
 
 #[test]
@@ -148,13 +149,13 @@ fn each_reason_has_its_own_counter_and_each_topic_too() {
     events[4].defect = Some("no topic".into());
     events[5].defect = Some("no topic".into());
     events[6].only_for = Some("another".into());
-    let decisions = Decisions { skips: [Seq(5)].into(), ..Decisions::default() };
+    let decisions = OperatorDecisions { skips: [Seq(5)].into(), ..OperatorDecisions::default() };
     let state = LaneState { decisions, ..LaneState::default() };
     let mut steps = steps(PipelineConfig::default(), state, events);
     assert_eq!(steps.deliver_all(), [[1, 2, 3]]);
     steps.pass(MINUTE);
     steps.next();
-    assert_eq!(steps.counted(), Counters { delivered: 3, dead: 1, expired: 1, skipped: 1, unrouted: 1 });
+    assert_eq!(steps.counted(), DeliveryCounters { delivered: 3, dead: 1, expired: 1, skipped: 1, unrouted: 1 });
     let reasons: BTreeMap<i64, DeadReason> =
         steps.settled.iter().flat_map(|one| &one.dead).map(|letter| (letter.seq.0, letter.reason)).collect();
     let expected = [(4, DeadReason::Expired), (5, DeadReason::Skipped), (6, DeadReason::Malformed)];
@@ -169,8 +170,8 @@ fn each_reason_has_its_own_counter_and_each_topic_too() {
 #[test]
 fn a_skipped_event_waits_for_no_pause_and_releases_no_line_that_is_held() {
     for (held, delivered) in [(false, vec![vec![2]]), (true, vec![])] {
-        let decisions = Decisions { skips: [Seq(1)].into(), ..Decisions::default() };
-        let row = BlockedLine {
+        let decisions = OperatorDecisions { skips: [Seq(1)].into(), ..OperatorDecisions::default() };
+        let row = BlockedGroup {
             first: Seq(1),
             waiting: 1,
             state: if held { BlockedState::Held } else { BlockedState::Backoff },
@@ -180,7 +181,7 @@ fn a_skipped_event_waits_for_no_pause_and_releases_no_line_that_is_held() {
             blocked_at: Millis(1_000_000),
             next_attempt: Millis(1_000_000 + 5 * MINUTE),
         };
-        let line = Line { kind: LineKind::Key, name: "k".into() };
+        let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "k".into() };
         let blocked = [(line.clone(), row)].into();
         let state = LaneState { acked: Seq(1), blocked, decisions, ..LaneState::default() };
         let mut steps = steps(PipelineConfig::default(), state, log("t/k t/k"));
@@ -207,12 +208,12 @@ fn a_paused_event_is_put_aside_only_when_nothing_of_its_line_is_under_way() {
     let (delivery, seqs) = steps.next_seqs();
     assert_eq!(seqs, [2]);
     steps.log = log("t/k t/k p/k p/l");
-    steps.pipeline.chunk(&Chunk::new(steps.log[2..].to_vec()), steps.now);
+    steps.pipeline.chunk(&LogChunk::new(steps.log[2..].to_vec()), steps.now);
     assert_eq!(steps.pipeline.blocked_lines(), 1, "that of the other key");
     steps.answer(delivery, vec![rejected()]);
     assert!(steps.next().is_none());
     let rows: BTreeMap<_, _> = steps.settled.iter().flat_map(|one| one.blocked.clone()).collect();
-    let of = |key: &str| &rows[&Line { kind: LineKind::Key, name: key.into() }];
+    let of = |key: &str| &rows[&OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() }];
     assert_eq!((of("k").first, of("k").waiting, of("k").state), (Seq(2), 2, BlockedState::Backoff));
     assert_eq!((of("l").first, of("l").waiting, of("l").state), (Seq(4), 1, BlockedState::Held));
 }
@@ -222,9 +223,9 @@ fn a_pause_names_a_topic_or_a_key() {
     let event = |word: &str| log(word).remove(0);
     let topic = paused_topic("t").decisions;
     assert!(topic.pauses_any() && topic.pauses(&event("t/k")) && !topic.pauses(&event("u/t")));
-    let key = Decisions { paused_keys: ["k".into()].into(), ..Decisions::default() };
+    let key = OperatorDecisions { paused_keys: ["k".into()].into(), ..OperatorDecisions::default() };
     assert!(key.pauses_any() && key.pauses(&event("t/k")) && !key.pauses(&event("k/l")) && !key.pauses(&event("k")));
-    assert!(!Decisions::default().pauses_any() && !Decisions::default().pauses(&event("t/k")));
+    assert!(!OperatorDecisions::default().pauses_any() && !OperatorDecisions::default().pauses(&event("t/k")));
 }
 
 #[test]
@@ -252,7 +253,7 @@ fn the_age_of_a_failed_event_counts_from_its_first_rejection_whatever_the_later_
 /// read again for it.
 #[test]
 fn a_line_found_on_disk_stays_until_the_log_has_been_read_again() {
-    let row = BlockedLine {
+    let row = BlockedGroup {
         first: Seq(1),
         waiting: 2,
         state: BlockedState::Releasing,
@@ -262,7 +263,7 @@ fn a_line_found_on_disk_stays_until_the_log_has_been_read_again() {
         blocked_at: Millis(1),
         next_attempt: Millis(1),
     };
-    let blocked = [(Line { kind: LineKind::Key, name: "k".into() }, row)].into();
+    let blocked = [(OrderingGroup { kind: OrderingGroupKind::Key, name: "k".into() }, row)].into();
     let state = LaneState { acked: Seq(4), blocked, doubt_until: Seq(4), ..LaneState::default() };
     let mut all = log("t/k t/l t/l t/k t/m");
     all[0].expires_at = Some(Millis(1));
@@ -270,7 +271,7 @@ fn a_line_found_on_disk_stays_until_the_log_has_been_read_again() {
     let mut steps = steps(config, state, all[..2].to_vec());
     assert!(steps.next().is_none());
     assert_eq!(steps.pipeline.totals().expired, 1, "nothing that was read waits any more");
-    steps.pipeline.chunk(&Chunk::new(all[2..].to_vec()), steps.now);
+    steps.pipeline.chunk(&LogChunk::new(all[2..].to_vec()), steps.now);
     steps.log = all;
     let mut delivered = steps.deliver_all().concat();
     delivered.sort_unstable();
@@ -281,7 +282,7 @@ fn a_line_found_on_disk_stays_until_the_log_has_been_read_again() {
 /// the log has not been read again for a line found on disk.
 #[test]
 fn asking_a_ledger_once_more_ends_no_line_that_the_log_is_still_to_be_read_for() {
-    let row = BlockedLine {
+    let row = BlockedGroup {
         first: Seq(1),
         waiting: 2,
         state: BlockedState::Releasing,
@@ -291,7 +292,7 @@ fn asking_a_ledger_once_more_ends_no_line_that_the_log_is_still_to_be_read_for()
         blocked_at: Millis(1),
         next_attempt: Millis(1),
     };
-    let blocked = [(Line { kind: LineKind::Key, name: "k".into() }, row)].into();
+    let blocked = [(OrderingGroup { kind: OrderingGroupKind::Key, name: "k".into() }, row)].into();
     let mut acked_above = SeqRanges::default();
     acked_above.insert(Seq(3));
     let state = LaneState { acked: Seq(1), acked_above, blocked, ..LaneState::default() };

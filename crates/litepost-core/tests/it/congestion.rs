@@ -1,6 +1,6 @@
 //! What lowers and raises the bytes in flight. `tests/sim/link.rs` checks the resulting rate.
 
-use litepost_core::pipeline::{Delivery, Health, LaneState};
+use litepost_core::pipeline::{Delivery, LaneHealth, LaneState};
 use litepost_core::{Event, Outcome, PipelineConfig, Seq, Unavailable, UnavailableKind};
 
 use crate::steps::{Steps, steps};
@@ -85,7 +85,7 @@ fn a_large_event_that_times_out_alone_is_reported_and_stays_pending() {
         let mut lane = backlog(PipelineConfig { batch_events: 1, ..PipelineConfig::default() }, bytes);
         let first = sent(&mut lane);
         fail(&mut lane, first, &timeout());
-        let Health::Open { error, .. } = lane.pipeline.health() else { panic!("{:?}", lane.pipeline.health()) };
+        let LaneHealth::Open { error, .. } = lane.pipeline.health() else { panic!("{:?}", lane.pipeline.health()) };
         assert_eq!(
             error.contains("event 1 (500000 bytes) was sent alone and may be too large"),
             is_reported,

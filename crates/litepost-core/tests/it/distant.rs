@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost_core::pipeline::{Action, BlockedLine, LaneState, ScheduledRows};
-use litepost_core::{Event, Line, Pipeline, PipelineConfig, Seq, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, LaneState, PipelineAction, ScheduledRows};
+use litepost_core::{Event, OrderingGroup, Pipeline, PipelineConfig, Seq, TopicFilter};
 
 use crate::steps::{MINUTE, Steps, log, steps};
 
@@ -17,7 +17,7 @@ fn lane(minutes: &[i64]) -> Steps {
     lane
 }
 
-fn stored(lane: &Steps) -> BTreeMap<Line, BlockedLine> {
+fn stored(lane: &Steps) -> BTreeMap<OrderingGroup, BlockedGroup> {
     let mut rows = BTreeMap::new();
     for settlement in &lane.settled {
         rows.extend(settlement.blocked.iter().cloned());
@@ -29,7 +29,7 @@ fn stored(lane: &Steps) -> BTreeMap<Line, BlockedLine> {
 /// Answers the requests for rows, and returns what is delivered then.
 fn run(lane: &mut Steps) -> Vec<i64> {
     while let Some(asked) = lane.pipeline.next_scheduled_rows(lane.now) {
-        let is_asked = |row: &BlockedLine| match &asked {
+        let is_asked = |row: &BlockedGroup| match &asked {
             ScheduledRows::Due(after, last) => *after < row.next_attempt && row.next_attempt <= *last,
             ScheduledRows::Skipped(seqs) | ScheduledRows::Cancelled(seqs) => seqs.contains(&row.first),
         };
@@ -73,7 +73,7 @@ fn cancelled_and_skipped_events_are_settled_before_they_are_due() {
         assert!(run(&mut lane).is_empty());
     }
     assert_eq!((lane.counted().skipped, lane.counted().unrouted), (1, 1));
-    assert_eq!(stored(&lane).into_keys().collect::<Vec<_>>(), [Line::event(Seq(3))]);
+    assert_eq!(stored(&lane).into_keys().collect::<Vec<_>>(), [OrderingGroup::event(Seq(3))]);
 }
 
 #[test]
@@ -94,11 +94,11 @@ fn a_settled_event_loses_its_row_while_other_lines_are_still_being_read() {
     let mut lane = lane(&[60, 60]);
     run(&mut lane);
     let mut rows = stored(&lane);
-    let first = rows.remove(&Line::event(Seq(1))).unwrap();
+    let first = rows.remove(&OrderingGroup::event(Seq(1))).unwrap();
     restart(&mut lane, PipelineConfig::default(), |state| state.blocked = rows);
     lane.pipeline.scheduled_rows(&ScheduledRows::Cancelled(vec![Seq(1)]), vec![first], lane.now);
-    let Action::Settle(settlement) = lane.pipeline.poll(lane.now) else { unreachable!() };
-    assert_eq!((settlement.blocked, settlement.released), (Vec::new(), vec![Line::event(Seq(1))]));
+    let PipelineAction::Settle(settlement) = lane.pipeline.poll(lane.now) else { unreachable!() };
+    assert_eq!((settlement.blocked, settlement.released), (Vec::new(), vec![OrderingGroup::event(Seq(1))]));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn no_rows_are_read_during_a_settlement() {
     lane.pipeline.cancelled(&[Seq(1)], lane.now);
     let asked = lane.pipeline.next_scheduled_rows(lane.now).unwrap();
     lane.pipeline.scheduled_rows(&asked, stored(&lane).into_values().collect(), lane.now);
-    assert!(matches!(lane.pipeline.poll(lane.now), Action::Settle(_)));
+    assert!(matches!(lane.pipeline.poll(lane.now), PipelineAction::Settle(_)));
     lane.pass(MINUTE);
     assert_eq!(lane.pipeline.next_scheduled_rows(lane.now), None, "the cancelled event's row may still be stored");
 }

@@ -1,27 +1,27 @@
 //! What a delivery says of the next one.
 
-use litepost_core::pipeline::{Action, Delivery, LaneState};
-use litepost_core::{Chunk, Event, Millis, Now, Outcome, Pipeline, PipelineConfig, Seq};
+use litepost_core::pipeline::{Delivery, LaneState, PipelineAction};
+use litepost_core::{ClockReading, Event, LogChunk, Millis, Outcome, Pipeline, PipelineConfig, Seq};
 
-const NOW: Now = Now { wall: Millis(1), mono: Millis(1) };
+const NOW: ClockReading = ClockReading { wall: Millis(1), mono: Millis(1) };
 
 /// The deliveries of ten events, in batches of four.
 fn deliveries(names_upcoming: bool, batch_bytes: usize) -> Vec<Delivery> {
     let config = PipelineConfig { batch_events: 4, batch_bytes, names_upcoming, ..PipelineConfig::default() };
     let mut pipeline = Pipeline::new(config, LaneState::default(), NOW);
     let event = |seq| Event::new(Seq(seq), "", "stock", "{}");
-    let mut log = Some(Chunk::new((1..=10).map(event).collect()));
+    let mut log = Some(LogChunk::new((1..=10).map(event).collect()));
     let mut found: Vec<Delivery> = Vec::new();
     for _ in 0..100 {
         match pipeline.poll(NOW) {
-            Action::Read { .. } => {
+            PipelineAction::Read { .. } => {
                 if let Some(chunk) = log.take() {
                     pipeline.chunk(&chunk, NOW);
                 }
             }
-            Action::Open => pipeline.opened(Ok(None), NOW, &mut || 0.5),
-            Action::Deliver(delivery) => found.push(delivery),
-            Action::Settle(settlement) => pipeline.settled(settlement.id.unwrap()),
+            PipelineAction::Open => pipeline.opened(Ok(None), NOW, &mut || 0.5),
+            PipelineAction::Deliver(delivery) => found.push(delivery),
+            PipelineAction::Settle(settlement) => pipeline.settled(settlement.id.unwrap()),
             _ => {
                 let Some(last) = found.last() else { continue };
                 if last.events.last().map(|event| event.seq) == Some(Seq(10)) {

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{Action, BlockedLine, BlockedState, Decisions, Finish, Health, LaneState, OnDead};
+use litepost_core::pipeline::{
+    BlockedGroup, BlockedState, FinishReason, LaneHealth, LaneState, OnDead, OperatorDecisions, PipelineAction,
+};
 use litepost_core::{
-    Chunk, Line, LineKind, Millis, Ordering, Outcome, PipelineConfig, Rejection, RetryPolicy, Seq, SeqRanges,
-    Unavailable, UnavailableKind,
+    LogChunk, Millis, Ordering, OrderingGroup, OrderingGroupKind, Outcome, PipelineConfig, Rejection, RetryPolicy, Seq,
+    SeqRanges, Unavailable, UnavailableKind,
 };
 
 use crate::steps::{MINUTE, Steps, log, rejected, steps};
@@ -14,8 +16,8 @@ use crate::steps::{MINUTE, Steps, log, rejected, steps};
 const NOW: i64 = 1_000_000;
 
 /// A line that is blocked by the first event, as it was found on disk.
-fn blocked_row(state: BlockedState, next_attempt: i64) -> BlockedLine {
-    BlockedLine {
+fn blocked_row(state: BlockedState, next_attempt: i64) -> BlockedGroup {
+    BlockedGroup {
         first: Seq(1),
         waiting: 1,
         state,
@@ -28,15 +30,15 @@ fn blocked_row(state: BlockedState, next_attempt: i64) -> BlockedLine {
 }
 
 /// A log of events `t/k` whose first is blocked.
-fn blocked(state: BlockedState, next_attempt: i64, decisions: Decisions, events: &str) -> Steps {
+fn blocked(state: BlockedState, next_attempt: i64, decisions: OperatorDecisions, events: &str) -> Steps {
     let row = blocked_row(state, next_attempt);
-    let blocked = [(Line { kind: LineKind::Key, name: "k".into() }, row)].into();
+    let blocked = [(OrderingGroup { kind: OrderingGroupKind::Key, name: "k".into() }, row)].into();
     let state = LaneState { acked: Seq(1), blocked, decisions, ..LaneState::default() };
     steps(PipelineConfig::default(), state, log(events))
 }
 
 /// The rows of blocked lines as they were written last.
-fn rows(steps: &Steps) -> Vec<BlockedLine> {
+fn rows(steps: &Steps) -> Vec<BlockedGroup> {
     let last: BTreeMap<_, _> = steps.settled.iter().flat_map(|one| one.blocked.clone()).collect();
     last.into_values().collect()
 }
@@ -56,7 +58,7 @@ fn a_schedule_is_on_disk_before_anything_passes_it_and_the_clock_is_looked_at_ea
 
 #[test]
 fn a_waiting_line_that_is_paused_is_on_disk_as_such() {
-    let decisions = Decisions { paused_keys: ["k".into()].into(), ..Decisions::default() };
+    let decisions = OperatorDecisions { paused_keys: ["k".into()].into(), ..OperatorDecisions::default() };
     let mut steps = blocked(BlockedState::Backoff, NOW, decisions, "t/k");
     assert!(steps.next().is_none());
     let written = steps.settled.iter().find(|one| one.blocked.iter().any(|(_, row)| row.state == BlockedState::Held));
@@ -66,7 +68,7 @@ fn a_waiting_line_that_is_paused_is_on_disk_as_such() {
 /// The wall clock was far ahead when the line failed, and has been set since.
 #[test]
 fn no_pause_is_longer_than_the_policy_allows_whatever_the_clock_said() {
-    let mut steps = blocked(BlockedState::Backoff, NOW + 1_000_000 * MINUTE, Decisions::default(), "t/k");
+    let mut steps = blocked(BlockedState::Backoff, NOW + 1_000_000 * MINUTE, OperatorDecisions::default(), "t/k");
     assert!(steps.next().is_none());
     steps.pass(24 * 60 * MINUTE);
     assert_eq!(steps.deliver_all(), [[1]]);
@@ -74,7 +76,7 @@ fn no_pause_is_longer_than_the_policy_allows_whatever_the_clock_said() {
 
 #[test]
 fn a_line_that_is_held_stays_when_nothing_waits_in_it() {
-    let decisions = Decisions { skips: [Seq(1)].into(), ..Decisions::default() };
+    let decisions = OperatorDecisions { skips: [Seq(1)].into(), ..OperatorDecisions::default() };
     let mut steps = blocked(BlockedState::Held, NOW, decisions, "t/k");
     assert!(steps.next().is_none());
     steps.pass(MINUTE);
@@ -86,11 +88,11 @@ fn a_line_that_is_held_stays_when_nothing_waits_in_it() {
 #[test]
 fn what_stands_alone_and_is_held_leaves_nothing_behind() {
     let mut held = blocked_row(BlockedState::Held, NOW);
-    held.error_code = Some(Decisions::PAUSED.into());
+    held.error_code = Some(OperatorDecisions::PAUSED.into());
     let state = LaneState {
         acked: Seq(1),
-        blocked: [(Line { kind: LineKind::Event, name: "1".into() }, held)].into(),
-        decisions: Decisions { skips: [Seq(1)].into(), ..Decisions::default() },
+        blocked: [(OrderingGroup { kind: OrderingGroupKind::Event, name: "1".into() }, held)].into(),
+        decisions: OperatorDecisions { skips: [Seq(1)].into(), ..OperatorDecisions::default() },
         ..LaneState::default()
     };
     let mut steps = steps(PipelineConfig { ordering: Ordering::None, ..PipelineConfig::default() }, state, log("t/k"));
@@ -117,7 +119,11 @@ fn what_stands_alone_and_is_given_up_at_last_holds_nobody() {
 
 #[test]
 fn what_is_skipped_is_not_paused() {
-    let decisions = Decisions { skips: [Seq(1)].into(), paused_topics: ["t".into()].into(), ..Decisions::default() };
+    let decisions = OperatorDecisions {
+        skips: [Seq(1)].into(),
+        paused_topics: ["t".into()].into(),
+        ..OperatorDecisions::default()
+    };
     let mut steps = steps(PipelineConfig::default(), LaneState { decisions, ..LaneState::default() }, log("t/k"));
     assert!(steps.next().is_none());
     steps.pass(MINUTE);
@@ -133,7 +139,7 @@ fn a_sink_that_leaves_an_event_out_is_believed_in_nothing() {
     steps.answer(delivery, vec![Outcome::Delivered]);
     assert!(steps.next().is_none());
     assert_eq!(steps.pipeline.totals().delivered, 0);
-    assert!(matches!(steps.pipeline.health(), Health::Open { .. }), "{:?}", steps.pipeline.health());
+    assert!(matches!(steps.pipeline.health(), LaneHealth::Open { .. }), "{:?}", steps.pipeline.health());
 }
 
 #[test]
@@ -141,7 +147,7 @@ fn a_destination_that_has_seen_a_newer_relay_ends_the_lane() {
     let mut steps = steps(PipelineConfig::default(), LaneState::default(), log("t/k"));
     let (delivery, _) = steps.next_seqs();
     steps.answer(delivery, vec![Outcome::Unavailable(Unavailable::new(UnavailableKind::Fenced, "a newer token"))]);
-    assert!(matches!(steps.pipeline.poll(steps.now), Action::Finished(Finish::LeaseLost)));
+    assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Finished(FinishReason::LeaseLost)));
 }
 
 /// Something is missing at the destination: that is no attempt, however often it is found missing.
@@ -184,8 +190,10 @@ fn a_rejection_out_of_its_turn_counts_for_nothing() {
 
 /// A log `t/k t/k t/k t/k t/l` of which the fourth waits in a line found on disk, and the first three are open: an operator had them
 /// delivered again. The pipeline has read `known` of them.
-fn reopened(held: BlockedLine, known: usize) -> Steps {
-    let blocked = [(Line { kind: LineKind::Key, name: "k".into() }, BlockedLine { first: Seq(4), ..held })].into();
+fn reopened(held: BlockedGroup, known: usize) -> Steps {
+    let blocked =
+        [(OrderingGroup { kind: OrderingGroupKind::Key, name: "k".into() }, BlockedGroup { first: Seq(4), ..held })]
+            .into();
     let mut acked_above = SeqRanges::default();
     acked_above.insert_range(Seq(4), Seq(5));
     let state = LaneState { blocked, acked_above, ..LaneState::default() };
@@ -214,7 +222,7 @@ fn what_waits_in_a_line_stays_behind_what_is_still_to_be_read_of_it() {
     steps.pass(60 * MINUTE);
     assert_eq!(steps.deliver_all(), [[1]]);
     steps.log = log("t/k t/k t/k t/k t/l");
-    steps.pipeline.chunk(&Chunk::new(steps.log[1..].to_vec()), steps.now);
+    steps.pipeline.chunk(&LogChunk::new(steps.log[1..].to_vec()), steps.now);
     assert_eq!(steps.deliver_all().concat(), [2, 3, 4]);
 }
 
@@ -222,7 +230,7 @@ fn what_waits_in_a_line_stays_behind_what_is_still_to_be_read_of_it() {
 #[test]
 fn a_line_that_is_held_is_held_with_what_is_refused_before_it() {
     let mut held = blocked_row(BlockedState::Held, 1);
-    held.error_code = Some(Decisions::PAUSED.into());
+    held.error_code = Some(OperatorDecisions::PAUSED.into());
     let mut steps = reopened(held, 5);
     let (delivery, seqs) = steps.next_seqs();
     assert_eq!(seqs, [1, 2, 3]);
@@ -232,5 +240,5 @@ fn a_line_that_is_held_is_held_with_what_is_refused_before_it() {
     assert!(steps.deliver_all().is_empty());
     let row = &rows(&steps)[0];
     assert_eq!((row.state, row.first, row.waiting), (BlockedState::Held, Seq(1), 4));
-    assert_eq!(row.error_code.as_deref(), Some(Decisions::PAUSED));
+    assert_eq!(row.error_code.as_deref(), Some(OperatorDecisions::PAUSED));
 }

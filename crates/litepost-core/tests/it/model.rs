@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost_core::pipeline::{Action, LaneState, OnDead};
+use litepost_core::pipeline::{LaneState, OnDead, PipelineAction};
 use litepost_core::{
-    Chunk, Event, EventRef, Line, Millis, Now, Ordering, Outcome, Pipeline, PipelineConfig, Rejection, RetryPolicy, Seq,
+    ClockReading, Event, EventRef, LogChunk, Millis, Ordering, OrderingGroup, Outcome, Pipeline, PipelineConfig,
+    Rejection, RetryPolicy, Seq,
 };
 use proptest::prelude::*;
 
@@ -13,7 +14,7 @@ type Stubbornness = Vec<u32>;
 
 #[derive(Debug, Default, PartialEq)]
 struct Fate {
-    delivered: BTreeMap<Line, Vec<i64>>,
+    delivered: BTreeMap<OrderingGroup, Vec<i64>>,
     dead: BTreeSet<i64>,
     attempts: BTreeMap<i64, u32>,
 }
@@ -21,9 +22,9 @@ struct Fate {
 /// What must happen, line by line: each event in its turn is delivered, or dies after `max_attempts` and, when the
 /// line is held then, ends it.
 fn naive(log: &[Event], stubborn: &Stubbornness, ordering: Ordering, max_attempts: u32, on_dead: OnDead) -> Fate {
-    let mut lines: BTreeMap<Line, Vec<usize>> = BTreeMap::new();
+    let mut lines: BTreeMap<OrderingGroup, Vec<usize>> = BTreeMap::new();
     for (at, event) in log.iter().enumerate() {
-        lines.entry(Line::of(event, ordering)).or_default().push(at);
+        lines.entry(OrderingGroup::of(event, ordering)).or_default().push(at);
     }
     let mut fate = Fate::default();
     for (line, events) in lines {
@@ -46,26 +47,26 @@ fn naive(log: &[Event], stubborn: &Stubbornness, ordering: Ordering, max_attempt
 
 /// What does happen.
 fn real(log: &[Event], stubborn: &Stubbornness, config: &PipelineConfig) -> Fate {
-    let mut now = Now { wall: Millis(0), mono: Millis(0) };
+    let mut now = ClockReading { wall: Millis(0), mono: Millis(0) };
     let mut pipeline = Pipeline::new(config.clone(), LaneState::default(), now);
     let mut left = stubborn.clone();
     let mut fate = Fate::default();
     let index = |seq: Seq| usize::try_from(seq.0 - 1).unwrap();
     for _ in 0..1_000_000 {
         match pipeline.poll(now) {
-            Action::Read { after } if index(after.next()) < log.len() => {
+            PipelineAction::Read { after } if index(after.next()) < log.len() => {
                 let from = index(after.next());
-                pipeline.chunk(&Chunk::new(log[from..(from + 7).min(log.len())].to_vec()), now);
+                pipeline.chunk(&LogChunk::new(log[from..(from + 7).min(log.len())].to_vec()), now);
             }
-            Action::Fetch { seqs } => {
-                let one = |seq: &Seq| EventRef::new(&Chunk::new(vec![log[index(*seq)].clone()]), 0);
+            PipelineAction::Fetch { seqs } => {
+                let one = |seq: &Seq| EventRef::new(&LogChunk::new(vec![log[index(*seq)].clone()]), 0);
                 pipeline.fetched(seqs.iter().filter_map(one).collect(), now);
             }
-            Action::Deliver(delivery) => {
+            PipelineAction::Deliver(delivery) => {
                 let mut stopped = BTreeSet::new();
                 let mut outcomes = Vec::new();
                 for event in &delivery.events {
-                    let line = Line::of(event, config.ordering);
+                    let line = OrderingGroup::of(event, config.ordering);
                     if stopped.contains(&line) {
                         outcomes.push(Outcome::Deferred);
                         continue;
@@ -82,12 +83,12 @@ fn real(log: &[Event], stubborn: &Stubbornness, config: &PipelineConfig) -> Fate
                 }
                 pipeline.outcomes(delivery.id, outcomes, now, &mut || 0.5);
             }
-            Action::Settle(settlement) => {
+            PipelineAction::Settle(settlement) => {
                 fate.dead.extend(settlement.dead.iter().map(|letter| letter.seq.0));
                 pipeline.settled(settlement.id.unwrap());
             }
-            Action::Wait { until: Some(at) } => now.mono = at,
-            Action::Wait { until: None } if index(pipeline.read_position().next()) == log.len() => return fate,
+            PipelineAction::Wait { until: Some(at) } => now.mono = at,
+            PipelineAction::Wait { until: None } if index(pipeline.read_position().next()) == log.len() => return fate,
             _ => {}
         }
     }

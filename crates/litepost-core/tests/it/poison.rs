@@ -1,7 +1,7 @@
 //! A webhook that answers 500 to some keys, or to everything. In simulated time, with requests counted.
 
-use litepost_core::pipeline::{Delivery, Health, LaneState};
-use litepost_core::{Chunk, Event, Millis, Outcome, PipelineConfig, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{Delivery, LaneHealth, LaneState};
+use litepost_core::{Event, LogChunk, Millis, Outcome, PipelineConfig, Seq, Unavailable, UnavailableKind};
 
 use crate::steps::{MINUTE, Steps, steps};
 
@@ -49,7 +49,7 @@ impl Webhook {
     fn enqueue(&mut self, key: &str) {
         let event = event(i64::try_from(self.steps.log.len()).unwrap() + 1, key);
         self.steps.log.push(event.clone());
-        self.steps.pipeline.chunk(&Chunk::new(vec![event]), self.steps.now);
+        self.steps.pipeline.chunk(&LogChunk::new(vec![event]), self.steps.now);
     }
 
     fn answer(&mut self, delivery: &Delivery) -> Vec<Outcome> {
@@ -172,7 +172,7 @@ fn an_outage_gets_few_requests_and_sets_nothing_aside() {
         assert!(hook.steps.settled.iter().all(|settlement| settlement.blocked.is_empty()));
         hook.outage = None;
         assert!(hook.run(MINUTE, 2_600) < 35 * SECOND);
-        assert_eq!(*hook.steps.pipeline.health(), Health::Closed);
+        assert_eq!(*hook.steps.pipeline.health(), LaneHealth::Closed);
     }
 }
 

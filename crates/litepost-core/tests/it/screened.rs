@@ -1,6 +1,6 @@
 //! Events that `where` leaves out, beside events that fail.
 
-use litepost_core::pipeline::{Health, LaneState, OnDead};
+use litepost_core::pipeline::{LaneHealth, LaneState, OnDead};
 use litepost_core::{Outcome, PipelineConfig, Rejection, Seq, Unavailable, UnavailableKind};
 
 use crate::steps::{MINUTE, Steps, log, steps};
@@ -35,7 +35,7 @@ fn a_left_out_event_does_not_end_an_outage() {
     answer(&mut lane, &[1, 2, 3, 4], vec![Outcome::Delivered, down(), Outcome::Delivered, down()]);
     lane.pass(MINUTE);
     answer(&mut lane, &[3], vec![Outcome::Delivered]);
-    assert_ne!(*lane.pipeline.health(), Health::Closed);
+    assert_ne!(*lane.pipeline.health(), LaneHealth::Closed);
     assert_eq!(lane.deliver_all(), [[4]]);
     assert_eq!((lane.pipeline.totals().delivered, lane.pipeline.take_left_out()), (2, vec![Seq(3)]));
 }

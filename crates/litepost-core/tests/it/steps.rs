@@ -1,7 +1,9 @@
 //! A pipeline step by step: shared by the tests that answer one delivery at a time.
 
-use litepost_core::pipeline::{Action, Counters, Delivery, Finish, LaneState, Settlement};
-use litepost_core::{Chunk, Event, EventRef, Millis, Now, Outcome, Pipeline, PipelineConfig, Rejection, Seq};
+use litepost_core::pipeline::{Delivery, DeliveryCounters, FinishReason, LaneState, PipelineAction, Settlement};
+use litepost_core::{
+    ClockReading, Event, EventRef, LogChunk, Millis, Outcome, Pipeline, PipelineConfig, Rejection, Seq,
+};
 
 pub(crate) const MINUTE: i64 = 60_000;
 
@@ -9,13 +11,13 @@ pub(crate) const MINUTE: i64 = 60_000;
 pub(crate) struct Steps {
     pub(crate) log: Vec<Event>,
     pub(crate) pipeline: Pipeline,
-    pub(crate) now: Now,
+    pub(crate) now: ClockReading,
     pub(crate) settled: Vec<Settlement>,
     /// The rows that were read again, per time.
     pub(crate) fetched: Vec<Vec<i64>>,
     /// The positions after which the log was read.
     pub(crate) reads: Vec<Seq>,
-    pub(crate) finished: Option<Finish>,
+    pub(crate) finished: Option<FinishReason>,
     /// What it waits for.
     pub(crate) until: Option<Millis>,
     /// The most events in a chunk.
@@ -32,7 +34,7 @@ pub(crate) fn log(words: &str) -> Vec<Event> {
 }
 
 pub(crate) fn steps(config: PipelineConfig, state: LaneState, log: Vec<Event>) -> Steps {
-    let now = Now { wall: Millis(1_000_000), mono: Millis(0) };
+    let now = ClockReading { wall: Millis(1_000_000), mono: Millis(0) };
     let pipeline = Pipeline::new(config, state, now);
     Steps {
         log,
@@ -52,32 +54,32 @@ impl Steps {
     pub(crate) fn next(&mut self) -> Option<Delivery> {
         for _ in 0..10_000 {
             match self.pipeline.poll(self.now) {
-                Action::Open => self.pipeline.opened(Ok(None), self.now, &mut || 0.5),
-                Action::Read { after } => {
+                PipelineAction::Open => self.pipeline.opened(Ok(None), self.now, &mut || 0.5),
+                PipelineAction::Read { after } => {
                     self.reads.push(after);
                     let rest: Vec<Event> =
                         self.log.iter().filter(|event| event.seq > after).take(self.chunk_events).cloned().collect();
                     if !rest.is_empty() {
-                        self.pipeline.chunk(&Chunk::new(rest), self.now);
+                        self.pipeline.chunk(&LogChunk::new(rest), self.now);
                     }
                 }
-                Action::Fetch { seqs } => {
+                PipelineAction::Fetch { seqs } => {
                     self.fetched.push(seqs.iter().map(|seq| seq.0).collect());
-                    let chunk = Chunk::new(self.log.clone());
+                    let chunk = LogChunk::new(self.log.clone());
                     let at = |seq: &Seq| self.log.iter().position(|event| event.seq == *seq);
                     let rows = seqs.iter().filter_map(|seq| EventRef::new(&chunk, at(seq)?)).collect();
                     self.pipeline.fetched(rows, self.now);
                 }
-                Action::Deliver(delivery) => return Some(delivery),
-                Action::Settle(settlement) => {
+                PipelineAction::Deliver(delivery) => return Some(delivery),
+                PipelineAction::Settle(settlement) => {
                     self.pipeline.settled(settlement.id.unwrap());
                     self.settled.push(settlement);
                 }
-                Action::Wait { until } => {
+                PipelineAction::Wait { until } => {
                     self.until = until;
                     return None;
                 }
-                Action::Finished(finish) => {
+                PipelineAction::Finished(finish) => {
                     self.finished = Some(finish);
                     return None;
                 }
@@ -87,10 +89,10 @@ impl Steps {
     }
 
     /// The next wish but to save something, left to the test.
-    pub(crate) fn next_action(&mut self) -> Action {
+    pub(crate) fn next_action(&mut self) -> PipelineAction {
         for _ in 0..100 {
             match self.pipeline.poll(self.now) {
-                Action::Settle(settlement) => self.pipeline.settled(settlement.id.unwrap()),
+                PipelineAction::Settle(settlement) => self.pipeline.settled(settlement.id.unwrap()),
                 other => return other,
             }
         }
@@ -119,12 +121,12 @@ impl Steps {
     }
 
     pub(crate) fn pass(&mut self, ms: i64) {
-        self.now = Now { wall: self.now.wall.plus(ms), mono: self.now.mono.plus(ms) };
+        self.now = ClockReading { wall: self.now.wall.plus(ms), mono: self.now.mono.plus(ms) };
     }
 
     /// What became of events, as the settlements say.
-    pub(crate) fn counted(&self) -> Counters {
-        let mut sum = Counters::default();
+    pub(crate) fn counted(&self) -> DeliveryCounters {
+        let mut sum = DeliveryCounters::default();
         for Settlement { added, .. } in &self.settled {
             sum.delivered += added.delivered;
             sum.dead += added.dead;

@@ -1,7 +1,7 @@
 //! A webhook that answers 429 to some keys, or to everyone. In simulated time, with requests counted.
 
 use litepost_core::pipeline::{Delivery, LaneState};
-use litepost_core::{Chunk, Event, Outcome, PipelineConfig, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Event, LogChunk, Outcome, PipelineConfig, Seq, Unavailable, UnavailableKind};
 
 use crate::steps::{MINUTE, Steps, steps};
 
@@ -40,7 +40,7 @@ impl Webhook {
     fn enqueue(&mut self, key: i64) {
         let event = event(i64::try_from(self.steps.log.len()).unwrap() + 1, key);
         self.steps.log.push(event.clone());
-        self.steps.pipeline.chunk(&Chunk::new(vec![event]), self.steps.now);
+        self.steps.pipeline.chunk(&LogChunk::new(vec![event]), self.steps.now);
     }
 
     /// `accepts` gets the time and the keys of a request.

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost_core::pipeline::{Action, BlockedLine, BlockedState, DeadLetter, LaneState, Settlement};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, LaneState, PipelineAction, Settlement};
 use litepost_core::{
-    Applied, Chunk, DeadReason, Event, EventRef, Line, LineKind, Millis, Now, Outcome, Pipeline, PipelineConfig,
-    Rejection, RetryPolicy, Seq, Unavailable, UnavailableKind,
+    AppliedEvents, ClockReading, DeadReason, Event, EventRef, LogChunk, Millis, OrderingGroup, OrderingGroupKind,
+    Outcome, Pipeline, PipelineConfig, Rejection, RetryPolicy, Seq, Unavailable, UnavailableKind,
 };
 
 const MINUTE: i64 = 60_000;
@@ -16,7 +16,7 @@ struct Bench {
     log: Vec<Event>,
     pipeline: Pipeline,
     config: PipelineConfig,
-    now: Now,
+    now: ClockReading,
     state: LaneState,
     dead: BTreeMap<i64, DeadReason>,
     /// What their letters say, if anything.
@@ -29,16 +29,16 @@ struct Bench {
     /// The log as far as it was asked for and had nothing.
     reading: Option<Seq>,
     /// What the destination remembers.
-    applied: Applied,
+    applied: AppliedEvents,
 }
 
 impl Bench {
     fn new(config: PipelineConfig, log: Vec<Event>) -> Self {
-        let now = Now { wall: Millis(1_000_000), mono: Millis(0) };
+        let now = ClockReading { wall: Millis(1_000_000), mono: Millis(0) };
         let pipeline = Pipeline::new(config.clone(), LaneState::default(), now);
         let state = LaneState::default();
         let dead = BTreeMap::new();
-        let (attempts, applied) = (Vec::new(), Applied::default());
+        let (attempts, applied) = (Vec::new(), AppliedEvents::default());
         let (said, asked) = (BTreeMap::new(), 0);
         Self { log, pipeline, config, now, state, dead, said, asked, delivered: 0, attempts, reading: None, applied }
     }
@@ -79,21 +79,21 @@ impl Bench {
         for _ in 0..1_000_000 {
             if let Some(after) = self.reading.filter(|after| Self::index(after.next()) < self.log.len()) {
                 self.reading = None;
-                self.pipeline.chunk(&Chunk::new(self.log[Self::index(after.next())..].to_vec()), self.now);
+                self.pipeline.chunk(&LogChunk::new(self.log[Self::index(after.next())..].to_vec()), self.now);
             }
             match self.pipeline.poll(self.now) {
-                Action::Read { after } => self.reading = Some(after),
-                Action::Fetch { seqs } => {
-                    let one = |seq: &Seq| EventRef::new(&Chunk::new(vec![self.log[Self::index(*seq)].clone()]), 0);
+                PipelineAction::Read { after } => self.reading = Some(after),
+                PipelineAction::Fetch { seqs } => {
+                    let one = |seq: &Seq| EventRef::new(&LogChunk::new(vec![self.log[Self::index(*seq)].clone()]), 0);
                     self.pipeline.fetched(seqs.iter().filter_map(one).collect(), self.now);
                 }
-                Action::Deliver(delivery) => {
+                PipelineAction::Deliver(delivery) => {
                     let at = self.now.mono.0;
                     self.attempts.extend(delivery.events.iter().map(|event| (at, event.seq.0)));
-                    let mut stopped: Vec<Line> = Vec::new();
+                    let mut stopped: Vec<OrderingGroup> = Vec::new();
                     let mut outcomes = Vec::new();
                     for event in &delivery.events {
-                        let line = Line::of(event, self.config.ordering);
+                        let line = OrderingGroup::of(event, self.config.ordering);
                         let outcome = if stopped.contains(&line) { Outcome::Deferred } else { says(at, event) };
                         if outcome != Outcome::Delivered {
                             stopped.push(line);
@@ -102,8 +102,8 @@ impl Bench {
                     }
                     self.pipeline.outcomes(delivery.id, outcomes, self.now, &mut || 0.5);
                 }
-                Action::Settle(settlement) => self.settle(settlement),
-                Action::Wait { until: at } => {
+                PipelineAction::Settle(settlement) => self.settle(settlement),
+                PipelineAction::Wait { until: at } => {
                     let more = self.reading.is_some_and(|after| Self::index(after.next()) < self.log.len());
                     let next = at.map_or(until, |at| at.0.min(until));
                     if more {
@@ -115,11 +115,11 @@ impl Bench {
                     }
                     self.advance(next - self.now.mono.0);
                 }
-                Action::Open => {
+                PipelineAction::Open => {
                     self.asked += 1;
                     self.pipeline.opened(Ok(Some(self.applied.clone())), self.now, &mut || 0.5);
                 }
-                Action::Finished(_) => panic!("not asked for"),
+                PipelineAction::Finished(_) => panic!("not asked for"),
             }
         }
         panic!("no end in sight: {:?}", self.pipeline);
@@ -182,7 +182,7 @@ fn an_event_that_alone_gets_no_answer_holds_up_its_own_line_only() {
             bench.run((minute + 1) * MINUTE, |_, event| if poison(event) { fails() } else { Outcome::Delivered });
         }
         assert_eq!(bench.delivered - before, 590);
-        let waiting: Vec<&BlockedLine> = bench.state.blocked.values().collect();
+        let waiting: Vec<&BlockedGroup> = bench.state.blocked.values().collect();
         assert!(waiting.len() == 2 && waiting.iter().all(|line| line.attempts == 0), "{waiting:?}");
         if concurrency == 4 {
             bench.restart();
@@ -341,10 +341,10 @@ fn expired_events_are_read_no_faster_than_their_dead_letters_are_saved() {
     let (mut saving, mut sizes) = (None, Vec::new());
     while sizes.len() < 3 {
         match pipeline.poll(now) {
-            Action::Read { after } if after.0 < 50_000 => {
-                pipeline.chunk(&Chunk::new((1..=1_000).map(|n| expired(after.0 + n)).collect()), now);
+            PipelineAction::Read { after } if after.0 < 50_000 => {
+                pipeline.chunk(&LogChunk::new((1..=1_000).map(|n| expired(after.0 + n)).collect()), now);
             }
-            Action::Settle(settlement) => {
+            PipelineAction::Settle(settlement) => {
                 sizes.push(settlement.dead.len());
                 saving = settlement.id;
             }
@@ -366,8 +366,8 @@ fn what_a_ledger_knows_as_applied_is_delivered_and_nothing_else_is() {
         }
         bench.log[0].expires_at = Some(Millis(1_000_000 + HOUR));
         let one_by_one = if known { BTreeSet::from([Seq(1)]) } else { BTreeSet::new() };
-        bench.applied = Applied { in_order: Seq(2), one_by_one, former: Vec::new() };
-        let waits = BlockedLine {
+        bench.applied = AppliedEvents { in_order: Seq(2), one_by_one, former: Vec::new() };
+        let waits = BlockedGroup {
             first: Seq(1),
             waiting: 1,
             state: BlockedState::Releasing,
@@ -377,7 +377,7 @@ fn what_a_ledger_knows_as_applied_is_delivered_and_nothing_else_is() {
             blocked_at: bench.now.wall,
             next_attempt: bench.now.wall,
         };
-        let line = Line { kind: LineKind::Key, name: "k".into() };
+        let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "k".into() };
         bench.state.acked = Seq(1);
         bench.state.blocked.insert(line, waits);
         bench.now.wall = Millis(1_000_000 + 2 * HOUR);
@@ -391,7 +391,7 @@ fn what_a_ledger_knows_as_applied_is_delivered_and_nothing_else_is() {
         bench.write(key);
     }
     bench.log[1].expires_at = Some(Millis(1_000_000 + HOUR));
-    bench.applied = Applied { in_order: Seq(1), one_by_one: BTreeSet::from([Seq(3)]), former: Vec::new() };
+    bench.applied = AppliedEvents { in_order: Seq(1), one_by_one: BTreeSet::from([Seq(3)]), former: Vec::new() };
     bench.now.wall = Millis(1_000_000 + 2 * HOUR);
     bench.restart();
     bench.run(3 * HOUR, |_, _| Outcome::Delivered);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{Action, DeliveryOrder, Finish, LaneState};
-use litepost_core::{Chunk, Lane, Outcome, PipelineConfig, Seq};
+use litepost_core::pipeline::{DeliveryOrder, FinishReason, LaneState, PipelineAction};
+use litepost_core::{Lane, LogChunk, Outcome, PipelineConfig, Seq};
 
 use crate::steps::{MINUTE, Steps, log, rejected, steps};
 
@@ -28,13 +28,13 @@ fn a_lane_that_is_to_stop_waits_for_what_is_under_way_and_saves_it_at_once() {
     let mut steps = steps(PipelineConfig::default(), LaneState::default(), log("t t"));
     let (delivery, _) = steps.next_seqs();
     steps.pipeline.shutdown();
-    assert!(matches!(steps.pipeline.poll(steps.now), Action::Wait { until: None }));
+    assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Wait { until: None }));
     steps.answer(delivery, vec![Outcome::Delivered; 2]);
-    let Action::Settle(settlement) = steps.pipeline.poll(steps.now) else { panic!("it is not saved") };
+    let PipelineAction::Settle(settlement) = steps.pipeline.poll(steps.now) else { panic!("it is not saved") };
     assert_eq!(settlement.acked, Seq(2));
-    assert!(matches!(steps.pipeline.poll(steps.now), Action::Wait { until: None }), "until it is saved");
+    assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Wait { until: None }), "until it is saved");
     steps.pipeline.settled(settlement.id.unwrap());
-    assert!(matches!(steps.pipeline.poll(steps.now), Action::Finished(Finish::Shutdown)));
+    assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Finished(FinishReason::Shutdown)));
 }
 
 #[test]
@@ -69,25 +69,25 @@ fn saves_keep_a_distance_and_then_take_all_there_is() {
 fn the_log_is_read_on_while_something_is_under_way_but_for_too_many_bytes_or_ranges() {
     let reads = |config: PipelineConfig| {
         let mut steps = steps(config, LaneState::default(), log("t/a t/b t/c t/d t/e t/f"));
-        assert!(matches!(steps.pipeline.poll(steps.now), Action::Read { .. }));
-        steps.pipeline.chunk(&Chunk::new(steps.log.clone()), steps.now);
+        assert!(matches!(steps.pipeline.poll(steps.now), PipelineAction::Read { .. }));
+        steps.pipeline.chunk(&LogChunk::new(steps.log.clone()), steps.now);
         let mut oldest = None;
         let mut reads = false;
         for _ in 0..20 {
             match steps.next_action() {
-                Action::Deliver(delivery) if delivery.events[0].seq == Seq(1) => oldest = Some(delivery),
-                Action::Deliver(delivery) => steps.answer(Some(delivery), vec![Outcome::Delivered]),
-                Action::Read { .. } => reads = true,
+                PipelineAction::Deliver(delivery) if delivery.events[0].seq == Seq(1) => oldest = Some(delivery),
+                PipelineAction::Deliver(delivery) => steps.answer(Some(delivery), vec![Outcome::Delivered]),
+                PipelineAction::Read { .. } => reads = true,
                 _ => {}
             }
         }
         steps.answer(oldest, vec![Outcome::Delivered]);
         let reads_now = (0..20).any(|_| match steps.next_action() {
-            Action::Deliver(delivery) => {
+            PipelineAction::Deliver(delivery) => {
                 steps.answer(Some(delivery), vec![Outcome::Delivered]);
                 false
             }
-            action => matches!(action, Action::Read { .. }),
+            action => matches!(action, PipelineAction::Read { .. }),
         });
         assert!(reads || reads_now, "nothing is in its way any more");
         reads
@@ -124,11 +124,11 @@ fn a_failed_line_is_tried_with_one_event_and_released_ones_share_a_batch() {
 #[test]
 fn while_rows_are_read_no_other_line_that_is_due_wakes_anybody() {
     let mut steps = two_blocked_lines(PipelineConfig { batch_events: 1, ..PipelineConfig::default() });
-    let Action::Fetch { seqs } = steps.next_action() else { panic!("nothing is due") };
+    let PipelineAction::Fetch { seqs } = steps.next_action() else { panic!("nothing is due") };
     assert_eq!(seqs.len(), 1);
     assert!(!steps.pipeline.is_decided());
     for _ in 0..3 {
-        if let Action::Wait { until } = steps.pipeline.poll(steps.now) {
+        if let PipelineAction::Wait { until } = steps.pipeline.poll(steps.now) {
             assert!(until.is_none_or(|at| at > steps.now.mono), "{until:?}");
             return;
         }
@@ -140,7 +140,7 @@ fn while_rows_are_read_no_other_line_that_is_due_wakes_anybody() {
 fn what_waited_and_what_is_new_take_turns() {
     let mut steps = two_blocked_lines(PipelineConfig { batch_events: 1, ..PipelineConfig::default() });
     steps.log = log(&words(400, |n| format!("t/{}", if n >= 300 { "new" } else { ["k", "l"][n % 2] })));
-    steps.pipeline.chunk(&Chunk::new(steps.log[300..].to_vec()), steps.now);
+    steps.pipeline.chunk(&LogChunk::new(steps.log[300..].to_vec()), steps.now);
     let mut orders = Vec::new();
     for _ in 0..20 {
         let delivery = steps.next().unwrap();
@@ -164,7 +164,7 @@ fn a_batch_may_be_as_large_as_its_limit() {
 fn nothing_is_decided_while_anything_is_queued_read_or_under_way() {
     let mut steps = steps(PipelineConfig::default(), LaneState::default(), log("t"));
     assert!(steps.pipeline.is_idle());
-    steps.pipeline.chunk(&Chunk::new(steps.log.clone()), steps.now);
+    steps.pipeline.chunk(&LogChunk::new(steps.log.clone()), steps.now);
     assert!(!steps.pipeline.is_decided(), "queued");
     let delivery = steps.next();
     assert!(!steps.pipeline.is_decided(), "under way");
@@ -172,9 +172,9 @@ fn nothing_is_decided_while_anything_is_queued_read_or_under_way() {
     assert!(steps.pipeline.is_decided() && !steps.pipeline.is_idle(), "it waits, and that is not saved");
     assert!(steps.next().is_none() && steps.pipeline.is_idle());
     steps.pass(10 * MINUTE);
-    let Action::Fetch { .. } = steps.next_action() else { panic!("nothing is due") };
+    let PipelineAction::Fetch { .. } = steps.next_action() else { panic!("nothing is due") };
     assert!(!steps.pipeline.is_decided(), "being read");
-    let chunk = Chunk::new(steps.log.clone());
+    let chunk = LogChunk::new(steps.log.clone());
     steps.pipeline.fetched(litepost_core::EventRef::new(&chunk, 0).into_iter().collect(), steps.now);
     assert!(!steps.pipeline.is_decided(), "read");
     assert_eq!(steps.deliver_all(), [[1]]);

@@ -1,7 +1,9 @@
 //! Continuous dispatch and `ordering = "keyed"`: one slow or failing event delays only its own key.
 
-use litepost_core::pipeline::{BlockedState, Delivery, Health, LaneState};
-use litepost_core::{Line, LineKind, Outcome, PipelineConfig, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{BlockedState, Delivery, LaneHealth, LaneState};
+use litepost_core::{
+    OrderingGroup, OrderingGroupKind, Outcome, PipelineConfig, Rejection, Seq, Unavailable, UnavailableKind,
+};
 use proptest::prelude::*;
 
 use crate::steps::{Steps, log, rejected, steps};
@@ -30,7 +32,7 @@ fn write(lane: &mut Steps, word: &str) {
     let mut event = log(word).remove(0);
     event.seq = Seq(i64::try_from(lane.log.len()).unwrap() + 1);
     lane.log.push(event.clone());
-    lane.pipeline.chunk(&litepost_core::Chunk::new(vec![event]), lane.now);
+    lane.pipeline.chunk(&litepost_core::LogChunk::new(vec![event]), lane.now);
 }
 
 /// Answers with `answer` for `ms`, and returns when each event was sent.
@@ -142,7 +144,7 @@ fn a_request_that_times_out_while_others_are_answered_pauses_nobody() {
         assert_eq!(lane.deliver_all().len(), 1);
         lane.pass(10_000);
         lane.answer(hanging, unavailable(UnavailableKind::Timeout));
-        assert_eq!(*lane.pipeline.health(), Health::Closed);
+        assert_eq!(*lane.pipeline.health(), LaneHealth::Closed);
     }
     assert!(lane.next().is_none() && lane.pipeline.blocked_lines() == 1);
 }
@@ -159,7 +161,7 @@ fn a_new_key_does_not_wait_for_a_probe_that_hangs() {
     assert!(lane.next().is_none() && lane.until == Some(lane.now.mono.plus(1_000)));
     lane.pass(1_000);
     assert_eq!(lane.deliver_all(), [[2]]);
-    assert_eq!(*lane.pipeline.health(), Health::Closed);
+    assert_eq!(*lane.pipeline.health(), LaneHealth::Closed);
 }
 
 #[test]
@@ -201,14 +203,14 @@ fn switching_to_keyed_frees_a_blocked_topic_and_keeps_the_attempts() {
     let mut before = with_workers(1, PipelineConfig::default(), "t t t");
     assert_eq!(run_for(&mut before, 1_000, |_| vec![rejected()]), [(1, 0)]);
     let saved = before.settled.pop().unwrap();
-    assert_eq!((saved.blocked[0].0.kind, saved.blocked[0].1.waiting), (LineKind::Topic, 3));
+    assert_eq!((saved.blocked[0].0.kind, saved.blocked[0].1.waiting), (OrderingGroupKind::Topic, 3));
 
     let state = LaneState { acked: saved.acked, blocked: saved.blocked.into_iter().collect(), ..LaneState::default() };
     let mut after = steps(PipelineConfig::default(), state, log("t t t"));
     after.pipeline.order_only_keyed();
     assert_eq!(after.deliver_all(), [[2, 3]]);
     let rows = after.settled.iter().flat_map(|saved| &saved.blocked);
-    let own = rows.filter(|(line, _)| *line == Line::event(Seq(1))).map(|(_, row)| (row.state, row.attempts));
+    let own = rows.filter(|(line, _)| *line == OrderingGroup::event(Seq(1))).map(|(_, row)| (row.state, row.attempts));
     assert_eq!(own.collect::<Vec<_>>(), [(BlockedState::Backoff, 1)]);
     after.pass(10_000);
     let retry = after.next().unwrap();

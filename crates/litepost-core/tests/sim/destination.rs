@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{
-    Applied, Event, EventRef, Line, Ordering, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
+    AppliedEvents, Event, EventRef, Ordering, OrderingGroup, Outcome, Rejection, RetryHint, Seq, Unavailable,
+    UnavailableKind,
 };
 
 use crate::chance::Chance;
@@ -48,7 +49,11 @@ impl Destination {
 
     /// A relay connects: older tokens are refused from now on, and what the outbox file has settled need not be
     /// remembered one by one.
-    pub(crate) fn open(&mut self, token: i64, settled: impl Fn(i64) -> bool) -> Result<Option<Applied>, Unavailable> {
+    pub(crate) fn open(
+        &mut self,
+        token: i64,
+        settled: impl Fn(i64) -> bool,
+    ) -> Result<Option<AppliedEvents>, Unavailable> {
         if self.down {
             return Err(Unavailable::new(UnavailableKind::Connect, "refused"));
         }
@@ -61,7 +66,7 @@ impl Destination {
         ledger.token = token;
         ledger.events.retain(|&seq| !settled(seq));
         let one_by_one = ledger.events.iter().copied().map(Seq).collect();
-        Ok(Some(Applied { in_order: Seq(ledger.watermark), one_by_one, former: Vec::new() }))
+        Ok(Some(AppliedEvents { in_order: Seq(ledger.watermark), one_by_one, former: Vec::new() }))
     }
 
     pub(crate) fn leaves_out(&self, seq: Seq) -> bool {
@@ -104,11 +109,11 @@ impl Destination {
         }
         // The destination can fail in the middle: what came before has taken effect.
         let fails_at = if chance.percent(5) { chance.below(events.len() as u64 + 1) } else { u64::MAX };
-        let mut stopped: BTreeSet<Line> = BTreeSet::new();
+        let mut stopped: BTreeSet<OrderingGroup> = BTreeSet::new();
         let mut cut = false;
         let mut outcomes = Vec::new();
         for (at, event) in events.iter().enumerate() {
-            let line = Line::of(event, ordering);
+            let line = OrderingGroup::of(event, ordering);
             if at as u64 == fails_at {
                 outcomes.push(unavailable(UnavailableKind::Busy));
                 cut = true;

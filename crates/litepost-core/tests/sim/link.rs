@@ -3,8 +3,10 @@
 //! On every link that can carry one event, the backlog must arrive once and in order, at a fair share of the rate that the same link
 //! has without drops and timeouts.
 
-use litepost_core::pipeline::{Action, Delivery, LaneState};
-use litepost_core::{Chunk, Event, EventRef, Millis, Now, Outcome, Pipeline, PipelineConfig, Seq, UnavailableKind};
+use litepost_core::pipeline::{Delivery, LaneState, PipelineAction};
+use litepost_core::{
+    ClockReading, Event, EventRef, LogChunk, Millis, Outcome, Pipeline, PipelineConfig, Seq, UnavailableKind,
+};
 
 use crate::chance::Chance;
 use crate::destination::unavailable;
@@ -68,27 +70,27 @@ impl Link {
 
     /// How long the backlog takes; `None` if longer than `limit_ms`.
     fn drain(self, timeout_ms: i64, limit_ms: i64, chance: &mut Chance) -> Option<i64> {
-        let at = |ms| Now { wall: Millis(ms), mono: Millis(ms) };
+        let at = |ms| ClockReading { wall: Millis(ms), mono: Millis(ms) };
         let config = PipelineConfig { watermark: self.has_ledger, concurrency: self.concurrency, ..Default::default() };
         let mut pipeline = Pipeline::new(config, LaneState::default(), at(0));
         self.workers.into_iter().for_each(|workers| pipeline.dispatch_per_event(workers));
-        let (log, mut transfers, mut received) = (Chunk::new(self.log()), Vec::new(), Vec::new());
+        let (log, mut transfers, mut received) = (LogChunk::new(self.log()), Vec::new(), Vec::new());
         for now in (1..=limit_ms / TICK_MS).map(|tick| tick * TICK_MS) {
             loop {
                 match pipeline.poll(at(now)) {
-                    Action::Open => pipeline.opened(Ok(None), at(now), &mut || chance.unit()),
-                    Action::Read { after: Seq::ZERO } => pipeline.chunk(&log, at(now)),
-                    Action::Read { .. } => {}
-                    Action::Fetch { seqs } => {
+                    PipelineAction::Open => pipeline.opened(Ok(None), at(now), &mut || chance.unit()),
+                    PipelineAction::Read { after: Seq::ZERO } => pipeline.chunk(&log, at(now)),
+                    PipelineAction::Read { .. } => {}
+                    PipelineAction::Fetch { seqs } => {
                         let row = |seq: &Seq| EventRef::new(&log, usize::try_from(seq.0 - 1).ok()?);
                         pipeline.fetched(seqs.iter().filter_map(row).collect(), at(now));
                     }
-                    Action::Deliver(delivery) => {
+                    PipelineAction::Deliver(delivery) => {
                         let bytes_left = delivery.events.len() * self.event_bytes;
                         transfers.push(Transfer { delivery, sent_at: now, bytes_left, answer_at: i64::MAX });
                     }
-                    Action::Settle(settlement) => settlement.id.into_iter().for_each(|id| pipeline.settled(id)),
-                    Action::Wait { .. } | Action::Finished(_) => break,
+                    PipelineAction::Settle(settlement) => settlement.id.into_iter().for_each(|id| pipeline.settled(id)),
+                    PipelineAction::Wait { .. } | PipelineAction::Finished(_) => break,
                 }
             }
             self.carry(&mut transfers, now);

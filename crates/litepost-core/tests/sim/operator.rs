@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{BlockedState, Decisions, LaneState};
+use litepost_core::pipeline::{BlockedState, LaneState, OperatorDecisions};
 use litepost_core::{Event, Seq};
 
 use crate::chance::Chance;
@@ -44,7 +44,7 @@ impl Deed {
             Self::ResumeAll => {
                 decisions.paused_topics.clear();
                 decisions.paused_keys.clear();
-                let paused = |code: &Option<String>| code.as_deref() == Some(Decisions::PAUSED);
+                let paused = |code: &Option<String>| code.as_deref() == Some(OperatorDecisions::PAUSED);
                 let held: BTreeMap<_, _> = std::mem::take(&mut lane.blocked);
                 lane.blocked = held
                     .into_iter()

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_core::pipeline::{BlockedState, DeadLetter, Delivery, DeliveryOrder};
-use litepost_core::{DeadReason, Event, Line, Ordering, Seq};
+use litepost_core::{DeadReason, Event, Ordering, OrderingGroup, Seq};
 
 use crate::world::World;
 
@@ -19,7 +19,7 @@ impl World {
                 return Err(format!("event {} leaves although it is skipped or paused", event.seq));
             }
         }
-        let lines: BTreeSet<Line> = delivery.events.iter().map(|e| self.ordered_in(e)).collect();
+        let lines: BTreeSet<OrderingGroup> = delivery.events.iter().map(|e| self.ordered_in(e)).collect();
         if self.dispatch.workers.is_some_and(|workers| delivery.slot >= workers || delivery.events.len() > 1) {
             return Err(format!("not one event for one of the workers: {delivery:?}"));
         }
@@ -35,9 +35,13 @@ impl World {
     }
 
     /// The line in which the event must keep its order.
-    fn ordered_in(&self, event: &Event) -> Line {
+    fn ordered_in(&self, event: &Event) -> OrderingGroup {
         let is_free = self.dispatch.is_keyed(self.relay.token) && self.config.ordering == Ordering::Key;
-        if is_free && event.key.is_none() { Line::event(event.seq) } else { Line::of(event, self.config.ordering) }
+        if is_free && event.key.is_none() {
+            OrderingGroup::event(event.seq)
+        } else {
+            OrderingGroup::of(event, self.config.ordering)
+        }
     }
 
     fn ours(&self, event: &Event) -> bool {
@@ -62,10 +66,10 @@ impl World {
             return Err(format!("an event is twice among the dead letters: {:?}", disk.dead));
         }
         let held = |event: &Event| {
-            let row = disk.lane.blocked.get(&Line::among(&disk.lane.blocked, event, self.config.ordering));
+            let row = disk.lane.blocked.get(&OrderingGroup::among(&disk.lane.blocked, event, self.config.ordering));
             row.is_some_and(|row| row.state == BlockedState::Held && event.seq >= row.first)
         };
-        let mut last_of_line: BTreeMap<Line, (i64, usize)> = BTreeMap::new();
+        let mut last_of_line: BTreeMap<OrderingGroup, (i64, usize)> = BTreeMap::new();
         let mut waiting = 0;
         for event in &self.log {
             let seq = event.seq.0;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{LaneState, OnDead};
 use litepost_core::{
-    BreakerPolicy, Event, HeaderFilter, Lane, Millis, Now, Ordering, Pipeline, PipelineConfig, RetryHint, RetryPolicy,
-    Seq, TopicFilter,
+    BreakerPolicy, ClockReading, Event, HeaderFilter, Lane, Millis, Ordering, Pipeline, PipelineConfig, RetryHint,
+    RetryPolicy, Seq, TopicFilter,
 };
 
 use crate::chance::Chance;
@@ -65,7 +65,7 @@ impl Dispatch {
         self.keyed_from.is_some_and(|from| token >= from)
     }
 
-    pub(crate) fn pipeline(self, config: &PipelineConfig, lane: &LaneState, token: i64, now: Now) -> Pipeline {
+    pub(crate) fn pipeline(self, config: &PipelineConfig, lane: &LaneState, token: i64, now: ClockReading) -> Pipeline {
         let mut pipeline = Pipeline::new(config.clone(), lane.clone(), now);
         if self.is_keyed(token) {
             pipeline.order_only_keyed();

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::{
-    Action, BlockedState, Counters, DeadLetter, Decisions, Delivery, Finish, LaneState, Settlement,
+    BlockedState, DeadLetter, Delivery, DeliveryCounters, FinishReason, LaneState, OperatorDecisions, PipelineAction,
+    Settlement,
 };
 use litepost_core::{
-    Applied, Chunk, DeadReason, Event, EventRef, Line, Millis, Now, Outcome, Pipeline, PipelineConfig, Seq,
-    UnavailableKind,
+    AppliedEvents, ClockReading, DeadReason, Event, EventRef, LogChunk, Millis, OrderingGroup, Outcome, Pipeline,
+    PipelineConfig, Seq, UnavailableKind,
 };
 
 use crate::chance::Chance;
@@ -20,7 +21,7 @@ use crate::setup::{self, Dispatch};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Disk {
     pub(crate) lane: LaneState,
-    pub(crate) counters: Counters,
+    pub(crate) counters: DeliveryCounters,
     pub(crate) dead: Vec<DeadLetter>,
 }
 
@@ -57,8 +58,8 @@ pub(crate) struct Relay {
     pub(crate) deliveries: Vec<Delivery>,
     settling: Option<Settlement>,
     /// What the operator had decided when the lane was taken, and how far the destination was.
-    pub(crate) decisions: Decisions,
-    pub(crate) applied: Applied,
+    pub(crate) decisions: OperatorDecisions,
+    pub(crate) applied: AppliedEvents,
 }
 
 pub(crate) struct World {
@@ -74,7 +75,7 @@ pub(crate) struct World {
     late: Vec<(Delivery, i64)>,
     /// What an operator does as soon as nobody delivers.
     deed: Option<Deed>,
-    now: Now,
+    now: ClockReading,
     pub(crate) faults: bool,
     marks: Marks,
     calm: bool,
@@ -87,7 +88,7 @@ impl World {
         let with_ledger = chance.percent(50);
         let config = setup::config(&mut chance, with_ledger);
         let (log, poison) = setup::log(&mut chance);
-        let now = Now { wall: Millis(1_000_000), mono: Millis(0) };
+        let now = ClockReading { wall: Millis(1_000_000), mono: Millis(0) };
         let dispatch = Dispatch::draw(&mut chance, with_ledger);
         let relay = Relay::start(&config, dispatch, &LaneState::default(), 1, now);
         Self {
@@ -240,27 +241,27 @@ impl World {
             println!("{:?} {action:?}", self.now);
         }
         match action {
-            Action::Open => {
+            PipelineAction::Open => {
                 if self.relay.opened {
                     self.marks.hit("asked again");
                 }
                 self.relay.opening = true;
             }
-            Action::Read { after } => self.relay.reading = Some(after),
-            Action::Fetch { seqs } => self.relay.fetching = Some(seqs),
-            Action::Deliver(delivery) => {
+            PipelineAction::Read { after } => self.relay.reading = Some(after),
+            PipelineAction::Fetch { seqs } => self.relay.fetching = Some(seqs),
+            PipelineAction::Deliver(delivery) => {
                 self.check_delivery(&delivery)?;
                 self.relay.deliveries.push(delivery);
             }
-            Action::Settle(settlement) => self.relay.settling = Some(settlement),
-            Action::Finished(Finish::LeaseLost | Finish::Shutdown) => self.restart(),
-            Action::Wait { until: Some(at) } if at <= self.now.mono => {
+            PipelineAction::Settle(settlement) => self.relay.settling = Some(settlement),
+            PipelineAction::Finished(FinishReason::LeaseLost | FinishReason::Shutdown) => self.restart(),
+            PipelineAction::Wait { until: Some(at) } if at <= self.now.mono => {
                 return Err(format!(
                     "it waits for {at:?}, which is past, and would be asked again and again: {:?}",
                     self.relay.pipeline
                 ));
             }
-            Action::Wait { until } => return Ok(self.answer_or_pass_time(until)),
+            PipelineAction::Wait { until } => return Ok(self.answer_or_pass_time(until)),
         }
         // Now and then something is answered while the pipeline still has wishes.
         if self.chance.percent(40) {
@@ -297,8 +298,8 @@ impl World {
         })
     }
 
-    fn chunk(&self, from: usize, to: usize) -> Arc<Chunk> {
-        Chunk::new(self.log[from..to].to_vec())
+    fn chunk(&self, from: usize, to: usize) -> Arc<LogChunk> {
+        LogChunk::new(self.log[from..to].to_vec())
     }
 
     fn answer_read(&mut self) -> bool {
@@ -325,7 +326,7 @@ impl World {
             let line = self
                 .log
                 .get(usize::try_from(seq - 1).unwrap_or(0))
-                .map(|e| Line::among(&lane.blocked, e, self.config.ordering));
+                .map(|e| OrderingGroup::among(&lane.blocked, e, self.config.ordering));
             seq <= lane.acked.0 && !line.is_some_and(|line| lane.blocked.contains_key(&line))
         };
         let applied = self.destination.open(self.relay.token, settled);
@@ -420,7 +421,9 @@ impl World {
                     self.marks.hit("moved out of the window");
                 }
                 BlockedState::Scheduled => self.marks.hit("scheduled"),
-                BlockedState::Held if row.error_code.as_deref() == Some(Decisions::PAUSED) => self.marks.hit("paused"),
+                BlockedState::Held if row.error_code.as_deref() == Some(OperatorDecisions::PAUSED) => {
+                    self.marks.hit("paused");
+                }
                 BlockedState::Held => self.marks.hit("held"),
                 BlockedState::Backoff if row.error_code.as_deref() == Some("unavailable") => {
                     self.marks.hit("set aside");
@@ -438,7 +441,7 @@ impl World {
 }
 
 impl Relay {
-    fn start(config: &PipelineConfig, dispatch: Dispatch, lane: &LaneState, token: i64, now: Now) -> Self {
+    fn start(config: &PipelineConfig, dispatch: Dispatch, lane: &LaneState, token: i64, now: ClockReading) -> Self {
         Self {
             pipeline: dispatch.pipeline(config, lane, token, now),
             token,
@@ -449,7 +452,7 @@ impl Relay {
             deliveries: Vec::new(),
             settling: None,
             decisions: lane.decisions.clone(),
-            applied: Applied::default(),
+            applied: AppliedEvents::default(),
         }
     }
 }

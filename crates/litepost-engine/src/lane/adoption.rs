@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use litepost_core::{Applied, Seq, Stop, StopReason, Unavailable};
+use litepost_core::{AppliedEvents, DeliveryStop, Seq, StopReason, Unavailable};
 use litepost_store::lanes::Lease;
 use litepost_store::lineage::Lineage;
 use litepost_store::operations::{Operator, Who};
@@ -45,7 +45,7 @@ impl LaneTask {
     /// Releases the lane, and starts a new epoch unless another lane does so first.
     pub(super) async fn adopt(&self, lease: Lease, error: &str) {
         self.adoptions.fetch_add(1, Ordering::Relaxed);
-        let cause = Stop::read(error).map_or(error, |stop| stop.cause).to_owned();
+        let cause = DeliveryStop::read(error).map_or(error, |stop| stop.cause).to_owned();
         let (outbox, destination, stop) = (Arc::clone(&self.outbox), Arc::clone(&self.destination), self.stop.clone());
         let who = Who { actor: "relay".into(), reason: Some(format!("{destination}: {cause}")) };
         // Nobody can adopt the outbox while this lease lasts.
@@ -75,8 +75,11 @@ impl LaneTask {
 }
 
 /// Stops a destination that has applied a position which the log does not have.
-pub(super) fn require_within_log(applied: Option<Applied>, head: Seq) -> Result<Option<Applied>, Unavailable> {
-    let Some(newest) = applied.as_ref().map(Applied::newest).filter(|newest| *newest > head) else {
+pub(super) fn require_within_log(
+    applied: Option<AppliedEvents>,
+    head: Seq,
+) -> Result<Option<AppliedEvents>, Unavailable> {
+    let Some(newest) = applied.as_ref().map(AppliedEvents::newest).filter(|newest| *newest > head) else {
         return Ok(applied);
     };
     let cause = format!(

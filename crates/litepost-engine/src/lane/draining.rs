@@ -1,6 +1,6 @@
 //! When a lane that runs until it is idle gives up, and how it reports its end.
 
-use litepost_core::pipeline::Health;
+use litepost_core::pipeline::LaneHealth;
 use litepost_core::{Millis, Seq};
 
 use crate::report::Drained;
@@ -17,17 +17,17 @@ pub(super) fn tries(suspects_an_event: bool, concurrency: usize) -> u32 {
 }
 
 pub(super) fn result(
-    health: &Health,
+    health: &LaneHealth,
     blocked_lines: usize,
     has_caught_up: bool,
     mask: impl Fn(&str) -> String,
 ) -> Drained {
     match health {
-        Health::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
-        Health::Open { error, .. } | Health::HalfOpen { error } => Drained::Unavailable { error: mask(error) },
-        Health::Closed if blocked_lines > 0 => Drained::Blocked { lines: blocked_lines },
-        Health::Closed if has_caught_up => Drained::Everything,
-        Health::Closed => Drained::Stopped,
+        LaneHealth::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
+        LaneHealth::Open { error, .. } | LaneHealth::HalfOpen { error } => Drained::Unavailable { error: mask(error) },
+        LaneHealth::Closed if blocked_lines > 0 => Drained::Blocked { lines: blocked_lines },
+        LaneHealth::Closed if has_caught_up => Drained::Everything,
+        LaneHealth::Closed => Drained::Stopped,
     }
 }
 
@@ -40,9 +40,11 @@ pub(super) struct Outages {
 }
 
 impl Outages {
-    pub(super) fn count(&mut self, health: &Health) {
+    pub(super) fn count(&mut self, health: &LaneHealth) {
         match *health {
-            Health::Open { until, .. } => self.in_a_row += u32::from(self.counted_pause.replace(until) != Some(until)),
+            LaneHealth::Open { until, .. } => {
+                self.in_a_row += u32::from(self.counted_pause.replace(until) != Some(until));
+            }
             _ => self.in_a_row = 0,
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{BlockedState, Settlement};
-use litepost_core::{DeadReason, Event, Line, Millis, Rejection, Seq, split_traceback};
+use litepost_core::{DeadReason, Event, Millis, OrderingGroup, Rejection, Seq, split_traceback};
 use litepost_store::lanes::{Lease, Settled};
 
 use super::quotation::PayloadWords;
@@ -62,7 +62,7 @@ pub(super) struct FailureLog {
     destination: Arc<str>,
     lines_max: u32,
     /// The blocked keys whose rejection was reported.
-    reported: HashSet<Line>,
+    reported: HashSet<OrderingGroup>,
     interval_ends: Millis,
     rejections: Tally,
     dead_letters: Tally,

@@ -10,8 +10,10 @@ use std::sync::atomic::Ordering;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::{FutureExt as _, future};
-use litepost_core::pipeline::{Action, Delivery, DeliveryId, Finish, Health, Settlement, SettlementId, Witness};
-use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, Stop, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{
+    Delivery, DeliveryId, FinishReason, LaneHealth, PipelineAction, Settlement, SettlementId, WitnessEvent,
+};
+use litepost_core::{DeliveryStop, LogChunk, Millis, Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
 use litepost_store::lanes::{Lease, Settled};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +40,7 @@ use crate::{clock, rng};
 /// How long a stop waits for a long-running delivery, which resumes later.
 const ABANDON_WITHIN_MS: i64 = 1_000;
 
-type Reading = BoxFuture<'static, Result<Arc<Chunk>, ReadError>>;
+type Reading = BoxFuture<'static, Result<Arc<LogChunk>, ReadError>>;
 type Fetching = BoxFuture<'static, Result<Fetched, ReadError>>;
 type Settling = BoxFuture<'static, (SettlementId, Result<Settled, WriteError>)>;
 
@@ -66,7 +68,7 @@ pub(crate) struct LeaseSession<'a> {
     deliveries: FuturesUnordered<BoxFuture<'static, (Answer, Screened)>>,
     underway: HashMap<DeliveryId, Underway>,
     /// The last event of the delivery that was answered last, since the last settlement.
-    witness: Option<Witness>,
+    witness: Option<WitnessEvent>,
     renewal: Renewal,
     recheck: Recheck,
     stop_at: Option<Millis>,
@@ -152,13 +154,13 @@ impl<'a> LeaseSession<'a> {
             }
             let until = loop {
                 match self.pipeline.poll(clock::now()) {
-                    Action::Wait { until } => break until,
-                    Action::Finished(Finish::Shutdown) if self.wanted => return End::Wanted,
-                    Action::Finished(Finish::Shutdown) => {
+                    PipelineAction::Wait { until } => break until,
+                    PipelineAction::Finished(FinishReason::Shutdown) if self.wanted => return End::Wanted,
+                    PipelineAction::Finished(FinishReason::Shutdown) => {
                         let blocked = self.task.count_blocked(&self.pipeline).await;
                         return blocked.map_or_else(End::Failed, |lines| End::Stopped(self.drained(lines)));
                     }
-                    Action::Finished(Finish::LeaseLost) => {
+                    PipelineAction::Finished(FinishReason::LeaseLost) => {
                         return match self.fence.take() {
                             Some(error) if self.task.factory.is_exclusive() => End::Elsewhere(error),
                             Some(_) => End::Fenced,
@@ -168,9 +170,9 @@ impl<'a> LeaseSession<'a> {
                     action => self.start(action),
                 }
             };
-            if let Health::Open { error, .. } = self.pipeline.health()
+            if let LaneHealth::Open { error, .. } = self.pipeline.health()
                 && self.stop_at.is_none()
-                && Stop::read(error)
+                && DeliveryStop::read(error)
                     .is_some_and(|stop| self.task.adopts(stop.reason, self.lease, Some(&self.standing.lineage)))
             {
                 self.behind = Some(error.clone());
@@ -208,29 +210,29 @@ impl<'a> LeaseSession<'a> {
         self.task.turns.report_calls(self.underway.values().map(|call| call.began));
     }
 
-    fn start(&mut self, action: Action) {
+    fn start(&mut self, action: PipelineAction) {
         match action {
-            Action::Open => {
+            PipelineAction::Open => {
                 let context = self.task.context(self.lease, &self.identity, &self.standing, 0);
                 self.opening =
                     Some(dispatch::open(self.task, &self.identity, context, std::mem::take(&mut self.fresh)));
             }
-            Action::Read { after } => {
+            PipelineAction::Read { after } => {
                 let (reader, pace, looked) = (self.task.reader.of(&self.identity), self.task.pace, self.looked);
                 self.reading = Some(async move { pace::read(&reader, after, pace, looked).await }.boxed());
             }
-            Action::Fetch { seqs } => {
+            PipelineAction::Fetch { seqs } => {
                 let (reader, writer) = (self.task.reader.of(&self.identity), self.task.writer.clone());
                 let destination = Arc::clone(&self.lease.destination);
                 self.fetching = Some(cancellations::fetch(reader, writer, destination, seqs).boxed());
             }
-            Action::Deliver(delivery) => self.deliver(delivery),
-            Action::Settle(mut settlement) => {
+            PipelineAction::Deliver(delivery) => self.deliver(delivery),
+            PipelineAction::Settle(mut settlement) => {
                 settlement.reached = self.standing.reached;
                 settlement.witness = self.witness.take();
                 self.settle(settlement);
             }
-            Action::Wait { .. } | Action::Finished(_) => {}
+            PipelineAction::Wait { .. } | PipelineAction::Finished(_) => {}
         }
     }
 
@@ -342,7 +344,7 @@ impl<'a> LeaseSession<'a> {
         Ok(())
     }
 
-    fn read(&mut self, chunk: Result<Arc<Chunk>, ReadError>) {
+    fn read(&mut self, chunk: Result<Arc<LogChunk>, ReadError>) {
         let chunk = match chunk {
             Ok(chunk) => chunk,
             Err(error) => return self.fail(error),

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::Health;
-use litepost_core::{EventRef, Millis, Outcome, Stop, UnavailableKind};
+use litepost_core::pipeline::LaneHealth;
+use litepost_core::{DeliveryStop, EventRef, Millis, Outcome, UnavailableKind};
 use litepost_store::breaker::{BreakerState, with_next_attempt};
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
@@ -130,18 +130,18 @@ impl Notices {
         }
     }
 
-    pub(super) fn health(&mut self, lease: &Lease, health: &Health, is_connecting: bool) {
+    pub(super) fn health(&mut self, lease: &Lease, health: &LaneHealth, is_connecting: bool) {
         match health {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
-            Health::Closed if is_connecting => {}
-            Health::Closed => self.working(lease),
-            Health::Open { .. } | Health::HalfOpen { .. } if self.is_resumed && !self.has_answer => {}
-            Health::Open { error, until, .. } => {
+            LaneHealth::Closed if is_connecting => {}
+            LaneHealth::Closed => self.working(lease),
+            LaneHealth::Open { .. } | LaneHealth::HalfOpen { .. } if self.is_resumed && !self.has_answer => {}
+            LaneHealth::Open { error, until, .. } => {
                 self.store_pause(lease, error, *until);
                 self.unavailable(lease, error);
             }
-            Health::HalfOpen { error } => self.unavailable(lease, error),
-            Health::Stalled { expected, found } => {
+            LaneHealth::HalfOpen { error } => self.unavailable(lease, error),
+            LaneHealth::Stalled { expected, found } => {
                 let error = format!("event {expected} is missing from the log; the next event is {found}");
                 self.failing(lease, Cause::Gap, &error);
             }
@@ -151,7 +151,7 @@ impl Notices {
     /// Stores the error with the end of a long pause, once for each pause. A stop lasts until an operator acts.
     fn store_pause(&mut self, lease: &Lease, error: &str, until: Millis) {
         let left_ms = until.since(clock::mono());
-        if left_ms > SHORT_PAUSE_MS && self.stored_until != Some(until) && Stop::read(error).is_none() {
+        if left_ms > SHORT_PAUSE_MS && self.stored_until != Some(until) && DeliveryStop::read(error).is_none() {
             (self.stored, self.stored_until) = (Some(Err(error.to_owned())), Some(until));
             let error = with_next_attempt(error, clock::wall().plus(left_ms));
             self.writer.health(lease.clone(), BreakerState::Open, Some(error));
@@ -188,7 +188,7 @@ impl Notices {
 
     /// An outage's error, with the failed event's payload masked. A stop's message is litepost's own text, and needs no mask.
     pub(super) fn masked(&self, error: &str) -> String {
-        match self.failed.as_deref().filter(|_| Stop::read(error).is_none()) {
+        match self.failed.as_deref().filter(|_| DeliveryStop::read(error).is_none()) {
             Some(event) => PayloadWords::of(event.payload.bytes()).mask(error),
             None => error.to_owned(),
         }
@@ -201,7 +201,7 @@ impl Notices {
             let state = if cause == Cause::Gap { BreakerState::Stalled } else { BreakerState::Open };
             self.writer.health(lease.clone(), state, Some(error.to_owned()));
         }
-        let cause = if Stop::read(error).is_some() { Cause::Conflict } else { cause };
+        let cause = if DeliveryStop::read(error).is_some() { Cause::Conflict } else { cause };
         let now = clock::mono();
         let is_due = |outage: &LoggedOutage| {
             let interval = if outage.logged_error == error { REMIND_EVERY_MS } else { CHANGE_EVERY_MS };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::OnDead;
-use litepost_core::{Applied, Split};
+use litepost_core::{AppliedEvents, LaneAssignment};
 use litepost_store::lanes::{Lease, LeaseClaim, Routing};
 use litepost_store::routing::{Configured, Profile, Routed};
 
@@ -93,8 +93,11 @@ impl LaneTask {
 
     /// Whether the stored lane assignment differs from this relay's. A forgotten destination has none.
     pub(crate) async fn is_reassigned(&self) -> bool {
-        let own =
-            Split { lanes: self.lane.count, ordering: self.config.ordering, priority: self.config.priority.clone() };
+        let own = LaneAssignment {
+            lanes: self.lane.count,
+            ordering: self.config.ordering,
+            priority: self.config.priority.clone(),
+        };
         let lanes = self.writer.call(|store| store.lane_positions()).await.unwrap_or_default();
         lanes.iter().any(|at| *at.destination == *self.destination && at.split != own)
     }
@@ -131,7 +134,7 @@ impl LaneTask {
     }
 
     /// Asks the destination what it has applied. Connecting also fences the lane's earlier holders.
-    async fn applied(&self, lease: &Lease) -> Result<Option<Applied>, End> {
+    async fn applied(&self, lease: &Lease) -> Result<Option<AppliedEvents>, End> {
         let (_, identity, standing) = self.load(lease).await.map_err(End::Failed)?;
         let context = self.context(lease, &identity, &standing, 0);
         self.beat.within(i64::try_from(self.deadline.as_millis() * 2).unwrap_or(i64::MAX));

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use litepost_core::pipeline::Health;
-use litepost_core::{Millis, Pipeline, Seq, Stop};
+use litepost_core::pipeline::LaneHealth;
+use litepost_core::{DeliveryStop, Millis, Pipeline, Seq};
 use litepost_store::lanes::Lease;
 use tokio::sync::watch;
 
@@ -104,8 +104,10 @@ impl LaneTurns {
             return;
         }
         let activity = match pipeline.health() {
-            Health::Closed if has_read && pipeline.is_idle() => Activity::Idle,
-            Health::Open { .. } if !is_busy && (has_read || pipeline.is_pausing(clock::mono())) => Activity::Waiting,
+            LaneHealth::Closed if has_read && pipeline.is_idle() => Activity::Idle,
+            LaneHealth::Open { .. } if !is_busy && (has_read || pipeline.is_pausing(clock::mono())) => {
+                Activity::Waiting
+            }
             _ if is_busy && !notices.has_answer() => Activity::Trying,
             _ => Activity::Busy,
         };
@@ -136,7 +138,7 @@ impl LaneTurns {
             // The last answer may have arrived during the stop.
             notices.health(lease, pipeline.health(), false);
         }
-        if matches!(pipeline.health(), Health::Open { error, .. } if Stop::read(error).is_some()) {
+        if matches!(pipeline.health(), LaneHealth::Open { error, .. } if DeliveryStop::read(error).is_some()) {
             return;
         }
         let (now, head) = (clock::mono(), resumed.head.max(pipeline.read_position()));

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::mpsc;
 
-use litepost_core::{Chunk, EventRef, Seq};
+use litepost_core::{EventRef, LogChunk, Seq};
 use litepost_store::lanes::Wish;
 use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
@@ -28,7 +28,7 @@ pub(crate) struct Identity {
 }
 
 pub(super) enum Message {
-    Read { after: Seq, fresh: bool, era: u64, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>> },
+    Read { after: Seq, fresh: bool, era: u64, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>> },
     Fetch { seqs: Vec<Seq>, era: u64, reply: oneshot::Sender<Result<Vec<EventRef>, ReadError>> },
     Query(Query),
     Head { reply: oneshot::Sender<Result<Seq, ReadError>> },
@@ -53,7 +53,7 @@ impl ReaderHandle {
     }
 
     /// The events after `after`, as soon as there are any. `fresh` bypasses the cache, for a lane that waits to fill a batch.
-    pub(crate) async fn read(&self, after: Seq, fresh: bool) -> Result<Arc<Chunk>, ReadError> {
+    pub(crate) async fn read(&self, after: Seq, fresh: bool) -> Result<Arc<LogChunk>, ReadError> {
         let era = self.era;
         self.ask(|reply| Message::Read { after, fresh, era, reply }).await
     }

@@ -32,7 +32,7 @@ impl Outbox for Watched {
     }
 }
 
-type Answer = oneshot::Receiver<Result<Arc<Chunk>, ReadError>>;
+type Answer = oneshot::Receiver<Result<Arc<LogChunk>, ReadError>>;
 
 struct Fixture {
     app: rusqlite::Connection,

@@ -5,7 +5,7 @@
 //! Beyond it, an event was applied if the ledger has its hash, and was not if the ledger's hashes are complete.
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{FormerLanes, Millis, Ordering, Seq, SeqRanges, Split};
+use litepost_core::{FormerLaneWatermarks, LaneAssignment, Millis, Ordering, Seq, SeqRanges};
 use litepost_store::lineage::{EpochEnd, Fork, LaneEnd, Lineage, Repair};
 
 use super::gaps::{complement, insert_span, span};
@@ -167,7 +167,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
             let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
             marks.push(Seq(proven));
             holes.push(complement(&row.gaps.applied(0, proven), 0, seq - 1));
-            inherited.lanes.push(FormerLanes::new(split, marks).with_gaps(holes));
+            inherited.lanes.push(FormerLaneWatermarks::new(split, marks).with_gaps(holes));
         }
         inherited.is_unrecorded |= seq > known.reached.min(lane.settled) || !retries.is_empty();
         inherited.events.extend(retries.iter().map(|event| Seq(event.seq)));
@@ -222,7 +222,7 @@ fn known(row: &Row, end: &EpochEnd) -> LaneEnd {
 
 fn place(lane: &Lane<'_>, row: &Row) -> Option<Place> {
     if row.generation == lane.generation {
-        return ((row.lane, row.lanes) == (lane.index, Some(lane.count))).then(|| (Split::from(1), 0));
+        return ((row.lane, row.lanes) == (lane.index, Some(lane.count))).then(|| (LaneAssignment::from(1), 0));
     }
     let split = &lane.former(row.generation)?.split;
     (row.lane < split.lanes && row.lanes == Some(split.lanes)).then(|| (split.clone(), row.lane as usize))

@@ -3,14 +3,14 @@
 //! Invariant: an event that is neither was not applied.
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Event, FormerLanes, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Event, FormerLaneWatermarks, LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::gaps::span;
 use super::hashes::Hashes;
 use crate::sink::Uncertain;
 
 /// A lane assignment, and the index of a lane in it.
-pub(super) type Place = (Split, usize);
+pub(super) type Place = (LaneAssignment, usize);
 
 /// The events of one lane at some positions.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl Unproven {
 #[derive(Debug, Default)]
 pub(super) struct Inherited {
     /// The watermarks, which cover the events that are delivered in order.
-    pub(super) lanes: Vec<FormerLanes>,
+    pub(super) lanes: Vec<FormerLaneWatermarks>,
     /// Applied in order, even if the outbox has them in a blocked key.
     pub(super) in_order: Vec<Span>,
     /// Applied out of order, at the positions that they have in the log.

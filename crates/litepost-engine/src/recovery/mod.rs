@@ -6,7 +6,7 @@
 //!
 //! Only `gather` and `act` do I/O. `litepost-sql` has the statements that read and write a ledger.
 //!
-//! The relay and the commands share all three steps. `stored.rs` alone decodes ledger rows, and [`litepost_core::Stop`] alone reads a stored
+//! The relay and the commands share all three steps. `stored.rs` alone decodes ledger rows, and [`litepost_core::DeliveryStop`] alone reads a stored
 //! stop, so no message's wording affects recovery.
 //!
 //! Each side records what a restore of the other would lose. The ledger has the positions that it passed without applying them, and the

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split};
+use litepost_core::{AppliedEvents, EventRef, FormerLaneWatermarks, LaneAssignment, Seq, SeqRanges};
 use litepost_store::lineage::term_of;
 use litepost_store::out_of_order::{self, Stamp};
 
@@ -29,7 +29,7 @@ pub struct Progress {
     /// The events that were applied out of order, with their hashes. Includes those of earlier lane assignments.
     retried: HashMap<i64, String>,
     /// The watermarks of earlier lane assignments.
-    former: Vec<FormerLanes>,
+    former: Vec<FormerLaneWatermarks>,
     gaps: Gaps,
     /// See [`Gaps::passed`].
     passed: SeqRanges,
@@ -147,15 +147,18 @@ impl Progress {
 
     /// What is applied, without the hashes.
     #[must_use]
-    pub fn remembered(&self) -> Applied {
+    pub fn remembered(&self) -> AppliedEvents {
         // `in_order` cannot have gaps.
         let (in_order, with_gaps) = match Seq(self.mark.seq) {
             mark if self.passed.is_empty() => (mark, None),
-            mark => {
-                (Seq::ZERO, Some(FormerLanes::new(Split::from(1), vec![mark]).with_gaps(vec![self.passed.clone()])))
-            }
+            mark => (
+                Seq::ZERO,
+                Some(
+                    FormerLaneWatermarks::new(LaneAssignment::from(1), vec![mark]).with_gaps(vec![self.passed.clone()]),
+                ),
+            ),
         };
-        Applied {
+        AppliedEvents {
             in_order,
             one_by_one: self.retried.keys().copied().map(Seq).chain(self.inherited.events.iter().copied()).collect(),
             former: self.former.iter().chain(&self.inherited.lanes).cloned().chain(with_gaps).collect(),
@@ -244,14 +247,14 @@ impl Progress {
 }
 
 /// The watermarks of each earlier lane assignment that counts, without what they have [passed](Gaps::passed).
-fn former_lanes(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Vec<FormerLanes> {
+fn former_lanes(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
     let splits = lane.former.iter().filter(|former| former.counts);
     let lanes = splits.map(|former| {
         let rows = (0..former.split.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
         let (marks, gaps) = rows
             .map(|row| row.map(|row| (Seq(row.mark.seq), row.gaps.passed(lane.settled))).unwrap_or_default())
             .unzip();
-        FormerLanes::new(former.split.clone(), marks).with_gaps(gaps)
+        FormerLaneWatermarks::new(former.split.clone(), marks).with_gaps(gaps)
     });
     lanes.collect()
 }

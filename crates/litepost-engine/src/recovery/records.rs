@@ -106,7 +106,7 @@ fn decode(mut seq: i64, mut bytes: &[u8]) -> Option<Vec<Recorded>> {
 
 #[cfg(test)]
 mod tests {
-    use litepost_core::{Chunk, Event, Seq};
+    use litepost_core::{Event, LogChunk, Seq};
 
     use super::*;
     use crate::recovery::hash;
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn the_format_is_pinned_and_damage_makes_records_incomplete() {
         let events = [3, 300]
-            .map(|seq| EventRef::new(&Chunk::new(vec![Event::new(Seq(seq), "id", "orders", "{}")]), 0).unwrap());
+            .map(|seq| EventRef::new(&LogChunk::new(vec![Event::new(Seq(seq), "id", "orders", "{}")]), 0).unwrap());
         let record = Record::new(2, &[&events[0], &events[1]]);
         assert_eq!((record.seq, &*record.events), (300, "As5QPpXe2dm7wFtuYNIEzlA+ld7Z2bvAW25g"));
         let mark = Mark { seq: 300, last_hash: hash(&events[1]), ..Mark::default() };

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_store::lineage::Signature;
 
 use super::gaps::{Gap, Gaps};
@@ -87,7 +87,7 @@ impl Entry {
 impl Mark {
     /// Reads `seq, last_hash, updated_at, token`.
     #[must_use]
-    pub fn read(row: &[Value]) -> Self {
+    pub fn read(row: &[BindValue]) -> Self {
         let number = |at: usize| integer(row.get(at));
         Self { seq: number(0), last_hash: text(row.get(1)), updated_at: number(2), token: number(3) }
     }
@@ -113,8 +113,8 @@ impl Ledger {
     /// Reads rows of `litepost_ledger` as `epoch, generation, lane, lanes, seq, last_hash, updated_at, token`, and those of
     /// `litepost_ledger_event` as `epoch, generation, lane, -1, seq, hash, applied_at`.
     #[must_use]
-    pub fn read(stored: &[Vec<Value>]) -> Self {
-        let key = |row: &[Value]| [0, 1, 2].map(|at| integer(row.get(at)));
+    pub fn read(stored: &[Vec<BindValue>]) -> Self {
+        let key = |row: &[BindValue]| [0, 1, 2].map(|at| integer(row.get(at)));
         let (marks, entries): (Vec<_>, Vec<_>) = stored.iter().partition(|row| integer(row.get(3)) >= 0);
         let mut by_lane = BTreeMap::<_, Vec<Entry>>::new();
         for row in entries {
@@ -126,7 +126,7 @@ impl Ledger {
     }
 }
 
-fn read_row(stored: &[Value], entries: Vec<Entry>) -> Row {
+fn read_row(stored: &[BindValue], entries: Vec<Entry>) -> Row {
     let small = |at: usize| u32::try_from(integer(stored.get(at))).unwrap_or(u32::MAX);
     let mark = Mark::read(stored.get(4..).unwrap_or_default());
     let mut row =
@@ -149,18 +149,18 @@ fn read_row(stored: &[Value], entries: Vec<Entry>) -> Row {
 
 /// An integer of a query's answer, or 0.
 #[must_use]
-pub fn integer(value: Option<&Value>) -> i64 {
+pub fn integer(value: Option<&BindValue>) -> i64 {
     match value {
-        Some(Value::Integer(i)) => *i,
+        Some(BindValue::Integer(i)) => *i,
         _ => 0,
     }
 }
 
 /// A text of a query's answer, or an empty one.
 #[must_use]
-pub fn text(value: Option<&Value>) -> String {
+pub fn text(value: Option<&BindValue>) -> String {
     match value {
-        Some(Value::Text(text)) => text.clone(),
+        Some(BindValue::Text(text)) => text.clone(),
         _ => String::new(),
     }
 }

@@ -2,8 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState, ScheduledRows};
-use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
+use litepost_core::pipeline::{
+    BlockedGroup, BlockedState, DeliveryCounters, LaneState, OperatorDecisions, ScheduledRows,
+};
+use litepost_core::{
+    Lane, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges, TopicFilter,
+};
 use litepost_store::lanes::{Beat, CursorRow, FormerSplit};
 use litepost_store::{Loaded, StoreError};
 use tokio_postgres::Row;
@@ -62,7 +66,7 @@ fn cursor(row: &Row, lane: u32, former: Vec<FormerSplit>) -> Result<CursorRow, S
         former: former.into(),
         settled_by_all: Seq(row.column(20)?),
         start_after: Seq(row.column(1)?),
-        counters: Counters {
+        counters: DeliveryCounters {
             delivered: row.column(4)?,
             dead: row.column(5)?,
             expired: row.column(6)?,
@@ -84,7 +88,7 @@ pub(crate) fn scheduled(
     destination: &str,
     lane: u32,
     which: &ScheduledRows,
-) -> Result<Vec<BlockedLine>, StoreError> {
+) -> Result<Vec<BlockedGroup>, StoreError> {
     let lane = i64::from(lane);
     let lines = match which {
         ScheduledRows::Due(after, last) => {
@@ -113,7 +117,11 @@ pub(crate) fn count_blocked(db: &Db, destination: &str, lane: u32, due_by: Milli
 }
 
 /// The parameters begin with the destination and the lane.
-fn blocked(db: &Db, condition: &str, parameters: Params<'_>) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+fn blocked(
+    db: &Db,
+    condition: &str,
+    parameters: Params<'_>,
+) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
     let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
     let sql = format!(
         "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
@@ -121,8 +129,8 @@ fn blocked(db: &Db, condition: &str, parameters: Params<'_>) -> Result<BTreeMap<
     );
     let mut lines = BTreeMap::new();
     for row in db.query(DOING, &sql, parameters)? {
-        let kind = LineKind::parse(row.column(0)?).ok_or_else(|| bad("line_kind"))?;
-        let waits = BlockedLine {
+        let kind = OrderingGroupKind::parse(row.column(0)?).ok_or_else(|| bad("line_kind"))?;
+        let waits = BlockedGroup {
             first: Seq(row.column(2)?),
             waiting: row.column(3)?,
             state: BlockedState::parse(row.column(4)?).ok_or_else(|| bad("state"))?,
@@ -132,13 +140,13 @@ fn blocked(db: &Db, condition: &str, parameters: Params<'_>) -> Result<BTreeMap<
             blocked_at: Millis(row.column(8)?),
             next_attempt: Millis(row.column(9)?),
         };
-        lines.insert(Line { kind, name: row.column::<&str>(1)?.into() }, waits);
+        lines.insert(OrderingGroup { kind, name: row.column::<&str>(1)?.into() }, waits);
     }
     Ok(lines)
 }
 
 /// What operators have decided. Of the dead letters, only those count that may be read again.
-pub(crate) fn decisions(db: &Db, destination: &str) -> Result<Decisions, StoreError> {
+pub(crate) fn decisions(db: &Db, destination: &str) -> Result<OperatorDecisions, StoreError> {
     let sql = concat!(
         "SELECT 'skip', seq, 0::bigint, '' FROM litepost_skip WHERE destination = $1 \
          UNION ALL SELECT 'dead', seq, coalesce(replayed_as, 0), '' FROM litepost_dead \
@@ -148,7 +156,7 @@ pub(crate) fn decisions(db: &Db, destination: &str) -> Result<Decisions, StoreEr
          UNION ALL SELECT kind, 0, 0, name FROM litepost_pause WHERE destination = $1 \
          UNION ALL SELECT 'hole', first_seq, last_seq, '' FROM litepost_hole"
     );
-    let mut decisions = Decisions::default();
+    let mut decisions = OperatorDecisions::default();
     for row in db.query("loading operator decisions", sql, &[&destination])? {
         let (seq, other, name) = (Seq(row.column(1)?), Seq(row.column(2)?), row.column::<&str>(3)?);
         match row.column::<&str>(0)? {
@@ -192,7 +200,7 @@ pub(crate) fn former(db: &Db, destination: &str) -> Result<Vec<FormerSplit>, Sto
 }
 
 /// The destination's lane assignment.
-pub(crate) fn split(db: &Db, destination: &str) -> Result<Split, StoreError> {
+pub(crate) fn split(db: &Db, destination: &str) -> Result<LaneAssignment, StoreError> {
     let sql = "SELECT lanes, ordering, priority FROM litepost_cursor WHERE destination = $1 LIMIT 1";
     match db.first("reading the lane assignment", sql, &[&destination])? {
         Some(row) => split_of(&row, 0, "litepost_cursor"),
@@ -201,7 +209,7 @@ pub(crate) fn split(db: &Db, destination: &str) -> Result<Split, StoreError> {
 }
 
 /// Reads the columns `lanes, ordering, priority` of `table`, the first of which is at `at`.
-pub(super) fn split_of(row: &Row, at: usize, table: &'static str) -> Result<Split, StoreError> {
+pub(super) fn split_of(row: &Row, at: usize, table: &'static str) -> Result<LaneAssignment, StoreError> {
     decode_split(small(row, at, table, "lanes")?, row.column(at + 1)?, row.column(at + 2)?, table)
 }
 
@@ -210,9 +218,9 @@ pub(super) fn decode_split(
     ordering: &str,
     priority: &str,
     table: &'static str,
-) -> Result<Split, StoreError> {
+) -> Result<LaneAssignment, StoreError> {
     let bad = |column| StoreError::BadState { table, column };
-    Ok(Split {
+    Ok(LaneAssignment {
         lanes,
         ordering: Ordering::parse(ordering).ok_or_else(|| bad("ordering"))?,
         priority: TopicFilter::from_text(priority).ok_or_else(|| bad("priority"))?,

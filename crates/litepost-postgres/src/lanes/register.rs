@@ -1,6 +1,6 @@
 //! Registers destinations.
 
-use litepost_core::{Millis, Split};
+use litepost_core::{LaneAssignment, Millis};
 use litepost_store::StoredState as _;
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::Start;
@@ -26,7 +26,7 @@ const INSERT: &str = "INSERT INTO litepost_cursor (destination, lane, lanes, sta
       FROM litepost_cursor WHERE destination = $1) known \
     ON CONFLICT DO NOTHING";
 
-pub(super) fn register(db: &Db, destination: &str, split: &Split, start: Start) -> Result<(), StoreError> {
+pub(super) fn register(db: &Db, destination: &str, split: &LaneAssignment, start: Start) -> Result<(), StoreError> {
     if starts(db, destination, split)?.len() == split.lanes as usize {
         return Ok(());
     }
@@ -58,7 +58,7 @@ pub(super) fn register(db: &Db, destination: &str, split: &Split, start: Start) 
 }
 
 /// Where each existing lane began. Fails if the lanes are assigned in another way.
-fn starts(db: &Db, destination: &str, asked: &Split) -> Result<Vec<i64>, StoreError> {
+fn starts(db: &Db, destination: &str, asked: &LaneAssignment) -> Result<Vec<i64>, StoreError> {
     let sql = "SELECT start_after, lanes, ordering, priority FROM litepost_cursor WHERE destination = $1";
     let rows = db.query(DOING, sql, &[&destination])?;
     rows.iter()

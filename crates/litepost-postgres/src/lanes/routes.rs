@@ -1,7 +1,7 @@
 //! The SQL behind the rules of [`litepost_store::routing`].
 
-use litepost_core::pipeline::{BlockedLine, LaneState};
-use litepost_core::{Line, Millis, Seq, SeqRanges};
+use litepost_core::pipeline::{BlockedGroup, LaneState};
+use litepost_core::{Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::lanes::CursorRow;
 use litepost_store::meta;
@@ -223,7 +223,7 @@ impl StoredState for Db {
         &self,
         destination: &str,
         lane: u32,
-        (lines, deleted): (&[(Line, BlockedLine)], &[Line]),
+        (lines, deleted): (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
         added: i64,
     ) -> Result<(), StoreError> {
         settle::block_all(self, destination, lane, lines)?;

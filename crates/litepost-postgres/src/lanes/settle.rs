@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use litepost_core::pipeline::{BlockedLine, Settlement};
-use litepost_core::{Line, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, Settlement};
+use litepost_core::{Millis, OrderingGroup, Seq};
 use litepost_store::StoreError;
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::{Lease, Settled};
@@ -99,7 +99,7 @@ impl Request {
             self.delivered.push(json!({ "n": n, "topic": topic, "events": count }));
         }
         // A statement may change a row only once: the last state of a line counts, and a release comes after it.
-        let mut lines: BTreeMap<&Line, &BlockedLine> =
+        let mut lines: BTreeMap<&OrderingGroup, &BlockedGroup> =
             settlement.blocked.iter().map(|(line, row)| (line, row)).collect();
         for line in &settlement.released {
             lines.remove(line);
@@ -215,7 +215,13 @@ fn newest_per_lane(items: &[(&Lease, &Settlement)]) -> Result<Vec<usize>, StoreE
 }
 
 /// Inserts or replaces a blocked line.
-pub(crate) fn block(db: &Db, destination: &str, lane: u32, line: &Line, row: &BlockedLine) -> Result<(), StoreError> {
+pub(crate) fn block(
+    db: &Db,
+    destination: &str,
+    lane: u32,
+    line: &OrderingGroup,
+    row: &BlockedGroup,
+) -> Result<(), StoreError> {
     block_all(db, destination, lane, &[(line.clone(), row.clone())])
 }
 
@@ -223,7 +229,7 @@ pub(super) fn block_all(
     db: &Db,
     destination: &str,
     lane: u32,
-    lines: &[(Line, BlockedLine)],
+    lines: &[(OrderingGroup, BlockedGroup)],
 ) -> Result<(), StoreError> {
     lines.chunks(1_000).try_for_each(|lines| {
         let rows: Json =
@@ -232,7 +238,7 @@ pub(super) fn block_all(
     })
 }
 
-fn line_row(destination: &str, lane: u32, line: &Line, row: &BlockedLine, charset: Charset) -> Json {
+fn line_row(destination: &str, lane: u32, line: &OrderingGroup, row: &BlockedGroup, charset: Charset) -> Json {
     let fit = |text| charset.fit(text);
     json!({
         "destination": destination, "lane": lane, "line_kind": line.kind.as_str(), "line": clean(&line.name),

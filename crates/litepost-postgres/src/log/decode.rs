@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use litepost_core::{Chunk, Event, Millis, Payload, Seq};
+use litepost_core::{Event, LogChunk, Millis, Payload, Seq};
 use litepost_store::StoreError;
 use tokio_postgres::Row;
 
@@ -34,8 +34,8 @@ macro_rules! columns {
 pub(crate) use columns;
 
 /// Decodes rows that start with [`columns`].
-pub(crate) fn decode(rows: &[Row]) -> Result<Arc<Chunk>, StoreError> {
-    events(rows).map(Chunk::new)
+pub(crate) fn decode(rows: &[Row]) -> Result<Arc<LogChunk>, StoreError> {
+    events(rows).map(LogChunk::new)
 }
 
 pub(super) fn events(rows: &[Row]) -> Result<Vec<Event>, StoreError> {

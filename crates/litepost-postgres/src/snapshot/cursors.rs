@@ -1,7 +1,7 @@
 //! Reads cursors, blocked keys and receipts.
 
-use litepost_core::pipeline::{Counters, LaneState};
-use litepost_core::{Seq, SeqRanges, Split};
+use litepost_core::pipeline::{DeliveryCounters, LaneState};
+use litepost_core::{LaneAssignment, Seq, SeqRanges};
 use litepost_store::StoreError;
 use litepost_store::browse::{Position, Wait};
 use litepost_store::lanes::{CursorRow, FormerSplit};
@@ -32,7 +32,7 @@ impl CursorRead for PostgresSnapshot<'_> {
         lanes::load(&self.tx, destination, lane)
     }
 
-    fn split(&self, destination: &str) -> Result<Split, StoreError> {
+    fn split(&self, destination: &str) -> Result<LaneAssignment, StoreError> {
         lanes::split(&self.tx, destination)
     }
 
@@ -163,7 +163,7 @@ fn cursor(row: &Row) -> Result<Cursor, StoreError> {
         acked: row.seq(5)?,
         acked_above: SeqRanges::parse(row.column(6)?),
         reached: row.seq(7)?,
-        counters: Counters {
+        counters: DeliveryCounters {
             delivered: row.column(8)?,
             dead: row.column(9)?,
             expired: row.column(10)?,

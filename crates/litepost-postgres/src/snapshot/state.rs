@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::Decisions;
+use litepost_core::pipeline::OperatorDecisions;
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::StoreError;
 use litepost_store::StoredState;
@@ -97,7 +97,7 @@ impl StateRead for PostgresSnapshot<'_> {
         Ok(KeyTotals { keys: usize::try_from(keys).unwrap_or(usize::MAX), events, first })
     }
 
-    fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
+    fn decisions(&self, destination: &str) -> Result<OperatorDecisions, StoreError> {
         lanes::decisions(&self.tx, destination)
     }
 

@@ -1,7 +1,7 @@
 //! What is particular to delivery state in PostgreSQL: the intake, lost connections, crashes and the hash in SQL.
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
-use litepost_core::{DeadReason, Line, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, Millis, OrderingGroup, Seq};
 use litepost_postgres::PostgresStore;
 use litepost_store::lanes::{Acquire, Lease, LeaseClaim, Retention, Settled, Start};
 use litepost_store::{LaneWrite, Store as _, StoreError};
@@ -39,7 +39,11 @@ fn holding(outbox: &Outbox, store: &PostgresStore, events: i64) -> (Box<dyn Lane
 }
 
 fn delivered(acked: i64, delivered: i64) -> Settlement {
-    Settlement { acked: Seq(acked), added: Counters { delivered, ..Counters::default() }, ..Settlement::default() }
+    Settlement {
+        acked: Seq(acked),
+        added: DeliveryCounters { delivered, ..DeliveryCounters::default() },
+        ..Settlement::default()
+    }
 }
 
 #[test]
@@ -79,8 +83,9 @@ fn error_texts_with_nul_are_stored_through_a_pooler() {
     let letter = DeadLetter { seq: Seq(1), reason: DeadReason::Permanent, attempts: 1, error_code, error };
     let (error_code, error) = (letter.error_code.clone(), letter.error.clone());
     let (first, state, blocked_at, next_attempt) = (Seq(2), BlockedState::Backoff, Millis(1), Millis(2));
-    let waits = BlockedLine { first, waiting: 1, state, attempts: 1, error_code, error, blocked_at, next_attempt };
-    let settlement = Settlement { dead: vec![letter], blocked: vec![(Line::event(first), waits)], ..delivered(2, 0) };
+    let waits = BlockedGroup { first, waiting: 1, state, attempts: 1, error_code, error, blocked_at, next_attempt };
+    let settlement =
+        Settlement { dead: vec![letter], blocked: vec![(OrderingGroup::event(first), waits)], ..delivered(2, 0) };
     assert_eq!(lanes.settle(&[(&lease, &settlement)], Millis(1)).unwrap(), [Settled::Committed]);
     for table in ["litepost_dead", "litepost_blocked"] {
         assert_eq!(outbox.sql(&format!("SELECT error_code, error FROM {table}")), "5\u{fffd}|a\u{fffd}'\"\\u0000");
@@ -165,7 +170,7 @@ fn no_lease_holds_on_a_copy() {
 fn relays_that_write_receipts_and_prune_at_once_count_each_event_once() {
     let outbox = Outbox::start();
     let (mut lanes, lease) = holding(&outbox, &outbox.store, 12_000);
-    let blocked = BlockedLine {
+    let blocked = BlockedGroup {
         first: Seq(7),
         waiting: 120,
         state: BlockedState::Held,
@@ -175,7 +180,7 @@ fn relays_that_write_receipts_and_prune_at_once_count_each_event_once() {
         blocked_at: Millis(1),
         next_attempt: Millis(1),
     };
-    let line = Line { kind: litepost_core::LineKind::Key, name: "k7".into() };
+    let line = OrderingGroup { kind: litepost_core::OrderingGroupKind::Key, name: "k7".into() };
     lanes
         .settle(&[(&lease, &Settlement { blocked: vec![(line, blocked)], ..delivered(12_000, 11_880) })], Millis(1))
         .unwrap();

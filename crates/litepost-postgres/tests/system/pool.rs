@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use litepost_core::{Seq, Split};
+use litepost_core::{LaneAssignment, Seq};
 use litepost_postgres::{PostgresStore, schema};
 use litepost_store::Store as _;
 use litepost_store::lanes::{Acquire, LeaseClaim, Start};
@@ -56,7 +56,7 @@ fn idle_outboxes_poll_and_renew_in_one_transaction_and_a_locked_one_stops_no_oth
     let claim = |owner: &str| LeaseClaim { owner: owner.into(), holder_json: "{}".into(), lease_ms: 1_000 };
     let mut holders = stores.each_ref().map(|store| {
         let mut lanes = store.lanes().unwrap();
-        lanes.register("out", Split::from(1), Start::Earliest).unwrap();
+        lanes.register("out", LaneAssignment::from(1), Start::Earliest).unwrap();
         let Acquire::Granted(lease) = lanes.acquire("out", 0, &claim("holder"), None).unwrap() else { panic!("held") };
         (lanes, lease)
     });

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Applied, Outcome, Seq, Unavailable};
+use litepost_core::{AppliedEvents, Outcome, Seq, Unavailable};
 use litepost_relay::relay::RelayConfig;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 
@@ -56,7 +56,7 @@ impl Sink for WatchedSink {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         self.sink.applied()
     }
 

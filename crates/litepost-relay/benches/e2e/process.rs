@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use litepost::connection::{self, Access};
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
 use rusqlite::TransactionBehavior;
@@ -106,7 +106,7 @@ fn produce(database: &Path, rate: u32, time: Duration, statements: bool) {
 fn event(n: u64, body: &str, statements: bool) -> NewEvent {
     let key = (n % KEYS).to_string();
     if statements {
-        let values = vec![Value::Integer(i64::try_from(n).unwrap()), Value::Text(body.to_owned())];
+        let values = vec![BindValue::Integer(i64::try_from(n).unwrap()), BindValue::Text(body.to_owned())];
         NewEvent::statement("stock", INSERT, values).key(key)
     } else {
         NewEvent::new("orders", body).key(key).kind("OrderCreated")

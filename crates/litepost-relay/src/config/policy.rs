@@ -5,7 +5,7 @@
 
 use litepost::lanes::Retention;
 use litepost_core::pipeline::OnDead;
-use litepost_core::{Ordering, RetryPolicy, Split, TopicFilter};
+use litepost_core::{LaneAssignment, Ordering, RetryPolicy, TopicFilter};
 
 use super::keys::{Delivery, Given, RetryKeys};
 use super::problem::Problem;
@@ -118,11 +118,11 @@ impl Policy {
 
     /// How events are assigned to lanes.
     #[must_use]
-    pub fn split(&self) -> Split {
+    pub fn split(&self) -> LaneAssignment {
         // The patterns were checked when they were read.
         let priority = TopicFilter::parse(&self.priority).unwrap_or_default();
         let lanes = self.lanes.saturating_add(u32::from(!priority.is_empty()));
-        Split { lanes, ordering: self.ordering, priority }
+        LaneAssignment { lanes, ordering: self.ordering, priority }
     }
 }
 

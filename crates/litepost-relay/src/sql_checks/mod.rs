@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
 use litepost::locate::Routing;
-use litepost_core::{Event, Line, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
+use litepost_core::{Event, OrderingGroup, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
 
 use self::moved::{Found, Moved};
@@ -128,7 +128,7 @@ impl CheckedSink {
         let mut answers = self.inner.deliver(&rest).await.into_iter();
         let mut stopped = HashSet::new();
         for (at, event) in batch.events.iter().enumerate() {
-            let line = Line::of(event, self.context.ordering);
+            let line = OrderingGroup::of(event, self.context.ordering);
             if new.binary_search(&at).is_ok() {
                 outcomes[at] = answers.next().unwrap_or(Outcome::Deferred);
             } else if stopped.contains(&line) {
@@ -160,16 +160,16 @@ impl Sink for CheckedSink {
             {
                 outcomes.iter_mut().filter(|outcome| is_violation(outcome)).for_each(|one| *one = Outcome::Deferred);
             }
-            let mut violations: Vec<(&mut Rejection, (Seq, Line))> = Vec::new();
+            let mut violations: Vec<(&mut Rejection, (Seq, OrderingGroup))> = Vec::new();
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
                 if is_violation(outcome)
                     && let Outcome::Rejected(rejection) = outcome
                 {
-                    violations.push((rejection, (event.seq, Line::of(event, self.context.ordering))));
+                    violations.push((rejection, (event.seq, OrderingGroup::of(event, self.context.ordering))));
                 }
             }
             if !violations.is_empty() {
-                let events: Vec<(Seq, Line)> = violations.iter().map(|(_, event)| event.clone()).collect();
+                let events: Vec<(Seq, OrderingGroup)> = violations.iter().map(|(_, event)| event.clone()).collect();
                 let (outbox, context) = (self.outbox.clone(), self.context.clone());
                 let asked = tokio::task::spawn_blocking(move || dependents(&outbox, &context, &events)).await;
                 // If the file cannot be read, no attempt is counted.
@@ -187,7 +187,11 @@ impl Sink for CheckedSink {
 }
 
 /// For each event, whether it may depend on an earlier one that is not delivered yet.
-fn dependents(outbox: &Location, context: &SinkContext, events: &[(Seq, Line)]) -> Result<Vec<bool>, StoreError> {
+fn dependents(
+    outbox: &Location,
+    context: &SinkContext,
+    events: &[(Seq, OrderingGroup)],
+) -> Result<Vec<bool>, StoreError> {
     let (destination, lane) = (&*context.destination, context.lane.index);
     outbox.store().read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, violates_foreign_key))
 }

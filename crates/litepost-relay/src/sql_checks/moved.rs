@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// The same while no relay holds its lanes.
 const FREE_PATIENCE: Duration = Duration::from_secs(2);
 
-pub(super) const SUPERSEDED: &str = litepost_core::pipeline::Decisions::SUPERSEDED;
+pub(super) const SUPERSEDED: &str = litepost_core::pipeline::OperatorDecisions::SUPERSEDED;
 
 pub(super) fn rejection() -> Rejection {
     Rejection::never(

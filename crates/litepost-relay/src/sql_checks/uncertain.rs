@@ -5,8 +5,8 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use litepost_core::pipeline::{Decisions, DeliveryOrder};
-use litepost_core::{Line, Rejection, Seq, Unavailable};
+use litepost_core::pipeline::{DeliveryOrder, OperatorDecisions};
+use litepost_core::{OrderingGroup, Rejection, Seq, Unavailable};
 use litepost_engine::sink::Uncertain;
 use litepost_store::dead::DeadSummary;
 use litepost_store::{Snapshot, StoreError, operations};
@@ -15,7 +15,7 @@ use super::moved::in_outbox;
 use crate::sink::{Batch, SinkContext};
 use crate::stores::Location;
 
-const CODE: &str = Decisions::MAY_BE_APPLIED;
+const CODE: &str = OperatorDecisions::MAY_BE_APPLIED;
 
 /// No index finds a replay's dead letter, so one scan serves this many positions.
 const READ_AHEAD: i64 = 10_000;
@@ -111,7 +111,7 @@ fn followed(
         if orders.iter().all(|order| uncertain.is_applied(&event, *order)) {
             return Ok(());
         }
-        let line = Line::of(&event, split.ordering);
+        let line = OrderingGroup::of(&event, split.ordering);
         let previous = last_in_doubt.remove(&line);
         if orders.iter().all(|order| uncertain.contains(&event, *order)) {
             // An event that the relay never sends would hold nothing.

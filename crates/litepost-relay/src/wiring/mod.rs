@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use litepost::limits::ByteLimit;
 use litepost::locate::Routing;
-use litepost_core::{BreakerPolicy, PipelineConfig, Split, TopicFilter};
+use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::Declaration;
 
@@ -137,7 +137,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
         Start::At(time) => relay::Start::At(litepost_core::Millis(time)),
     };
     let topics = topics(file, destination);
-    let Split { lanes, ordering, priority } = policy.split();
+    let LaneAssignment { lanes, ordering, priority } = policy.split();
     let mut configured = DestinationConfig {
         name: destination.name.clone(),
         factory: for_tenant(config, file, factory(config, file, destination)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use litepost::connection::{Access, Options};
 use litepost::{NewEvent, enqueue, schema};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Drained, Relay, RunReport};
 use litepost_testkit::Patience;
@@ -56,12 +56,12 @@ impl Desk {
 
     pub(crate) fn statement(&mut self, key: &str, sql: &str, args: &[i64]) {
         let tx = self.outbox.transaction().unwrap();
-        let args = args.iter().map(|&n| Value::Integer(n));
+        let args = args.iter().map(|&n| BindValue::Integer(n));
         enqueue(&tx, &NewEvent::statement("stock", sql, args).key(key)).unwrap();
         tx.commit().unwrap();
     }
 
-    pub(crate) fn values(&mut self, sql: &str, args: Vec<Value>) {
+    pub(crate) fn values(&mut self, sql: &str, args: Vec<BindValue>) {
         let tx = self.outbox.transaction().unwrap();
         enqueue(&tx, &NewEvent::statement("stock", sql, args)).unwrap();
         tx.commit().unwrap();

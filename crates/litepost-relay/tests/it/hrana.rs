@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Drained;
 use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
@@ -240,19 +240,19 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
     let server = HranaServer::start(&desk.path("copy.db"), HranaOptions::default());
     config(&desk, &server.url(), "", "");
     let values = vec![
-        Value::Null,
-        Value::Integer(i64::MIN),
-        Value::Real(0.1),
-        Value::Text("it's \u{20AC}\0".into()),
-        Value::Blob(vec![0, 255]),
-        Value::Decimal("12.30".into()),
-        Value::Uuid("01890000-0000-7000-8000-000000000000".into()),
-        Value::Json("{\"a\": [1]}".into()),
-        Value::Timestamp("2026-11-30T04:05:06.789Z".into()),
-        Value::Bool(true),
+        BindValue::Null,
+        BindValue::Integer(i64::MIN),
+        BindValue::Real(0.1),
+        BindValue::Text("it's \u{20AC}\0".into()),
+        BindValue::Blob(vec![0, 255]),
+        BindValue::Decimal("12.30".into()),
+        BindValue::Uuid("01890000-0000-7000-8000-000000000000".into()),
+        BindValue::Json("{\"a\": [1]}".into()),
+        BindValue::Timestamp("2026-11-30T04:05:06.789Z".into()),
+        BindValue::Bool(true),
     ];
     desk.values("INSERT INTO stock VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values);
-    desk.values("INSERT INTO stock (a) VALUES (?)", vec![Value::Integer(i64::MAX)]);
+    desk.values("INSERT INTO stock (a) VALUES (?)", vec![BindValue::Integer(i64::MAX)]);
     desk.drain_everything().await;
     let quoted = "SELECT concat_ws('|', quote(a), quote(b), quote(c), hex(d), quote(e), quote(f), quote(g), quote(h), quote(i), quote(j)) FROM stock";
     let row: String = target.query_row(quoted, [], |row| row.get(0)).unwrap();
@@ -262,7 +262,7 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
     );
     let largest: i64 = target.query_row("SELECT a FROM stock WHERE rowid = 2", [], |row| row.get(0)).unwrap();
     assert_eq!(largest, i64::MAX);
-    desk.values("INSERT INTO stock (a) VALUES (?)", vec![Value::Real(f64::INFINITY)]);
+    desk.values("INSERT INTO stock (a) VALUES (?)", vec![BindValue::Real(f64::INFINITY)]);
     desk.drain().await;
     let dead = desk.text("SELECT reason || ': ' || error FROM litepost_dead");
     assert!(dead.starts_with("permanent: ") && dead.contains("JSON numbers, which cannot represent inf"), "{dead}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use litepost::lanes::FormerSplit;
 use litepost::operate::RewindTo;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Ordering, Outcome, Seq, UnavailableKind};
+use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::sink::{Batch, LogPeek, SinkContext};
 use rusqlite::Connection;
@@ -292,7 +292,7 @@ pub(crate) fn batch(seqs: std::ops::RangeInclusive<i64>) -> Batch {
         event.kind = "sql".into();
         event
     };
-    let chunk = Chunk::new(seqs.map(event).collect());
+    let chunk = LogChunk::new(seqs.map(event).collect());
     let events = (0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
     Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use litepost::lanes::FormerSplit;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, EventRef, Lane, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::sink::{Batch, LedgerOf, LogPeek, Sink, SinkContext, SinkFactory};
 use litepost_relay::sinks::ledger_ddl;
@@ -38,7 +38,7 @@ fn event(seq: i64, same: bool) -> EventRef {
     if !same {
         event.id = "another".into();
     }
-    EventRef::new(&Chunk::new(vec![event]), 0).unwrap()
+    EventRef::new(&LogChunk::new(vec![event]), 0).unwrap()
 }
 
 /// A log that ends at `newest`, with another event at `changed`.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Outcome, Unavailable};
+use litepost_core::{AppliedEvents, Outcome, Unavailable};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -19,7 +19,7 @@ struct Fragile {
     has_ledger: bool,
     connect_panics: Arc<AtomicBool>,
     applied_panics: Arc<AtomicBool>,
-    ledger: Arc<Mutex<Applied>>,
+    ledger: Arc<Mutex<AppliedEvents>>,
     effects: Arc<Mutex<Vec<i64>>>,
 }
 
@@ -52,7 +52,7 @@ impl Sink for Fragile {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         assert!(!self.applied_panics.swap(false, Ordering::Relaxed), "while reading the ledger");
         self.has_ledger.then(|| self.ledger.lock().unwrap().clone())
     }

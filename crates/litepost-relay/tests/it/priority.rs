@@ -9,7 +9,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use tokio::sync::watch;
 
 use crate::desk::{Desk, errors};
@@ -127,7 +127,7 @@ fn write(desk: &mut Desk, numbers: std::ops::Range<i64>) {
     let tx = desk.outbox.transaction().unwrap();
     for n in numbers {
         let topic = if n % 3 == 0 { "alarm" } else { "stock" };
-        let event = NewEvent::statement(topic, "INSERT INTO stock (n) VALUES (?)", [Value::Integer(n)]);
+        let event = NewEvent::statement(topic, "INSERT INTO stock (n) VALUES (?)", [BindValue::Integer(n)]);
         enqueue(&tx, &event.key((n % 7).to_string())).unwrap();
     }
     tx.commit().unwrap();

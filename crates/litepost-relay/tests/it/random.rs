@@ -11,7 +11,7 @@ use litepost::connection::{Access, Options};
 use litepost::dead::{self, DeadFilter};
 use litepost::operate::{Operator, Scope};
 use litepost::{NewEvent, enqueue};
-use litepost_core::{Seq, Value};
+use litepost_core::{BindValue, Seq};
 use rusqlite::Connection;
 
 use crate::desk::Desk;
@@ -46,7 +46,7 @@ fn produce(path: &Path, turns: Receiver<()>) -> i64 {
         for _ in 0..4 {
             n += 1;
             let ok = if n % 15 == 0 { -1 } else { 1 };
-            let args = [Value::Integer(n), Value::Integer(ok)];
+            let args = [BindValue::Integer(n), BindValue::Integer(ok)];
             let event = NewEvent::statement("stock", "INSERT INTO stock (n, ok) VALUES (?, ?)", args);
             enqueue(&tx, &event.key((n * 7 % KEYS).to_string())).unwrap();
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Outcome, Seq};
+use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq};
 use litepost_relay::sink::Batch;
 
 use crate::lanes::context;
@@ -21,7 +21,7 @@ fn batch(order: DeliveryOrder, events: &[(i64, &str)]) -> Batch {
         (event.kind, event.key) = ("sql".into(), Some(key.into()));
         event
     };
-    let chunk = Chunk::new(events.iter().zip(1..).map(event).collect());
+    let chunk = LogChunk::new(events.iter().zip(1..).map(event).collect());
     let events = (0..events.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
     Batch { order, events, upcoming: Arc::default(), begin_until: None }
 }

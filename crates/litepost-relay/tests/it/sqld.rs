@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_core::{Lane, Value};
+use litepost_core::{BindValue, Lane};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::inspect::FindingKind;
 use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
@@ -209,8 +209,8 @@ mod system {
         let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
         std::fs::write(desk.path("litepost.toml"), config.replace(&own.url(), &server.url())).unwrap();
         desk.values("CREATE TABLE stock (t TEXT, n NUMERIC, r REAL)", vec![]);
-        let long = Value::Decimal("12345678901234567890.5".into());
-        desk.values("INSERT INTO stock (t, r) VALUES (?, ?)", vec![long.clone(), Value::Real(0.1 + 0.2)]);
+        let long = BindValue::Decimal("12345678901234567890.5".into());
+        desk.values("INSERT INTO stock (t, r) VALUES (?, ?)", vec![long.clone(), BindValue::Real(0.1 + 0.2)]);
         desk.values("INSERT INTO stock (n) VALUES (?)", vec![long]);
         desk.drain_everything().await;
         assert_eq!(dead(&desk), "3 max_attempts 22023");

@@ -1,7 +1,7 @@
 //! The sqlite destination: what a statement event may do, how its values arrive, and what it is told when it is wrong.
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use rusqlite::types::Value as Stored;
 
 use crate::desk::Desk;
@@ -18,7 +18,7 @@ fn dead(desk: &Desk) -> String {
 }
 
 /// What becomes of one statement, in a fresh outbox beside a target with the row (1, 1).
-async fn fate(sql: &str, args: Vec<Value>) -> String {
+async fn fate(sql: &str, args: Vec<BindValue>) -> String {
     let mut desk = Desk::new();
     desk.target().execute_batch("INSERT INTO stock VALUES (1, 1)").unwrap();
     desk.config("", None, Some(AT_ONCE));
@@ -47,17 +47,17 @@ async fn wrong_sql_is_told_exactly() {
         ),
         (
             "INSERT INTO stock VALUES (?, ?)",
-            vec![Value::Integer(4)],
+            vec![BindValue::Integer(4)],
             "permanent|bind|the statement has 2 placeholders, but the payload has 1 values",
         ),
         (
             "INSERT INTO stock VALUES (4, 4)",
-            vec![Value::Integer(4)],
+            vec![BindValue::Integer(4)],
             "permanent|bind|the statement has 0 placeholders, but the payload has 1 values",
         ),
         (
             "INSERT INTO stock VALUES (4, ?)",
-            vec![Value::Real(f64::NAN)],
+            vec![BindValue::Real(f64::NAN)],
             "permanent|bind|argument 1: SQLite stores NaN as NULL; send null if that is intended",
         ),
         (
@@ -162,31 +162,31 @@ async fn every_value_arrives_as_it_was_written() {
     let large = "x".repeat(17 << 20);
     let text = |text: &str| Stored::Text(text.into());
     let values = [
-        (Value::Null, Stored::Null),
-        (Value::Bool(true), Stored::Integer(1)),
-        (Value::Bool(false), Stored::Integer(0)),
-        (Value::Integer(i64::MAX), Stored::Integer(i64::MAX)),
-        (Value::Integer(i64::MIN), Stored::Integer(i64::MIN)),
-        (Value::Integer((1 << 53) + 1), Stored::Integer((1 << 53) + 1)),
-        (Value::Real(0.1), Stored::Real(0.1)),
-        (Value::Real(1e308), Stored::Real(1e308)),
-        (Value::Real(-0.0), Stored::Real(-0.0)),
-        (Value::Real(f64::INFINITY), Stored::Real(f64::INFINITY)),
-        (Value::Real(f64::NEG_INFINITY), Stored::Real(f64::NEG_INFINITY)),
-        (Value::Text(String::new()), text("")),
-        (Value::Text("a\0b".into()), text("a\0b")),
-        (Value::Text("'; DROP TABLE held; -- \u{1d11e}".into()), text("'; DROP TABLE held; -- \u{1d11e}")),
-        (Value::Text(large.clone()), text(&large)),
-        (Value::Blob(vec![]), Stored::Blob(vec![])),
-        (Value::Blob(vec![0, 255, 39]), Stored::Blob(vec![0, 255, 39])),
-        (Value::Decimal("12.30".into()), text("12.30")),
-        (Value::Timestamp("2026-11-30T04:05:06.789Z".into()), text("2026-11-30T04:05:06.789Z")),
-        (Value::Uuid("018f0000-0000-7000-8000-000000000000".into()), text("018f0000-0000-7000-8000-000000000000")),
-        (Value::Json("{\"a\":[1,2]}".into()), text("{\"a\":[1,2]}")),
+        (BindValue::Null, Stored::Null),
+        (BindValue::Bool(true), Stored::Integer(1)),
+        (BindValue::Bool(false), Stored::Integer(0)),
+        (BindValue::Integer(i64::MAX), Stored::Integer(i64::MAX)),
+        (BindValue::Integer(i64::MIN), Stored::Integer(i64::MIN)),
+        (BindValue::Integer((1 << 53) + 1), Stored::Integer((1 << 53) + 1)),
+        (BindValue::Real(0.1), Stored::Real(0.1)),
+        (BindValue::Real(1e308), Stored::Real(1e308)),
+        (BindValue::Real(-0.0), Stored::Real(-0.0)),
+        (BindValue::Real(f64::INFINITY), Stored::Real(f64::INFINITY)),
+        (BindValue::Real(f64::NEG_INFINITY), Stored::Real(f64::NEG_INFINITY)),
+        (BindValue::Text(String::new()), text("")),
+        (BindValue::Text("a\0b".into()), text("a\0b")),
+        (BindValue::Text("'; DROP TABLE held; -- \u{1d11e}".into()), text("'; DROP TABLE held; -- \u{1d11e}")),
+        (BindValue::Text(large.clone()), text(&large)),
+        (BindValue::Blob(vec![]), Stored::Blob(vec![])),
+        (BindValue::Blob(vec![0, 255, 39]), Stored::Blob(vec![0, 255, 39])),
+        (BindValue::Decimal("12.30".into()), text("12.30")),
+        (BindValue::Timestamp("2026-11-30T04:05:06.789Z".into()), text("2026-11-30T04:05:06.789Z")),
+        (BindValue::Uuid("018f0000-0000-7000-8000-000000000000".into()), text("018f0000-0000-7000-8000-000000000000")),
+        (BindValue::Json("{\"a\":[1,2]}".into()), text("{\"a\":[1,2]}")),
     ];
     for (n, (value, _)) in values.iter().enumerate() {
         let n = i64::try_from(n).unwrap();
-        desk.values("INSERT INTO held VALUES (?2, ?1)", vec![value.clone(), Value::Integer(n)]);
+        desk.values("INSERT INTO held VALUES (?2, ?1)", vec![value.clone(), BindValue::Integer(n)]);
     }
     desk.drain_everything().await;
     assert_eq!(dead(&desk), "");

@@ -165,7 +165,7 @@ mod system {
                     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
                     // Every 50th is refused by the target's CHECK: keys are blocked, letters are buried.
                     let amount = if n % 50 == 0 { -1 } else { 1 };
-                    let args = [n, amount].map(litepost_core::Value::Integer);
+                    let args = [n, amount].map(litepost_core::BindValue::Integer);
                     let event = NewEvent::statement("stock", "INSERT INTO stock VALUES (?, ?)", args)
                         .key(format!("k{}", n % 20));
                     enqueue(&tx, &event).unwrap();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Applied, Line, Ordering, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::{AppliedEvents, Ordering, OrderingGroup, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::Connection;
@@ -169,7 +169,7 @@ impl Faulty {
         let (mut state, mut stopped) = (self.state.lock().unwrap(), BTreeSet::new());
         let mut outcomes = Vec::new();
         for event in &batch.events {
-            let line = Line::of(event, self.ordering);
+            let line = OrderingGroup::of(event, self.ordering);
             let is_rejected = match event.key.as_deref() {
                 Some(key) => state.rejected_keys.contains(key),
                 None => self.is_keyed && !state.rejected_keys.is_empty() && event.seq.0 % 2 == 0,
@@ -207,7 +207,7 @@ impl Sink for Faulty {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         self.real.as_ref()?.applied()
     }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::SqliteStore;
 use litepost::connection::{self, Access};
-use litepost_core::{Millis, Seq, Stop};
+use litepost_core::{DeliveryStop, Millis, Seq};
 use litepost_store::meta;
 use litepost_store::operations::{Operator, Recopy, Who};
 use litepost_store::{breaker, clock};
@@ -101,7 +101,7 @@ impl Backlogs {
         let snapshot = self.source.unchecked_transaction()?;
         let Some((acked, error)) = cursor(&snapshot, destination)? else { return Ok(false) };
         // The log is the evidence that a source was restored.
-        let is_stopped = breaker::message(error.as_deref()).is_some_and(|error| Stop::read(&error).is_some());
+        let is_stopped = breaker::message(error.as_deref()).is_some_and(|error| DeliveryStop::read(&error).is_some());
         if is_stopped
             || log::head(&snapshot)? - acked < Self::EVENTS_MIN
             || lease::is_at_work(&snapshot, destination)?

@@ -5,7 +5,7 @@
 #[macro_export]
 macro_rules! forward_sink {
     ($inner:ident) => {
-        fn applied(&self) -> Option<litepost_core::Applied> {
+        fn applied(&self) -> Option<litepost_core::AppliedEvents> {
             self.$inner.applied()
         }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::stream::{self, FuturesOrdered};
 use futures_util::{StreamExt as _, future};
-use litepost_core::{Line, LineKind, Ordering as LineOrdering, Outcome};
+use litepost_core::{Ordering as LineOrdering, OrderingGroup, OrderingGroupKind, Outcome};
 use tokio::sync::Semaphore;
 
 use crate::sink::Batch;
@@ -166,10 +166,10 @@ impl<A: Future<Output = Outcome>> InTurn<A> {
 /// The batch by lines, oldest first, so that a long batch does not starve its beginning: the first of a line, and its others.
 fn lines(batch: &Batch, ordering: LineOrdering) -> Vec<(usize, Vec<usize>)> {
     let mut lines: Vec<(usize, Vec<usize>)> = Vec::with_capacity(batch.events.len());
-    let mut places: HashMap<(LineKind, &str), usize> = HashMap::with_capacity(batch.events.len());
+    let mut places: HashMap<(OrderingGroupKind, &str), usize> = HashMap::with_capacity(batch.events.len());
     for (at, event) in batch.events.iter().enumerate() {
-        let place = match Line::parts(event, ordering) {
-            (LineKind::Event, _) => lines.len(),
+        let place = match OrderingGroup::parts(event, ordering) {
+            (OrderingGroupKind::Event, _) => lines.len(),
             parts => *places.entry(parts).or_insert(lines.len()),
         };
         match lines.get_mut(place) {
@@ -274,7 +274,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use litepost_core::pipeline::DeliveryOrder;
-    use litepost_core::{Chunk, Event, EventRef, Rejection, Seq, Unavailable, UnavailableKind};
+    use litepost_core::{Event, EventRef, LogChunk, Rejection, Seq, Unavailable, UnavailableKind};
 
     use super::*;
 
@@ -285,7 +285,7 @@ mod tests {
             event.key = Some(key.to_string().into());
             event
         });
-        let chunk = Chunk::new(events.collect());
+        let chunk = LogChunk::new(events.collect());
         let events = (0..keys.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
         Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None }
     }

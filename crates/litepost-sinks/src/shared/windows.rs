@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use litepost_core::{EventRef, Line, Ordering, Outcome};
+use litepost_core::{EventRef, Ordering, OrderingGroup, Outcome};
 
 use crate::sink::Batch;
 
@@ -26,12 +26,12 @@ pub(crate) struct Windows {
 impl Windows {
     /// Nothing is under way yet.
     pub(crate) fn new(events: &[EventRef], ordering: Ordering, per_line: usize) -> Self {
-        let mut known: HashMap<Line, usize> = HashMap::new();
+        let mut known: HashMap<OrderingGroup, usize> = HashMap::new();
         let line: Vec<usize> = events
             .iter()
             .map(|event| {
                 let next = known.len();
-                *known.entry(Line::of(event, ordering)).or_insert(next)
+                *known.entry(OrderingGroup::of(event, ordering)).or_insert(next)
             })
             .collect();
         Self { line, failed: vec![None; known.len()], outcomes: vec![None; events.len()], per_line, from: 0 }
@@ -106,7 +106,7 @@ impl Windows {
 
 #[cfg(test)]
 mod tests {
-    use litepost_core::{Chunk, Event, Rejection, Seq};
+    use litepost_core::{Event, LogChunk, Rejection, Seq};
 
     use super::*;
 
@@ -116,7 +116,7 @@ mod tests {
             key: Some(key.to_string().into()),
             ..Event::new(Seq(seq), &seq.to_string(), "t", "")
         });
-        let chunk = Chunk::new(events.collect());
+        let chunk = LogChunk::new(events.collect());
         let events: Vec<EventRef> = (0..keys.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
         Windows::new(&events, Ordering::Key, per_line)
     }

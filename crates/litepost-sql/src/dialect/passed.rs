@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 
 use super::lexer::{Kind, Token};
 use super::tokens::{Tokens, after, bracketed, is_any, is_name, rows, starts, unquoted, until};
@@ -43,20 +43,22 @@ enum Unless {
 
 impl Passed {
     /// False if the values show that the parameter is not the result.
-    pub fn is_taken(&self, values: &[Value]) -> bool {
+    pub fn is_taken(&self, values: &[BindValue]) -> bool {
         let text = |at: usize| match values.get(at)? {
-            Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => {
-                Some(t.clone())
-            }
-            Value::Integer(i) => Some(i.to_string()),
-            Value::Real(r) => Some(r.to_string()),
-            Value::Blob(bytes) => String::from_utf8(bytes.clone()).ok(),
+            BindValue::Text(t)
+            | BindValue::Decimal(t)
+            | BindValue::Timestamp(t)
+            | BindValue::Uuid(t)
+            | BindValue::Json(t) => Some(t.clone()),
+            BindValue::Integer(i) => Some(i.to_string()),
+            BindValue::Real(r) => Some(r.to_string()),
+            BindValue::Blob(bytes) => String::from_utf8(bytes.clone()).ok(),
             _ => None,
         };
         !self.unless.iter().any(|unless| match unless {
             Unless::IsLiteral(literal) => text(self.parameter).as_ref() == Some(literal),
             Unless::IsParameter(other) => values.get(*other) == values.get(self.parameter),
-            Unless::Given(other) => !matches!(values.get(*other), None | Some(Value::Null)),
+            Unless::Given(other) => !matches!(values.get(*other), None | Some(BindValue::Null)),
         })
     }
 }

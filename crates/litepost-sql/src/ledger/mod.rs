@@ -10,7 +10,7 @@ mod statements;
 
 use std::sync::Arc;
 
-use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Unavailable, UnavailableKind};
 pub use litepost_engine::recovery::{integer, text};
 
 pub use self::state::{Claim, State};
@@ -53,7 +53,7 @@ pub struct Guard {
     /// In the target's dialect.
     pub sql: Arc<str>,
     /// Its values.
-    pub values: Vec<Value>,
+    pub values: Vec<BindValue>,
     /// How many rows it must change; any other number undoes the transaction.
     pub rows: Option<u64>,
 }
@@ -74,14 +74,14 @@ impl Text {
         }
     }
 
-    fn guard(&self, values: &[Value], rows: Option<u64>) -> Guard {
+    fn guard(&self, values: &[BindValue], rows: Option<u64>) -> Guard {
         let values = self.order.iter().filter_map(|&from| values.get(from).cloned()).collect();
         Guard { sql: Arc::clone(&self.sql), values, rows }
     }
 }
 
 /// A statement that runs once, and may change any number of rows.
-fn once(sql: &str, values: &[Value], dialect: Dialect) -> Result<Guard, Unavailable> {
+fn once(sql: &str, values: &[BindValue], dialect: Dialect) -> Result<Guard, Unavailable> {
     Ok(Text::new(sql, values.len(), dialect)?.guard(values, None))
 }
 

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{BindValue, Unavailable};
 use litepost_engine::recovery::{Cleanup, Row, Wanted};
 use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
@@ -74,7 +74,7 @@ impl Kept {
 
     /// Reads the answer to [`Kept::query`].
     #[must_use]
-    pub fn read(rows: &[Vec<Value>]) -> Self {
+    pub fn read(rows: &[Vec<BindValue>]) -> Self {
         let ends = rows.iter().map(|row| [0, 1, 2].map(|at| integer(row.get(at))));
         Self { ends: ends.clone().min().zip(ends.max()).map(Into::into) }
     }
@@ -144,7 +144,7 @@ fn share(context: &SinkContext) -> i64 {
 /// The queries for the records of another epoch's `row`.
 #[derive(Clone, Debug)]
 pub struct Reading {
-    key: Vec<Value>,
+    key: Vec<BindValue>,
     filter: String,
     needed: String,
     dialect: Dialect,
@@ -155,7 +155,7 @@ impl Reading {
     #[must_use]
     pub fn new(context: &SinkContext, row: &Row, wanted: Wanted, dialect: Dialect) -> Self {
         let mut key = key(context);
-        [key[1], key[3], key[4]] = [row.epoch, row.generation, row.lane.into()].map(Value::Integer);
+        [key[1], key[3], key[4]] = [row.epoch, row.generation, row.lane.into()].map(BindValue::Integer);
         let filter = format!("FROM {TABLE} WHERE {WHO} AND seq > {}", wanted.after);
         let needed = format!("(previous_seq < {} OR replays > 0 OR seq = {})", wanted.before, row.mark.seq);
         Self { key, filter, needed, dialect }

@@ -2,7 +2,7 @@
 //!
 //! Called by every SQL destination, which runs them in one transaction. Invariant: a second run changes nothing.
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{BindValue, Unavailable};
 use litepost_engine::sink::LedgerOf;
 
 use super::{Guard, Text};
@@ -39,6 +39,6 @@ pub fn writes(from: &LedgerOf, to: &str, with_records: bool, dialect: Dialect) -
     statements.iter().map(|(count, sql)| Ok(Text::new(sql, *count, dialect)?.guard(&values, None))).collect()
 }
 
-fn names(from: &LedgerOf, to: &str) -> [Value; 3] {
-    [&*from.origin, &*from.destination, to].map(|text| Value::Text(text.to_owned()))
+fn names(from: &LedgerOf, to: &str) -> [BindValue; 3] {
+    [&*from.origin, &*from.destination, to].map(|text| BindValue::Text(text.to_owned()))
 }

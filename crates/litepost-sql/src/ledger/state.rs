@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Unavailable, Value};
+use litepost_core::{AppliedEvents, BindValue, EventRef, Unavailable};
 use litepost_engine::out_of_order::Unrecorded;
 use litepost_engine::recovery::{self, Change, Conflict, Ledger, Mark, Progress, Record, STAMP_SEQ};
 use litepost_engine::sink::SinkContext;
@@ -34,7 +34,7 @@ pub struct Claim {
 #[derive(Clone, Debug)]
 pub struct State {
     context: SinkContext,
-    key: Vec<Value>,
+    key: Vec<BindValue>,
     progress: Progress,
     gauge: Arc<Gauge>,
     /// See [`State::take_cleanup`].
@@ -109,7 +109,7 @@ impl State {
 
     /// What is applied, without the hashes.
     #[must_use]
-    pub fn remembered(&self) -> Applied {
+    pub fn remembered(&self) -> AppliedEvents {
         self.progress.remembered()
     }
 
@@ -189,8 +189,11 @@ impl State {
     fn writes(&self, from: &Mark, change: &Change, now: i64, total_bytes: &mut i64) -> Vec<Guard> {
         let mut writes = match change {
             Change::Advance { mark, .. } => {
-                let to =
-                    [Value::Integer(mark.seq), Value::Text(mark.last_hash.clone()), Value::Integer(mark.updated_at)];
+                let to = [
+                    BindValue::Integer(mark.seq),
+                    BindValue::Text(mark.last_hash.clone()),
+                    BindValue::Integer(mark.updated_at),
+                ];
                 vec![self.advance.guard(&[self.as_left(from), to.into()].concat(), Some(1))]
             }
             Change::Retry { .. } => vec![self.hold(), self.delete_stamp.guard(&self.key, None)],
@@ -202,18 +205,18 @@ impl State {
         if let Some(record) = record_of(change) {
             *total_bytes += bytes_of(record);
             let mut values =
-                self.with([record.seq, record.previous, record.replays, *total_bytes, now].map(Value::Integer));
-            values.push(Value::Text(record.events.clone()));
+                self.with([record.seq, record.previous, record.replays, *total_bytes, now].map(BindValue::Integer));
+            values.push(BindValue::Text(record.events.clone()));
             writes.push(self.insert_record.guard(&values, None));
         }
         writes
     }
 
-    fn as_left(&self, mark: &Mark) -> Vec<Value> {
-        self.with([self.context.token, mark.seq, mark.updated_at].map(Value::Integer))
+    fn as_left(&self, mark: &Mark) -> Vec<BindValue> {
+        self.with([self.context.token, mark.seq, mark.updated_at].map(BindValue::Integer))
     }
 
-    fn with<const N: usize>(&self, more: [Value; N]) -> Vec<Value> {
+    fn with<const N: usize>(&self, more: [BindValue; N]) -> Vec<BindValue> {
         self.key.iter().cloned().chain(more).collect()
     }
 }

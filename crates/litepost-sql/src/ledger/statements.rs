@@ -6,7 +6,7 @@
 //! - Of different epochs: the later one signs, then changes the rows of earlier epochs, then reads. The earlier one either sees the
 //!   signature, or its next transaction finds its row changed and it connects again.
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{BindValue, Unavailable};
 use litepost_engine::recovery::{Cleanup, Entry, Ledger, Mark, Outbox, STAMP_SEQ, Stray};
 use litepost_engine::sink::{LedgerOf, SinkContext};
 
@@ -35,17 +35,17 @@ fn select(owner: &LedgerOf, more: &str, dialect: Dialect) -> Result<Guard, Unava
          WHERE origin = ?1 AND destination = ?2 AND (seq = 0 OR seq <= {STAMP_SEQ} OR (epoch > {} AND seq > 0){more})",
         owner.epoch
     );
-    once(&sql, &[Value::Text(owner.origin.clone()), Value::Text(owner.destination.clone())], dialect)
+    once(&sql, &[BindValue::Text(owner.origin.clone()), BindValue::Text(owner.destination.clone())], dialect)
 }
 
 /// The values of [`WHO`].
-pub(super) fn key(context: &SinkContext) -> Vec<Value> {
+pub(super) fn key(context: &SinkContext) -> Vec<BindValue> {
     vec![
-        Value::Text(context.origin.to_string()),
-        Value::Integer(context.epoch),
-        Value::Text(context.destination.to_string()),
-        Value::Integer(context.generation),
-        Value::Integer(i64::from(context.lane.index)),
+        BindValue::Text(context.origin.to_string()),
+        BindValue::Integer(context.epoch),
+        BindValue::Text(context.destination.to_string()),
+        BindValue::Integer(context.generation),
+        BindValue::Integer(i64::from(context.lane.index)),
     ]
 }
 
@@ -65,7 +65,8 @@ impl<'a> Statements<'a> {
 
     /// `sql` takes the first `columns` of the lane's key, and then `more`.
     fn with<const N: usize>(&self, sql: &str, columns: usize, more: [i64; N]) -> Result<Guard, Unavailable> {
-        let values: Vec<Value> = key(self.context).into_iter().take(columns).chain(more.map(Value::Integer)).collect();
+        let values: Vec<BindValue> =
+            key(self.context).into_iter().take(columns).chain(more.map(BindValue::Integer)).collect();
         once(sql, &values, self.dialect)
     }
 
@@ -93,9 +94,9 @@ impl<'a> Statements<'a> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
         let mark = Mark::new(self.context.acked, self.context.token, now);
-        let numbers = [self.context.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(Value::Integer);
-        let values: Vec<Value> =
-            key(self.context).into_iter().chain(numbers).chain([Value::Text(mark.last_hash)]).collect();
+        let numbers = [self.context.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(BindValue::Integer);
+        let values: Vec<BindValue> =
+            key(self.context).into_iter().chain(numbers).chain([BindValue::Text(mark.last_hash)]).collect();
         once(sql, &values, self.dialect)
     }
 
@@ -166,14 +167,14 @@ impl<'a> Statements<'a> {
              AND e.lane = l.lane WHERE {unknown} AND e.seq > ?3 AND e.seq <= ?4 ORDER BY 1 DESC"
         );
         let first_known = context.former.iter().map(|former| former.generation).fold(context.generation, i64::min);
-        let names = [&context.origin, &context.destination].map(|name| Value::Text(name.to_string()));
-        let values: Vec<Value> =
-            names.into_iter().chain([context.acked, repair.head, first_known].map(Value::Integer)).collect();
+        let names = [&context.origin, &context.destination].map(|name| BindValue::Text(name.to_string()));
+        let values: Vec<BindValue> =
+            names.into_iter().chain([context.acked, repair.head, first_known].map(BindValue::Integer)).collect();
         once(&sql, &values, self.dialect).map(Some)
     }
 
     /// Adds the answer to [`Statements::strays`].
-    pub fn add_strays(ledger: &mut Ledger, rows: &[Vec<Value>]) {
+    pub fn add_strays(ledger: &mut Ledger, rows: &[Vec<BindValue>]) {
         ledger.strays.extend(rows.iter().map(|row| {
             let [seq, lane, lanes, generation] = [0, 2, 3, 4].map(|at| integer(row.get(at)));
             Stray { seq, hash: text(row.get(1)), generation, lane, lanes }
@@ -182,7 +183,7 @@ impl<'a> Statements<'a> {
 }
 
 /// The last three values of [`INSERT_ENTRY`].
-pub(super) fn entry_values(entry: &Entry, now: i64) -> [Value; 3] {
+pub(super) fn entry_values(entry: &Entry, now: i64) -> [BindValue; 3] {
     let (seq, text, applied_at) = entry.columns(now);
-    [Value::Integer(seq), Value::Text(text), Value::Integer(applied_at)]
+    [BindValue::Integer(seq), BindValue::Text(text), BindValue::Integer(applied_at)]
 }

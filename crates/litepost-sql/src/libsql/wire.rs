@@ -5,7 +5,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use litepost_core::{Rejection, Value};
+use litepost_core::{BindValue, Rejection};
 use serde::{Deserialize, Serialize};
 
 /// The body of `POST /v2/pipeline`.
@@ -165,38 +165,40 @@ pub struct Error {
 }
 
 /// `value` as parameter `position` (from 1).
-pub fn encode(value: &Value, position: usize) -> Result<Wire, Rejection> {
+pub fn encode(value: &BindValue, position: usize) -> Result<Wire, Rejection> {
     Ok(match value {
-        Value::Null => Wire::Null,
-        Value::Bool(b) => Wire::Integer { value: i64::from(*b).to_string() },
-        Value::Integer(i) => Wire::Integer { value: i.to_string() },
-        Value::Real(r) if !r.is_finite() => {
+        BindValue::Null => Wire::Null,
+        BindValue::Bool(b) => Wire::Integer { value: i64::from(*b).to_string() },
+        BindValue::Integer(i) => Wire::Integer { value: i.to_string() },
+        BindValue::Real(r) if !r.is_finite() => {
             let message = format!(
                 "parameter {position}: Hrana sends floats as JSON numbers, which cannot represent {r:?}; send null or \
                  a string, or write 9e999 in the SQL for infinity"
             );
             return Err(Rejection::never("bind", message));
         }
-        Value::Real(r) => Wire::Float { value: *r },
-        Value::Blob(bytes) => Wire::Blob { base64: STANDARD_NO_PAD.encode(bytes) },
-        Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => {
-            Wire::Text { value: t.clone() }
-        }
+        BindValue::Real(r) => Wire::Float { value: *r },
+        BindValue::Blob(bytes) => Wire::Blob { base64: STANDARD_NO_PAD.encode(bytes) },
+        BindValue::Text(t)
+        | BindValue::Decimal(t)
+        | BindValue::Timestamp(t)
+        | BindValue::Uuid(t)
+        | BindValue::Json(t) => Wire::Text { value: t.clone() },
     })
 }
 
 /// All of `values`.
-pub fn encode_all(values: &[Value]) -> Result<Vec<Wire>, Rejection> {
+pub fn encode_all(values: &[BindValue]) -> Result<Vec<Wire>, Rejection> {
     values.iter().enumerate().map(|(at, value)| encode(value, at + 1)).collect()
 }
 
 /// Integers as integers, everything else as text: what the ledger reads.
-pub fn decode(value: Wire) -> Value {
+pub fn decode(value: Wire) -> BindValue {
     match value {
-        Wire::Null => Value::Null,
-        Wire::Integer { value } => value.parse().map_or(Value::Text(value), Value::Integer),
-        Wire::Float { value } => Value::Text(value.to_string()),
-        Wire::Text { value } | Wire::Blob { base64: value } => Value::Text(value),
+        Wire::Null => BindValue::Null,
+        Wire::Integer { value } => value.parse().map_or(BindValue::Text(value), BindValue::Integer),
+        Wire::Float { value } => BindValue::Text(value.to_string()),
+        Wire::Text { value } | Wire::Blob { base64: value } => BindValue::Text(value),
     }
 }
 
@@ -217,7 +219,7 @@ pub fn feed(answer: &[u8]) {
         for value in results.into_iter().flat_map(|result| result.rows).flatten() {
             let value = decode(value);
             assert!(
-                matches!(value, Value::Null | Value::Integer(_) | Value::Text(_)),
+                matches!(value, BindValue::Null | BindValue::Integer(_) | BindValue::Text(_)),
                 "the ledger cannot read {value:?}"
             );
         }
@@ -234,7 +236,13 @@ mod tests {
         let stmt = Stmt {
             sql: Some("x"),
             sql_id: None,
-            args: encode_all(&[Value::Integer(i64::MIN), Value::Real(1.0), Value::Blob(vec![0]), Value::Null]).unwrap(),
+            args: encode_all(&[
+                BindValue::Integer(i64::MIN),
+                BindValue::Real(1.0),
+                BindValue::Blob(vec![0]),
+                BindValue::Null,
+            ])
+            .unwrap(),
             want_rows: false,
         };
         let requests = [
@@ -252,7 +260,7 @@ mod tests {
     #[test]
     fn what_json_cannot_say_is_rejected_for_good() {
         for number in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
-            let refused = encode(&Value::Real(number), 2).unwrap_err();
+            let refused = encode(&BindValue::Real(number), 2).unwrap_err();
             assert_eq!(refused.retry, litepost_core::RetryHint::Never);
             assert!(refused.message.starts_with("parameter 2:"), "{refused:?}");
         }

@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
-use litepost_core::{Event, Line, LineKind, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, OperatorDecisions};
+use litepost_core::{Event, Millis, OrderingGroup, OrderingGroupKind, Seq};
 
 use crate::StoreError;
 use crate::StoredState;
@@ -89,7 +89,7 @@ pub trait StateRead {
     }
 
     /// What operators have decided for a destination.
-    fn decisions(&self, destination: &str) -> Result<Decisions, StoreError>;
+    fn decisions(&self, destination: &str) -> Result<OperatorDecisions, StoreError>;
 
     /// Whether an event is marked to be skipped.
     fn is_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError>;
@@ -144,9 +144,9 @@ pub struct Blocked {
     /// The lane.
     pub lane: u32,
     /// The ordering group.
-    pub line: Line,
+    pub line: OrderingGroup,
     /// Its state.
-    pub row: BlockedLine,
+    pub row: BlockedGroup,
 }
 
 impl TryFrom<BlockedKey> for Blocked {
@@ -154,7 +154,7 @@ impl TryFrom<BlockedKey> for Blocked {
 
     fn try_from(key: BlockedKey) -> Result<Self, StoreError> {
         let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
-        let row = BlockedLine {
+        let row = BlockedGroup {
             first: key.first,
             waiting: key.events,
             state: BlockedState::parse(&key.state).ok_or_else(|| bad("state"))?,
@@ -164,8 +164,8 @@ impl TryFrom<BlockedKey> for Blocked {
             blocked_at: key.blocked_at,
             next_attempt: key.next_attempt,
         };
-        let kind = LineKind::parse(&key.kind).ok_or_else(|| bad("line_kind"))?;
-        Ok(Self { lane: key.lane, line: Line { kind, name: key.name.into() }, row })
+        let kind = OrderingGroupKind::parse(&key.kind).ok_or_else(|| bad("line_kind"))?;
+        Ok(Self { lane: key.lane, line: OrderingGroup { kind, name: key.name.into() }, row })
     }
 }
 
@@ -204,7 +204,7 @@ impl<'a> KeyFilter<'a> {
 
     /// Restricts the selection to one ordering group.
     #[must_use]
-    pub fn in_line(self, line: &'a Line) -> Self {
+    pub fn in_line(self, line: &'a OrderingGroup) -> Self {
         Self { line: Some((line.kind.as_str(), &line.name)), ..self }
     }
 

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use litepost_core::{Millis, Stop, StopReason, Unavailable};
+use litepost_core::{DeliveryStop, Millis, StopReason, Unavailable};
 
 use super::{DISK_FULL_BELOW, Problem};
 use crate::breaker::{BreakerState, split_next_attempt};
@@ -122,7 +122,7 @@ pub(crate) fn problems(
     let error = found.error.clone().unwrap_or_default();
     let state = BreakerState::of(&found.state);
     let is_outage = matches!(state, BreakerState::Open | BreakerState::HalfOpen);
-    let is_stopped = state == BreakerState::Stalled || (is_outage && Stop::read(&error).is_some());
+    let is_stopped = state == BreakerState::Stalled || (is_outage && DeliveryStop::read(&error).is_some());
     let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
     let pauses: Vec<Pause> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");

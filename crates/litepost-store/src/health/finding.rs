@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use litepost_core::Stop;
+use litepost_core::DeliveryStop;
 use serde::Serialize;
 
 use super::{Problem, Severity};
@@ -70,7 +70,7 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
         ),
         Problem::Stopped { error } => {
             let (cause, remedy) =
-                Stop::read(error).map_or((&**error, "see `litepost verify`"), |stop| (stop.cause, stop.remedy));
+                DeliveryStop::read(error).map_or((&**error, "see `litepost verify`"), |stop| (stop.cause, stop.remedy));
             ("has stopped".into(), Some(cause), remedy)
         }
         Problem::DiskFull => (

@@ -1,7 +1,7 @@
 //! Questions about cursors that several operations ask.
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Event, Line, Seq, SeqRanges, Split};
+use litepost_core::{Event, LaneAssignment, OrderingGroup, Seq, SeqRanges};
 
 use super::{Progress, Scope};
 use crate::StoreError;
@@ -115,7 +115,7 @@ pub fn each_pending(
 pub(super) struct Pending<'a> {
     destination: &'a str,
     lanes: Vec<Cursor>,
-    split: Split,
+    split: LaneAssignment,
     settled_in_keys: Vec<Seq>,
 }
 
@@ -143,8 +143,8 @@ impl<'a> Pending<'a> {
     pub(super) fn blocked_key(&self, state: &dyn Snapshot, event: &Event) -> Result<Option<Blocked>, StoreError> {
         let keys =
             KeyFilter { last: Some(event.seq), ..KeyFilter::of(self.destination) }.in_lane(self.split.lane_of(event));
-        match state.keys(&keys.in_line(&Line::event(event.seq)), 1)?.pop() {
-            None => Ok(state.keys(&keys.in_line(&Line::of(event, self.split.ordering)), 1)?.pop()),
+        match state.keys(&keys.in_line(&OrderingGroup::event(event.seq)), 1)?.pop() {
+            None => Ok(state.keys(&keys.in_line(&OrderingGroup::of(event, self.split.ordering)), 1)?.pop()),
             own => Ok(own),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Nobody has asked for such a hold, so it ends when its dead letters are resolved. Invariant: their replays precede the held events.
 
-use litepost_core::pipeline::{BlockedState, Decisions};
+use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde_json::json;
 
 use super::in_order::{filter, scope_of};
@@ -21,7 +21,10 @@ struct Doubt {
 }
 
 fn held_keys(destination: &str) -> KeyFilter<'_> {
-    KeyFilter { error_code: Some(Decisions::MAY_BE_APPLIED), ..KeyFilter::of(destination).in_state(BlockedState::Held) }
+    KeyFilter {
+        error_code: Some(OperatorDecisions::MAY_BE_APPLIED),
+        ..KeyFilter::of(destination).in_state(BlockedState::Held)
+    }
 }
 
 /// With `on_dead = "hold"`, the operator releases keys.
@@ -34,7 +37,7 @@ fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<Doubt>, StoreErr
         }
         let is_by_key = state.split(&destination)?.ordering == litepost_core::Ordering::Key;
         for key in keys {
-            let (scope, error_code) = (scope_of(&key.line), Some(Decisions::MAY_BE_APPLIED.into()));
+            let (scope, error_code) = (scope_of(&key.line), Some(OperatorDecisions::MAY_BE_APPLIED.into()));
             let letters =
                 state.dead_letters(&DeadFilter { done: Some(false), error_code, ..filter(&destination, &scope) })?;
             let has_own_key = is_by_key && matches!(scope, Scope::Topic(_));
@@ -66,7 +69,8 @@ impl Operator {
         let mut replayed = Vec::new();
         for doubt in chosen {
             replayed.extend(
-                self.replay_code_in_order(&doubt.destination, &doubt.scope, Decisions::MAY_BE_APPLIED)?.replayed,
+                self.replay_code_in_order(&doubt.destination, &doubt.scope, OperatorDecisions::MAY_BE_APPLIED)?
+                    .replayed,
             );
         }
         Ok(replayed)
@@ -86,7 +90,7 @@ impl Operator {
                         tx.release_keys(&held_keys(destination).in_lane(key.lane).in_line(&key.line), clock::wall())
                     })?;
                 }
-                Ok(((), json!({ "error_code": Decisions::MAY_BE_APPLIED, "lines": doubts.len() })))
+                Ok(((), json!({ "error_code": OperatorDecisions::MAY_BE_APPLIED, "lines": doubts.len() })))
             })?;
         }
         Ok(())

@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::Counters;
+use litepost_core::pipeline::DeliveryCounters;
 use litepost_core::{Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
@@ -113,7 +113,7 @@ impl Lanes {
 }
 
 /// A lane's generation, cursor and counters. One of them changes whenever an event is settled, blocked or pending again.
-type Progress = (i64, Seq, Option<SeqRanges>, Counters, i64);
+type Progress = (i64, Seq, Option<SeqRanges>, DeliveryCounters, i64);
 
 fn progress(state: &dyn Snapshot, destination: &str) -> Result<Vec<Progress>, StoreError> {
     let of_lane = |lane: Cursor| (lane.generation, lane.acked, lane.acked_above, lane.counters, lane.adjusted);

@@ -8,8 +8,8 @@ mod groups;
 mod put_back;
 mod requeue;
 
-use litepost_core::pipeline::{BlockedState, Decisions};
-use litepost_core::{Line, LineKind};
+use litepost_core::pipeline::{BlockedState, OperatorDecisions};
+use litepost_core::{OrderingGroup, OrderingGroupKind};
 use serde::Serialize;
 use serde_json::json;
 
@@ -138,9 +138,10 @@ pub struct Hold {
 /// The oldest hold of a destination, with the result of a dry run of its replay in order.
 pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<Hold>, StoreError> {
     let held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
-    let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(Decisions::PAUSED));
+    let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
     let Some(key) = oldest else { return Ok(None) };
-    let (scope, is_in_doubt) = (scope_of(&key.line), key.row.error_code.as_deref() == Some(Decisions::MAY_BE_APPLIED));
+    let (scope, is_in_doubt) =
+        (scope_of(&key.line), key.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED));
     let request = Request { destination, scope: &scope, error_code: None, edit: None };
     let dry_run = groups::select(state, request).and_then(|mut all| replay_chunk(Tx::DryRun(state), request, &mut all));
     let refusal = match dry_run {
@@ -166,9 +167,9 @@ pub(super) fn filter(destination: &str, scope: &Scope) -> DeadFilter {
 }
 
 /// The events that may be in a key's or a topic's ordering group.
-pub(super) fn scope_of(line: &Line) -> Scope {
+pub(super) fn scope_of(line: &OrderingGroup) -> Scope {
     let name = line.name.to_string();
-    if line.kind == LineKind::Key { Scope::Key(name) } else { Scope::Topic(name) }
+    if line.kind == OrderingGroupKind::Key { Scope::Key(name) } else { Scope::Topic(name) }
 }
 
 fn count(groups: &[Group]) -> usize {

@@ -7,7 +7,7 @@ mod old;
 mod plan;
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Event, LineKind, Ordering, Seq, Split};
+use litepost_core::{Event, LaneAssignment, Ordering, OrderingGroupKind, Seq};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -48,7 +48,11 @@ pub struct LanesChanged {
 
 impl Operator {
     /// Assigns a destination's events to lanes in another way, and finishes or undoes a change that was interrupted.
-    pub fn change_lanes(&mut self, destination: &str, to: impl Into<Split>) -> Result<LanesChanged, StoreError> {
+    pub fn change_lanes(
+        &mut self,
+        destination: &str,
+        to: impl Into<LaneAssignment>,
+    ) -> Result<LanesChanged, StoreError> {
         let to = to.into();
         crate::lease::check_lanes(&to)?;
         let is_small = |state: &dyn Snapshot| {
@@ -73,7 +77,7 @@ impl Operator {
         changed
     }
 
-    fn change_in_chunks(&self, destination: &str, to: &Split) -> Result<LanesChanged, StoreError> {
+    fn change_in_chunks(&self, destination: &str, to: &LaneAssignment) -> Result<LanesChanged, StoreError> {
         let mut answer = None;
         loop {
             if (self.is_cancelled)() {
@@ -158,8 +162,8 @@ fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreE
 pub(super) fn require_unblocked(
     state: &dyn Snapshot,
     destination: &str,
-    from: &Split,
-    to: &Split,
+    from: &LaneAssignment,
+    to: &LaneAssignment,
 ) -> Result<(), StoreError> {
     let allows_keyless = ![from.ordering, to.ordering].contains(&Ordering::Strict)
         && from.priority == to.priority
@@ -167,7 +171,7 @@ pub(super) fn require_unblocked(
     let stands_alone = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
     for Blocked { line, row, .. } in state.keys(&KeyFilter::of(destination), u32::MAX)? {
         // A change of lanes deletes the row of a single event that is settled.
-        let is_harmless = line.kind == LineKind::Event
+        let is_harmless = line.kind == OrderingGroupKind::Event
             && (row.state == BlockedState::Scheduled
                 || row.waiting == 0
                 || state.envelope(row.first)?.is_some_and(stands_alone));

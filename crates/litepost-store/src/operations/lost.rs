@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedState, LaneState};
-use litepost_core::{FormerLanes, Line, Seq, SeqRanges, Split, StopReason};
+use litepost_core::{FormerLaneWatermarks, LaneAssignment, OrderingGroup, Seq, SeqRanges, StopReason};
 use serde::Serialize;
 use serde_json::json;
 
@@ -85,7 +85,7 @@ struct LaneLoss {
     furthest: Seq,
     state: LaneState,
     former: Vec<FormerSplit>,
-    split: Split,
+    split: LaneAssignment,
 }
 
 /// How a destination gets its lost events again.
@@ -104,7 +104,7 @@ struct Recovery {
 struct PassedOver {
     events: SeqRanges,
     /// The blocked keys that are read again instead.
-    unblocked: BTreeSet<Line>,
+    unblocked: BTreeSet<OrderingGroup>,
 }
 
 impl Operator {
@@ -369,7 +369,8 @@ fn passed_over(
         if loss.split.lane_of(&event) != loss.lane {
             return;
         }
-        let (line, is_dead) = (Line::among(blocked, &event, loss.split.ordering), letters.contains(&event.seq));
+        let (line, is_dead) =
+            (OrderingGroup::among(blocked, &event, loss.split.ordering), letters.contains(&event.seq));
         let is_covered = former.iter().any(|lanes| lanes.covers(&event));
         let is_passed = event.seq <= loss.state.acked || loss.state.acked_above.contains(event.seq);
         let is_blocked =
@@ -394,7 +395,7 @@ fn passed_over(
 }
 
 /// The ledger's watermarks for the earlier lane assignments that still count.
-fn former_lanes(former: &[FormerSplit], lost: &Lost) -> Vec<FormerLanes> {
+fn former_lanes(former: &[FormerSplit], lost: &Lost) -> Vec<FormerLaneWatermarks> {
     let marks = |former: &FormerSplit| {
         let mark =
             |lane| lost.marks.iter().find(|mark| (mark.0, mark.1) == (former.generation, lane)).map(|mark| mark.2);
@@ -403,7 +404,7 @@ fn former_lanes(former: &[FormerSplit], lost: &Lost) -> Vec<FormerLanes> {
     former
         .iter()
         .filter(|former| former.counts)
-        .map(|former| FormerLanes::new(former.split.clone(), marks(former)))
+        .map(|former| FormerLaneWatermarks::new(former.split.clone(), marks(former)))
         .collect()
 }
 

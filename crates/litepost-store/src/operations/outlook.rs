@@ -2,7 +2,7 @@
 //!
 //! Invariant: it checks what the relay checks when it acquires a lane.
 
-use litepost_core::Split;
+use litepost_core::LaneAssignment;
 
 use super::gaps::reads_after;
 use super::lanes::require_unblocked;
@@ -24,7 +24,12 @@ pub struct Outlook {
 }
 
 /// Predicts what happens to a destination that is configured with `split` and `start`.
-pub fn outlook(snapshot: &dyn Snapshot, destination: &str, split: &Split, start: Start) -> Result<Outlook, StoreError> {
+pub fn outlook(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    split: &LaneAssignment,
+    start: Start,
+) -> Result<Outlook, StoreError> {
     let mut obstacles = Vec::new();
     let known = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => None,

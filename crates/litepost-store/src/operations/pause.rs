@@ -3,7 +3,7 @@
 //! No relay can acquire a lane of a paused destination; a paused topic or key is blocked as if behind a failed event.
 //! Invariant: a pause lasts until an operator resumes it, across restarts.
 
-use litepost_core::pipeline::{BlockedState, Decisions};
+use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde::Serialize;
 use serde_json::json;
 
@@ -61,7 +61,7 @@ impl Operator {
             let keys = match (scope, &pause) {
                 (Scope::Destination, _) => None,
                 // A key may be paused for its topic and for itself. The relay blocks again what is still paused.
-                (_, Some(_)) => Some(KeyFilter { error_code: Some(Decisions::PAUSED), ..held }),
+                (_, Some(_)) => Some(KeyFilter { error_code: Some(OperatorDecisions::PAUSED), ..held }),
                 (_, None) => Some(KeyFilter { line: Some((scope.kind(), scope.name())), ..held }),
             };
             let lines = keys.map(|keys| tx.key_totals(&keys)).transpose()?.map_or(0, |totals| totals.keys);

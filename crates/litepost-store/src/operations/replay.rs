@@ -5,7 +5,7 @@
 //! safety and ledgers therefore need no special case. Invariant: the event and the dead letter change in one transaction.
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Event, Line, Seq};
+use litepost_core::{Event, OrderingGroup, Seq};
 use serde::Serialize;
 use serde_json::json;
 
@@ -135,7 +135,7 @@ impl Appender {
             return Err(full(&format!("replay dead letter {}", letter.dead_id)));
         };
         let event = replay_of(letter, seq);
-        let line = Line::of(&event, split.ordering);
+        let line = OrderingGroup::of(&event, split.ordering);
         let key = KeyFilter::of(&letter.destination).in_lane(split.lane_of(&event)).in_line(&line);
         let waits = tx.key_totals(&key.in_state(BlockedState::Held))?.keys > 0;
         Ok(Replayed { waits, ..Replayed::new(letter, seq) })

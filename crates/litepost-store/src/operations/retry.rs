@@ -4,7 +4,7 @@
 //! letter stay as they are, and so does every count of attempts.
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{LineKind, Seq};
+use litepost_core::{OrderingGroupKind, Seq};
 use serde::Serialize;
 use serde_json::json;
 
@@ -40,7 +40,7 @@ impl Operator {
         key: Option<&str>,
         seq: Option<Seq>,
     ) -> Result<Retried, StoreError> {
-        let line = key.map(|key| (LineKind::Key.as_str(), key));
+        let line = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
         let after = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
         let selected = KeyFilter { line, after, last: seq, ..KeyFilter::of(destination) };
         self.with_lanes("retry", destination, |tx| {

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedState, Decisions};
-use litepost_core::{Line, LineKind, Millis, Ordering, Seq, SeqRanges};
+use litepost_core::pipeline::{BlockedState, OperatorDecisions};
+use litepost_core::{Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -165,7 +165,7 @@ pub(super) fn move_back(
 }
 
 /// Resolves the dead letters from `first` on, because their events are delivered again. Returns where the next chunk continues.
-/// A replayed one stays as it is, and the relay passes over its event ([`Decisions::replayed`]).
+/// A replayed one stays as it is, and the relay passes over its event ([`OperatorDecisions::replayed`]).
 fn resolve_letters(
     tx: &dyn AdminTx,
     destination: &str,
@@ -191,7 +191,7 @@ fn reset_keys(tx: &dyn AdminTx, destination: &str, lane: u32, first: Seq) -> Res
     let keys = KeyFilter { after: Some(tx.aside_upto()?), ..KeyFilter::of(destination) }.in_lane(lane);
     let unblocked = tx.key_totals(&keys)?.events;
     let mut held = tx.keys(&keys.in_state(BlockedState::Held), u32::MAX)?;
-    held.retain(|key| key.row.error_code.as_deref() != Some(Decisions::PAUSED));
+    held.retain(|key| key.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
     tx.delete_keys(&keys)?;
     for mut key in held_from_before(tx, destination, held, first)? {
         (key.row.first, key.row.waiting) = (key.row.first.min(first), 0);
@@ -209,12 +209,12 @@ fn held_from_before(
 ) -> Result<Vec<Blocked>, StoreError> {
     let Some(before) = held.iter().map(|key| key.row.first).max() else { return Ok(held) };
     let strict = state.split(destination)?.ordering == Ordering::Strict;
-    let mut undecided: BTreeMap<Line, Blocked> = held.into_iter().map(|key| (key.line.clone(), key)).collect();
+    let mut undecided: BTreeMap<OrderingGroup, Blocked> = held.into_iter().map(|key| (key.line.clone(), key)).collect();
     let mut found = Vec::new();
     state.each_dead_before(destination, before, &mut |letter| {
-        let by_key = letter.key.as_deref().map(|key| Line { kind: LineKind::Key, name: key.into() });
-        let by_topic =
-            (strict || by_key.is_none()).then(|| Line { kind: LineKind::Topic, name: letter.topic.as_str().into() });
+        let by_key = letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });
+        let by_topic = (strict || by_key.is_none())
+            .then(|| OrderingGroup { kind: OrderingGroupKind::Topic, name: letter.topic.as_str().into() });
         let can_hold = !matches!(&*letter.reason, "skipped" | "expired");
         for line in by_key.into_iter().chain(by_topic) {
             if can_hold && undecided.get(&line).is_some_and(|key| letter.seq < key.row.first) {

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use litepost_core::{Millis, Seq, SeqRanges, Split};
+use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::group::{Member, group, members};
 use super::lane::LaneView;
@@ -115,7 +115,10 @@ pub fn set_routing(
 }
 
 /// The lanes that must change before they have this filter and split. Only reads.
-pub fn lanes_to_change(store: &dyn StoredState, wanted: &[(Routing, Split)]) -> Result<Vec<LanePosition>, StoreError> {
+pub fn lanes_to_change(
+    store: &dyn StoredState,
+    wanted: &[(Routing, LaneAssignment)],
+) -> Result<Vec<LanePosition>, StoreError> {
     let mut lanes = Vec::new();
     for at in store.lane_positions()? {
         let Some((routing, split)) = wanted.iter().find(|(routing, _)| routing.destination == at.destination) else {

@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::{Event, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Event, LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::lane::LaneView;
 use super::queue::Plan;
@@ -182,7 +182,7 @@ pub fn after_rewind(store: &dyn StoredState, destination: &str, index: u32, now:
 pub fn lost_after(
     store: &dyn StoredState,
     destination: &str,
-    (split, lane): (&Split, u32),
+    (split, lane): (&LaneAssignment, u32),
     last: Seq,
 ) -> Result<(), StoreError> {
     update_all(store, destination, |route| {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use litepost_core::{Event, Line, LineKind, Millis, Seq, SeqRanges};
+use litepost_core::{Event, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
 use super::lane::LaneView;
 use super::queue::Plan;
@@ -150,7 +150,7 @@ pub(super) fn require_movable(
         return Ok(());
     }
     let is_moving = |topic: &str| [&lost, &gained].iter().all(|all| all.iter().any(|one| topics::matches(one, topic)));
-    let is_affected = |line: &&Line| line.kind == LineKind::Key || is_moving(&line.name);
+    let is_affected = |line: &&OrderingGroup| line.kind == OrderingGroupKind::Key || is_moving(&line.name);
     if let Some(line) = lane.holds().find(is_affected) {
         let scope = format!("{} --{}={}", quoted(name), line.kind.as_str(), quoted(&line.name));
         return Err(StoreError::Refused {
@@ -206,7 +206,8 @@ fn require_no_later_replay(
         if event.only_for.is_some() {
             return lines.contains(&lane.line_of(event));
         }
-        lines.extend(is_gained(event).then(|| lane.line_of(event)).filter(|line| line.kind != LineKind::Event));
+        lines
+            .extend(is_gained(event).then(|| lane.line_of(event)).filter(|line| line.kind != OrderingGroupKind::Event));
         false
     })
 }

@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions, LaneState};
-use litepost_core::{Event, Line, LineKind, Seq, SeqRanges};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, LaneState, OperatorDecisions};
+use litepost_core::{Event, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
 use super::ranges::{settled, top, without};
 use super::{LanePosition, StoredState, each_event};
@@ -38,26 +38,27 @@ impl<'a> LaneView<'a> {
         self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)
     }
 
-    pub(super) fn line_of(&self, event: &Event) -> Line {
-        Line::among(&self.state.blocked, event, self.at.split.ordering)
+    pub(super) fn line_of(&self, event: &Event) -> OrderingGroup {
+        OrderingGroup::among(&self.state.blocked, event, self.at.split.ordering)
     }
 
     /// The blocked key that contains an event of this lane.
-    pub(super) fn key_of(&self, event: &Event) -> Option<(&Line, &BlockedLine)> {
+    pub(super) fn key_of(&self, event: &Event) -> Option<(&OrderingGroup, &BlockedGroup)> {
         let found = self.state.blocked.get_key_value(&self.line_of(event));
-        let Decisions { buried, replayed, .. } = &self.state.decisions;
+        let OperatorDecisions { buried, replayed, .. } = &self.state.decisions;
         found
             .filter(|(_, row)| row.first <= event.seq && !buried.contains(&event.seq) && !replayed.contains(&event.seq))
     }
 
     /// The keys and topics that are held behind a dead letter.
-    pub(super) fn holds(&self) -> impl Iterator<Item = &Line> {
-        let is_held =
-            |row: &BlockedLine| row.state == BlockedState::Held && row.error_code.as_deref() != Some(Decisions::PAUSED);
+    pub(super) fn holds(&self) -> impl Iterator<Item = &OrderingGroup> {
+        let is_held = |row: &BlockedGroup| {
+            row.state == BlockedState::Held && row.error_code.as_deref() != Some(OperatorDecisions::PAUSED)
+        };
         self.state
             .blocked
             .iter()
-            .filter(move |(line, row)| line.kind != LineKind::Event && is_held(row))
+            .filter(move |(line, row)| line.kind != OrderingGroupKind::Event && is_held(row))
             .map(|(line, _)| line)
     }
 
@@ -85,8 +86,8 @@ impl<'a> LaneView<'a> {
         let (mut blocked, mut after) = (Vec::new(), self.top());
         for (line, row) in &self.state.blocked {
             match line.kind {
-                LineKind::Event => blocked.extend((row.waiting > 0).then_some(row.first)),
-                LineKind::Key | LineKind::Topic => after = after.min(row.first.prev()),
+                OrderingGroupKind::Event => blocked.extend((row.waiting > 0).then_some(row.first)),
+                OrderingGroupKind::Key | OrderingGroupKind::Topic => after = after.min(row.first.prev()),
             }
         }
         each_event(store, after, self.top(), |envelope| {

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Settlement};
-use litepost_core::{Applied, Event, Line};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
+use litepost_core::{AppliedEvents, Event, OrderingGroup};
 
 use super::lane::LaneView;
 use super::routes::History;
@@ -19,19 +19,19 @@ use crate::lanes::Lease;
 
 /// A blocked key while its events are compared with the ledger.
 struct Key {
-    row: BlockedLine,
+    row: BlockedGroup,
     /// Whether an event that is still pending has been found.
     has_first: bool,
 }
 
 impl Key {
     /// Takes the key's next event. True if the ledger has it, and no pending event precedes it.
-    fn settles(&mut self, event: &Event, is_counted: bool, applied: &Applied) -> bool {
+    fn settles(&mut self, event: &Event, is_counted: bool, applied: &AppliedEvents) -> bool {
         if !self.has_first && applied.alone(event.seq) {
             self.row.waiting -= i64::from(is_counted);
             self.row.first = event.seq.next();
             if self.row.state != BlockedState::Held {
-                self.row = BlockedLine {
+                self.row = BlockedGroup {
                     state: BlockedState::Releasing,
                     attempts: 0,
                     error_code: None,
@@ -50,14 +50,18 @@ impl Key {
 }
 
 /// The settlement that the lane's last holder would have saved.
-pub fn unsaved(store: &dyn StoredState, lease: &Lease, applied: &Applied) -> Result<Option<Settlement>, StoreError> {
+pub fn unsaved(
+    store: &dyn StoredState,
+    lease: &Lease,
+    applied: &AppliedEvents,
+) -> Result<Option<Settlement>, StoreError> {
     let _snapshot = store.begin_read("comparing a ledger with its cursor")?;
     let history = History::load(store)?;
     let is_ours = |at: &super::LanePosition| (&*at.destination, at.lane) == (&*lease.destination, lease.lane);
     let Some((at, route)) = history.open().find(|(at, _)| is_ours(at)) else { return Ok(None) };
     let lane = LaneView::load(store, at)?;
     let mut saved = Settlement { acked_above: lane.state.acked_above.clone(), durable: true, ..Settlement::default() };
-    let (mut keys, mut delivered) = (BTreeMap::<&Line, Key>::new(), BTreeMap::<Arc<str>, i64>::new());
+    let (mut keys, mut delivered) = (BTreeMap::<&OrderingGroup, Key>::new(), BTreeMap::<Arc<str>, i64>::new());
     let newest = applied.newest();
     each_event(store, lane.floor(), newest.max(lane.top()), |envelope| {
         let event = envelope.event();

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
-use litepost_core::{Event, Line, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, OperatorDecisions};
+use litepost_core::{Event, Millis, OrderingGroup, Seq};
 
 use super::lane::LaneView;
 use super::{LanePosition, StoredState, cover_pruned, each_event};
@@ -33,7 +33,7 @@ struct Key {
 }
 
 /// A key, its new row, and by how many events it grows.
-pub(super) type Changed = (Line, BlockedLine, i64);
+pub(super) type Changed = (OrderingGroup, BlockedGroup, i64);
 
 /// The changes to one lane's blocked keys.
 #[derive(Default)]
@@ -63,7 +63,7 @@ impl Plan {
         owes: impl Fn(&Event, bool) -> bool,
     ) -> Result<Self, StoreError> {
         let (mut plan, decisions) = (Self::default(), &lane.state.decisions);
-        let mut keys: BTreeMap<Line, Key> =
+        let mut keys: BTreeMap<OrderingGroup, Key> =
             lane.state.blocked.keys().map(|line| (line.clone(), Key::default())).collect();
         each_event(store, after.min(lane.floor()), lane.top(), |envelope| {
             let (seq, event) = (envelope.seq(), envelope.event());
@@ -136,7 +136,7 @@ impl Plan {
 /// The writes that delete keys.
 pub(super) fn deletions<'a>(at: &'a LanePosition, keys: &'a [Changed]) -> impl Iterator<Item = Step<'a>> {
     keys.chunks(STEP_ROWS).map(move |keys| -> Step<'a> {
-        let lines: Vec<Line> = keys.iter().map(|key| key.0.clone()).collect();
+        let lines: Vec<OrderingGroup> = keys.iter().map(|key| key.0.clone()).collect();
         let growth = keys.iter().map(|key| key.2).sum();
         Box::new(move |store| store.save_lines(&at.destination, at.lane, (&[], &lines), growth))
     })
@@ -144,19 +144,19 @@ pub(super) fn deletions<'a>(at: &'a LanePosition, keys: &'a [Changed]) -> impl I
 
 impl Key {
     /// Attempts and a pause belong to the first event, so they are reset when another one is first.
-    fn row(&self, old: Option<&BlockedLine>, now: Millis) -> BlockedLine {
+    fn row(&self, old: Option<&BlockedGroup>, now: Millis) -> BlockedGroup {
         let due = self.opened.and_then(|(_, due)| due);
         let first =
             old.map(|old| old.first).into_iter().chain(self.opened.map(|(seq, _)| seq)).min().unwrap_or_default();
         let waiting = self.taken.map_or(0, |(_, count)| count);
-        let is_about_first = |old: &BlockedLine| {
-            old.state == BlockedState::Backoff || old.error_code.as_deref() == Some(Decisions::PAUSED)
+        let is_about_first = |old: &BlockedGroup| {
+            old.state == BlockedState::Backoff || old.error_code.as_deref() == Some(OperatorDecisions::PAUSED)
         };
         match old {
             Some(old) if !is_about_first(old) || self.taken.is_some_and(|(seq, _)| seq == old.first) => {
-                BlockedLine { first, waiting, ..old.clone() }
+                BlockedGroup { first, waiting, ..old.clone() }
             }
-            _ => BlockedLine {
+            _ => BlockedGroup {
                 first,
                 waiting,
                 state: if due.is_some() { BlockedState::Scheduled } else { BlockedState::Releasing },

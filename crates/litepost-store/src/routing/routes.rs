@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicFilter};
+use litepost_core::{Event, HeaderFilter, LaneAssignment, Ordering, Seq, SeqRanges, TopicFilter};
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{gapless_end, top, up_to};
@@ -22,7 +22,7 @@ pub type Era = (i64, i64);
 #[derive(Clone, Debug)]
 pub(super) struct Route {
     pub(super) routing: Routing,
-    pub(super) split: Split,
+    pub(super) split: LaneAssignment,
     pub(super) lane: u32,
     /// What the lane had settled when this filter came into force.
     pub(super) before: SeqRanges,
@@ -135,7 +135,7 @@ impl Route {
                 headers: HeaderFilter::parse(stored.headers).ok()?,
                 statements_only: stored.statements_only,
             },
-            split: Split {
+            split: LaneAssignment {
                 lanes: stored.lanes,
                 ordering: stored.ordering,
                 priority: TopicFilter::from_text(&stored.priority)?,

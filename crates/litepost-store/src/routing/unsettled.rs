@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState};
-use litepost_core::{Event, Line, Ordering, Seq, Split, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, BlockedState};
+use litepost_core::{Event, LaneAssignment, Ordering, OrderingGroup, Seq, TopicFilter};
 use serde::{Deserialize, Serialize};
 
 use crate::lanes::FormerSplit;
@@ -20,11 +20,11 @@ pub struct Unsettled {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Generation(i64, #[serde(with = "StoredSplit")] Split);
+struct Generation(i64, #[serde(with = "StoredSplit")] LaneAssignment);
 
-/// How a [`Split`] is stored.
+/// How a [`LaneAssignment`] is stored.
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Split")]
+#[serde(remote = "LaneAssignment")]
 struct StoredSplit {
     lanes: u32,
     ordering: Ordering,
@@ -40,16 +40,16 @@ fn read_filter<'de, D: serde::Deserializer<'de>>(from: D) -> Result<TopicFilter,
     TopicFilter::from_text(&String::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("invalid topics"))
 }
 
-fn label(line: &Line) -> String {
+fn label(line: &OrderingGroup) -> String {
     format!("{} {}", line.kind.as_str(), line.name)
 }
 
 impl Unsettled {
     /// For a lane with the lane assignment `current`, which has the number `generation`.
     pub(crate) fn new<'a>(
-        (generation, current): (i64, &Split),
+        (generation, current): (i64, &LaneAssignment),
         former: &[FormerSplit],
-        blocked: impl Iterator<Item = (&'a Line, &'a BlockedLine)>,
+        blocked: impl Iterator<Item = (&'a OrderingGroup, &'a BlockedGroup)>,
     ) -> Self {
         let former = former.iter().filter(|old| old.counts).map(|old| Generation(old.generation, old.split.clone()));
         let blocked = blocked.filter(|(_, row)| row.state != BlockedState::Scheduled);
@@ -66,7 +66,10 @@ impl Unsettled {
 
     /// False if a watermark passes the event without applying it: it is scheduled, or its key is blocked.
     pub(super) fn is_in_order(&self, event: &Event, ordering: Ordering) -> bool {
-        let is_blocked = |line: Line| self.blocked.get(&label(&line)).is_some_and(|first| Seq(*first) <= event.seq);
-        event.deliver_after.is_none() && !is_blocked(Line::event(event.seq)) && !is_blocked(Line::of(event, ordering))
+        let is_blocked =
+            |line: OrderingGroup| self.blocked.get(&label(&line)).is_some_and(|first| Seq(*first) <= event.seq);
+        event.deliver_after.is_none()
+            && !is_blocked(OrderingGroup::event(event.seq))
+            && !is_blocked(OrderingGroup::of(event, ordering))
     }
 }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, Decisions};
+use litepost_core::pipeline::{BlockedGroup, OperatorDecisions};
 use litepost_core::{Event, Seq, SeqRanges, TopicFilter};
 
 use super::group::{Member, members};
@@ -257,7 +257,8 @@ impl Former<'_> {
         }
         let is_abandoned = at.holder.as_deref().is_some_and(holder_is_gone);
         // A writer may have confirmed the INSERTs behind a failing one.
-        let has_followers = |key: &BlockedLine| key.waiting > 1 && key.error_code.as_deref() != Some(Decisions::PAUSED);
+        let has_followers =
+            |key: &BlockedGroup| key.waiting > 1 && key.error_code.as_deref() != Some(OperatorDecisions::PAUSED);
         let (what, way_out) = if at.acked < if is_abandoned { newest } else { self.route.doubt_upto } {
             ("was interrupted", "run `litepost run --until-idle` with the previous configuration, then move the table")
         } else if !at.has_ledger && state.blocked.values().any(has_followers) {

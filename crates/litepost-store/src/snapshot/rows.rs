@@ -1,7 +1,7 @@
 //! The rows that a snapshot returns.
 
-use litepost_core::pipeline::Counters;
-use litepost_core::{Millis, Seq, SeqRanges, Stop};
+use litepost_core::pipeline::DeliveryCounters;
+use litepost_core::{DeliveryStop, Millis, Seq, SeqRanges};
 
 /// The order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Cursor {
     /// Whether the destination keeps a ledger.
     pub ledger: bool,
     /// The outcomes so far.
-    pub counters: Counters,
+    pub counters: DeliveryCounters,
     /// What rewinds and lane changes have added to the number of events passed.
     pub adjusted: i64,
     /// Dead letters that were purged.
@@ -73,8 +73,8 @@ pub struct Cursor {
 impl Cursor {
     /// Why the lane has stopped, if it has.
     #[must_use]
-    pub fn stop(&self) -> Option<Stop<'_>> {
-        Stop::read(self.state_error.as_deref()?)
+    pub fn stop(&self) -> Option<DeliveryStop<'_>> {
+        DeliveryStop::read(self.state_error.as_deref()?)
     }
 
     /// The highest position that the lane has passed.

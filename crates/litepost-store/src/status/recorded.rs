@@ -2,7 +2,7 @@
 //!
 //! Invariant: it holds times and not ages, and nothing about which processes are alive.
 
-use litepost_core::pipeline::Counters;
+use litepost_core::pipeline::DeliveryCounters;
 use litepost_core::{Millis, Seq, TopicFilter};
 
 use super::{Condition, DestinationStatus, FileStatus, Growth, LaneStatus, readable_cursors, total, unread, unserved};
@@ -117,7 +117,7 @@ impl RecordedDestination {
         };
         let worst = lanes.iter().max_by_key(|lane| severity(lane)).unwrap_or(&lanes[0]);
         let retry_error = if blocked.retrying > 0 { snapshot.oldest_retry_error(name)? } else { None };
-        let sum = |count: fn(&Counters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
+        let sum = |count: fn(&DeliveryCounters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
         let found = DestinationStatus {
             destination: name.clone(),
             pending,

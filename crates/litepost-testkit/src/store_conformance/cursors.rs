@@ -1,7 +1,7 @@
 //! Operations that mark events or move cursors.
 
-use litepost_core::pipeline::{BlockedState, Counters, Settlement};
-use litepost_core::{DeadReason, Millis, Seq, SeqRanges, Split};
+use litepost_core::pipeline::{BlockedState, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, LaneAssignment, Millis, Seq, SeqRanges};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::Start;
 use litepost_store::operations::{Moved, RewindTo, Rewound, Scope};
@@ -26,7 +26,7 @@ fn under_way(create: Create) -> Outbox {
     let settlement = Settlement {
         acked: Seq(20),
         acked_above: above,
-        added: Counters { delivered: 20, ..Counters::default() },
+        added: DeliveryCounters { delivered: 20, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 20)],
         blocked: vec![(key("k3"), waits(4, 2, BlockedState::Backoff))],
         ..Settlement::default()
@@ -68,7 +68,7 @@ pub(super) fn an_event_is_pending_only_in_its_own_lane(create: Create) {
     // Lane 0 has looked at everything, lane 1 at nothing.
     let unrouted = i64::try_from((1..=10).filter(|n| lane_of(*n) == 1).count()).unwrap();
     assert!((1..10).contains(&unrouted), "both lanes have keys");
-    let added = Counters { delivered: 10 - unrouted, unrouted, ..Counters::default() };
+    let added = DeliveryCounters { delivered: 10 - unrouted, unrouted, ..DeliveryCounters::default() };
     let delivered = vec![("orders".into(), 10 - unrouted)];
     outbox.settle(0, &Settlement { acked: Seq(10), added, delivered, ..Settlement::default() });
     let of = |lane| (1..=10).filter(|n| lane_of(*n) == lane).map(Seq).collect::<Vec<_>>();
@@ -77,7 +77,7 @@ pub(super) fn an_event_is_pending_only_in_its_own_lane(create: Create) {
 }
 
 fn lane_of(seq: i64) -> u32 {
-    let split = Split::from(2);
+    let split = LaneAssignment::from(2);
     let mut event = litepost_core::Event::new(Seq(seq), "", "orders", "{}");
     event.key = Some(format!("k{}", (seq - 1) % 10).as_str().into());
     split.lane_of(&event)
@@ -135,7 +135,7 @@ pub(super) fn rewinding_a_ledger_needs_confirmation_and_starts_a_generation(crea
     let lane = |acked| Settlement {
         acked: Seq(acked),
         reached: Seq(acked),
-        added: Counters { delivered: acked, ..Counters::default() },
+        added: DeliveryCounters { delivered: acked, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), acked)],
         ..Settlement::default()
     };
@@ -221,7 +221,7 @@ pub(super) fn lanes_change_within_limits_and_a_ledger_keeps_the_former_split(cre
     late.fill(10);
     late.lanes.register(D, 1.into(), Start::Now).unwrap();
     late.fill(5);
-    let added = Counters { delivered: 5, ..Counters::default() };
+    let added = DeliveryCounters { delivered: 5, ..DeliveryCounters::default() };
     let delivered = vec![("orders".into(), 5)];
     late.settle(0, &Settlement { acked: Seq(15), added, delivered, ..Settlement::default() });
     late.operator().change_lanes(D, 2).unwrap();
@@ -233,7 +233,7 @@ pub(super) fn fast_forward_keeps_the_counts_of_dead_letters(create: Create) {
     outbox.delivered(10, &[(2, DeadReason::Permanent), (3, DeadReason::Expired), (4, DeadReason::Skipped)]);
     let done = outbox.operator().fast_forward(Some(D), Some(Seq(20))).unwrap();
     assert_eq!(done.lanes[0].taken_for_delivered, 10);
-    let counters = Counters { delivered: 17, dead: 1, expired: 1, skipped: 1, unrouted: 0 };
+    let counters = DeliveryCounters { delivered: 17, dead: 1, expired: 1, skipped: 1, unrouted: 0 };
     assert_eq!(outbox.cursors(|lane| (lane.counters, lane.start_after)), [(counters, Seq::ZERO)]);
     outbox.healthy();
 }
@@ -245,7 +245,7 @@ pub(super) fn a_rewind_delivers_a_replayed_event_once(create: Create) {
     outbox.operator().discard(&ids(&[3])).unwrap();
     let replay = Settlement {
         acked: Seq(21),
-        added: Counters { delivered: 1, ..Counters::default() },
+        added: DeliveryCounters { delivered: 1, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 1)],
         ..Settlement::default()
     };
@@ -259,7 +259,7 @@ pub(super) fn a_rewind_delivers_a_replayed_event_once(create: Create) {
         0,
         &Settlement {
             acked: Seq(21),
-            added: Counters { unrouted: 20, ..Counters::default() },
+            added: DeliveryCounters { unrouted: 20, ..DeliveryCounters::default() },
             ..Settlement::default()
         },
     );

@@ -1,7 +1,7 @@
 //! Replaying, editing, discarding and purging dead letters.
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Settlement};
-use litepost_core::{DeadReason, Seq, Split, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, LaneAssignment, Seq, TopicFilter};
 use litepost_store::Value;
 use litepost_store::admin::Blocked;
 use litepost_store::dead::DeadFilter;
@@ -19,7 +19,7 @@ fn three_dead(create: Create) -> Outbox {
 }
 
 /// Thirty events. Of the key `k4` (5, 15, 25), some are dead and the rest are blocked.
-fn held(create: Create, dead: &[(i64, DeadReason)], line: BlockedLine) -> Outbox {
+fn held(create: Create, dead: &[(i64, DeadReason)], line: BlockedGroup) -> Outbox {
     let mut outbox = Outbox::new(create, 30, 1);
     outbox.settle(0, &settlement(30, dead, vec![(key("k4"), line)]));
     outbox.healthy();
@@ -117,7 +117,10 @@ pub(super) fn dead_letters_go_back_in_front_of_their_held_key(create: Create) {
         let standing = |seq| outbox.journeys(seq).remove(0).standing;
         assert_eq!((&*standing(5), &*standing(25)), ("releasing", "behind"));
         assert_eq!(outbox.read(head), Seq(30), "nothing is appended");
-        assert_eq!(outbox.cursors(|lane| lane.counters), [Counters { delivered: 27, ..Counters::default() }]);
+        assert_eq!(
+            outbox.cursors(|lane| lane.counters),
+            [DeliveryCounters { delivered: 27, ..DeliveryCounters::default() }]
+        );
         assert_eq!(outbox.tallies(|tally| tally.dead), [0]);
         outbox.healthy();
         assert!(refused(outbox.operator().replay_in_order(D, "k4")).contains("no dead letter with the key k4"));
@@ -160,14 +163,14 @@ pub(super) fn dead_letters_are_put_back_after_pruning(create: Create) {
 }
 
 pub(super) fn priority_topics_are_put_back_in_their_own_lane(create: Create) {
-    let split = Split { lanes: 2, priority: TopicFilter::parse(["alarms"]).unwrap(), ..1.into() };
+    let split = LaneAssignment { lanes: 2, priority: TopicFilter::parse(["alarms"]).unwrap(), ..1.into() };
     let mut outbox = Outbox::new(create, 0, split);
     outbox.harness.enqueue(&["orders", "alarms", "orders", "alarms"].map(|topic| Input::new(topic, "k", "1")));
     // Lane 1 has the alarms.
     for (lane, topic, dead, waiting) in [(0, "orders", 1, 3), (1, "alarms", 2, 4)] {
         let settlement = Settlement {
             acked: Seq(4),
-            added: Counters { dead: 1, unrouted: 2, ..Counters::default() },
+            added: DeliveryCounters { dead: 1, unrouted: 2, ..DeliveryCounters::default() },
             dead: vec![letter(dead, DeadReason::Permanent)],
             blocked: vec![(key("k"), waits(waiting, 1, BlockedState::Held))],
             ..Settlement::default()

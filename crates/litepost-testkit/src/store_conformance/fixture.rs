@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
-use litepost_core::{DeadReason, Line, LineKind, Millis, Seq, Split};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, LaneAssignment, Millis, OrderingGroup, OrderingGroupKind, Seq};
 use litepost_store::admin::{AdminTx, Blocked, Commit, KeyFilter};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Start};
@@ -24,7 +24,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     /// Writes `events` events as [`Outbox::fill`] does, and registers [`D`].
-    pub(super) fn new(create: Create, events: usize, split: impl Into<Split>) -> Self {
+    pub(super) fn new(create: Create, events: usize, split: impl Into<LaneAssignment>) -> Self {
         let mut outbox = Self::empty(create);
         outbox.fill(events);
         outbox.lanes.register(D, split.into(), Start::Earliest).unwrap();
@@ -150,8 +150,12 @@ impl Renew for Box<dyn LaneWrite> {
 }
 
 /// Passes everything up to `acked`. What is neither dead nor blocked is delivered.
-pub(super) fn settlement(acked: i64, dead: &[(i64, DeadReason)], blocked: Vec<(Line, BlockedLine)>) -> Settlement {
-    let mut added = Counters::default();
+pub(super) fn settlement(
+    acked: i64,
+    dead: &[(i64, DeadReason)],
+    blocked: Vec<(OrderingGroup, BlockedGroup)>,
+) -> Settlement {
+    let mut added = DeliveryCounters::default();
     for (_, reason) in dead {
         match reason {
             DeadReason::Expired => added.expired += 1,
@@ -193,12 +197,12 @@ pub(super) fn ids(ids: &[i64]) -> DeadFilter {
     DeadFilter { ids: ids.to_vec(), ..DeadFilter::default() }
 }
 
-pub(super) fn key(name: &str) -> Line {
-    Line { kind: LineKind::Key, name: name.into() }
+pub(super) fn key(name: &str) -> OrderingGroup {
+    OrderingGroup { kind: OrderingGroupKind::Key, name: name.into() }
 }
 
-pub(super) fn waits(first: i64, waiting: i64, state: BlockedState) -> BlockedLine {
-    BlockedLine {
+pub(super) fn waits(first: i64, waiting: i64, state: BlockedState) -> BlockedGroup {
+    BlockedGroup {
         first: Seq(first),
         waiting,
         state,

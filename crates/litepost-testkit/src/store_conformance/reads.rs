@@ -1,7 +1,7 @@
 //! Status, locate, verify, search and the lists, on one outbox with events in every state.
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
-use litepost_core::{DeadReason, HeaderFilter, Line, LineKind, Millis, Seq, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, HeaderFilter, Millis, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use litepost_store::browse::{self, DeadSelection, Position, Wait};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::{Retention, Routing, Start};
@@ -39,11 +39,18 @@ fn routing(destination: &str) -> Routing {
     Routing { destination: destination.into(), topics, headers, statements_only: false }
 }
 
-fn blocked(kind: LineKind, name: &str, first: i64, waiting: i64, state: BlockedState, due: i64) -> (Line, BlockedLine) {
+fn blocked(
+    kind: OrderingGroupKind,
+    name: &str,
+    first: i64,
+    waiting: i64,
+    state: BlockedState,
+    due: i64,
+) -> (OrderingGroup, BlockedGroup) {
     let error = (state == BlockedState::Backoff).then(|| "no stock".into());
     let (first, blocked_at, next_attempt) = (Seq(first), written(190), written(due));
-    let waits = BlockedLine { first, waiting, state, attempts: 4, error_code: None, error, blocked_at, next_attempt };
-    (Line { kind, name: name.into() }, waits)
+    let waits = BlockedGroup { first, waiting, state, attempts: 4, error_code: None, error, blocked_at, next_attempt };
+    (OrderingGroup { kind, name: name.into() }, waits)
 }
 
 /// Up to event 180: three dead letters, two blocked keys, two scheduled events and three unrouted events.
@@ -57,13 +64,13 @@ fn settlement() -> Settlement {
     };
     Settlement {
         acked: Seq(180),
-        added: Counters { delivered: 169, dead: 3, unrouted: 3, ..Counters::default() },
+        added: DeliveryCounters { delivered: 169, dead: 3, unrouted: 3, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 169)],
         blocked: vec![
-            blocked(LineKind::Key, "k3", 163, 2, BlockedState::Backoff, 300),
-            blocked(LineKind::Key, "k4", 174, 1, BlockedState::Held, 0),
-            blocked(LineKind::Event, "175", 175, 1, BlockedState::Scheduled, 500),
-            blocked(LineKind::Event, "176", 176, 1, BlockedState::Scheduled, 400),
+            blocked(OrderingGroupKind::Key, "k3", 163, 2, BlockedState::Backoff, 300),
+            blocked(OrderingGroupKind::Key, "k4", 174, 1, BlockedState::Held, 0),
+            blocked(OrderingGroupKind::Event, "175", 175, 1, BlockedState::Scheduled, 500),
+            blocked(OrderingGroupKind::Event, "176", 176, 1, BlockedState::Scheduled, 400),
         ],
         dead: vec![
             letter(7, DeadReason::Permanent, "order 7 is invalid"),

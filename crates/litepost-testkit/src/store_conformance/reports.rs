@@ -1,7 +1,7 @@
 //! Pauses, progress, event histories and the audit trail.
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Settlement};
-use litepost_core::{DeadReason, HeaderFilter, Line, LineKind, Seq, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, HeaderFilter, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use litepost_store::lanes::{HolderInfo, Routing, Start};
 use litepost_store::operations::{Progress, Resumed, Scope, destinations, head, journeys, progress};
 use litepost_store::relays::{registered, set_registration};
@@ -12,15 +12,15 @@ use super::fixture::{D, Outbox, ids, key, letter, refused, waits};
 
 pub(super) fn a_pause_lasts_until_the_same_scope_is_resumed(create: Create) {
     let mut outbox = Outbox::new(create, 30, 1);
-    let line = Line { kind: LineKind::Topic, name: "orders".into() };
+    let line = OrderingGroup { kind: OrderingGroupKind::Topic, name: "orders".into() };
     let held = |first| waits(first, 1, BlockedState::Held);
     let settlement = Settlement {
         acked: Seq(10),
-        added: Counters { delivered: 7, ..Counters::default() },
+        added: DeliveryCounters { delivered: 7, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 7)],
         blocked: vec![
             (key("k1"), held(2)),
-            (key("k2"), BlockedLine { error_code: Some("paused".into()), ..held(3) }),
+            (key("k2"), BlockedGroup { error_code: Some("paused".into()), ..held(3) }),
             (line, held(4)),
         ],
         ..Settlement::default()
@@ -73,16 +73,16 @@ pub(super) fn progress_separates_retries_from_held_and_scheduled_events(create: 
         refused(outbox.operator().read(|state| progress(state, "shop.none", Seq(1)))),
         "destination shop.none is not registered in this outbox"
     );
-    let line = |kind, name: &str| Line { kind, name: name.into() };
+    let line = |kind, name: &str| OrderingGroup { kind, name: name.into() };
     let settlement = Settlement {
         acked: Seq(20),
-        added: Counters { delivered: 10, ..Counters::default() },
+        added: DeliveryCounters { delivered: 10, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 10)],
         blocked: vec![
             (key("k1"), waits(2, 1, BlockedState::Backoff)),
             (key("k2"), waits(3, 2, BlockedState::Releasing)),
             (key("k3"), waits(4, 2, BlockedState::Held)),
-            (line(LineKind::Event, "15"), waits(15, 1, BlockedState::Scheduled)),
+            (line(OrderingGroupKind::Event, "15"), waits(15, 1, BlockedState::Scheduled)),
             (key("k8"), waits(9, 2, BlockedState::Held)),
             (key("k7"), waits(18, 1, BlockedState::Backoff)),
         ],
@@ -103,13 +103,16 @@ pub(super) fn a_journey_follows_from_the_stored_state(create: Create) {
     let mut outbox = Outbox::new(create, 30, 1);
     let settlement = Settlement {
         acked: Seq(20),
-        added: Counters { delivered: 11, dead: 4, ..Counters::default() },
+        added: DeliveryCounters { delivered: 11, dead: 4, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 11)],
         dead: [5, 6, 7, 8].map(|seq| letter(seq, DeadReason::Permanent)).to_vec(),
         blocked: vec![
             (key("k1"), waits(2, 2, BlockedState::Backoff)),
             (key("k2"), waits(3, 2, BlockedState::Held)),
-            (Line { kind: LineKind::Event, name: "15".into() }, waits(15, 1, BlockedState::Scheduled)),
+            (
+                OrderingGroup { kind: OrderingGroupKind::Event, name: "15".into() },
+                waits(15, 1, BlockedState::Scheduled),
+            ),
         ],
         ..Settlement::default()
     };

@@ -1,7 +1,10 @@
 //! Where a destination starts, changed filters, and the events that outlive pruning.
 
-use litepost_core::pipeline::{BlockedState, Counters, Settlement};
-use litepost_core::{Applied, HeaderFilter, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
+use litepost_core::pipeline::{BlockedState, DeliveryCounters, Settlement};
+use litepost_core::{
+    AppliedEvents, HeaderFilter, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges,
+    TopicFilter,
+};
 use litepost_store::lanes::{Retention, Routing, Start};
 use litepost_store::routing::{self, Configured, Routed};
 
@@ -42,7 +45,7 @@ fn with_unrouted(create: Create) -> Outbox {
     let events = [("orders", "k"), ("other", "k"), ("orders", "z"), ("other", "j"), ("orders", "k")];
     outbox.harness.enqueue(&events.map(|(topic, key)| Input::new(topic, key, "{}")));
     assert_eq!(route(&mut outbox, &["orders"]), 0);
-    let added = Counters { delivered: 3, unrouted: 2, ..Counters::default() };
+    let added = DeliveryCounters { delivered: 3, unrouted: 2, ..DeliveryCounters::default() };
     outbox.settle(
         0,
         &Settlement { acked: Seq(5), added, delivered: vec![("orders".into(), 3)], ..Settlement::default() },
@@ -87,7 +90,7 @@ pub(super) fn what_a_ledger_applied_under_the_old_filter_is_remembered(create: C
         outbox.lanes.set_routing(&lease, &configured(topics), ledger_is_read, Millis(1)).unwrap()
     };
     assert_eq!([change(&["orders"], false), change(&["other"], false)], [Routed::Applied(0), Routed::NeedsLedger]);
-    outbox.lanes.record_applied(&lease, &Applied { in_order: Seq(2), ..Applied::default() }).unwrap();
+    outbox.lanes.record_applied(&lease, &AppliedEvents { in_order: Seq(2), ..AppliedEvents::default() }).unwrap();
     assert_eq!(outbox.cursors(|lane| (lane.acked, lane.counters.unrouted, lane.counters.delivered)), [(Seq(2), 1, 1)]);
     assert_eq!(outbox.lanes.set_routing(&lease, &configured(&["other"]), true, Millis(1)).unwrap(), Routed::Applied(1));
     outbox.healthy();
@@ -97,11 +100,11 @@ pub(super) fn what_a_ledger_applied_under_the_old_filter_is_remembered(create: C
 }
 
 pub(super) fn pruning_sets_aside_exactly_the_events_of_blocked_lines(create: Create) {
-    let topic = Line { kind: LineKind::Topic, name: "orders".into() };
+    let topic = OrderingGroup { kind: OrderingGroupKind::Topic, name: "orders".into() };
     for (ordering, needed) in [(Ordering::Key, vec![2, 4, 5, 7]), (Ordering::Strict, vec![2, 3, 4, 5, 6, 7])] {
-        let mut outbox = Outbox::new(create, 0, Split { ordering, ..1.into() });
+        let mut outbox = Outbox::new(create, 0, LaneAssignment { ordering, ..1.into() });
         outbox.harness.enqueue(&["a", "", "b", "a", "c", "c", "d"].map(|key| Input::new("orders", key, "{}")));
-        let lines = [(topic.clone(), 2), (key("a"), 4), (Line::event(Seq(5)), 5)];
+        let lines = [(topic.clone(), 2), (key("a"), 4), (OrderingGroup::event(Seq(5)), 5)];
         let blocked = lines.clone().map(|(line, first)| (line, waits(first, 1, BlockedState::Backoff)));
         outbox.settle(0, &settlement(7, &[], blocked.into()));
         outbox.write(|tx| [1, 4].into_iter().try_for_each(|seq| tx.mark_skipped(D, Seq(seq)).map(drop)));

@@ -3,23 +3,26 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, ScheduledRows};
-use litepost_core::{Line, Millis, Seq, Split, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, ScheduledRows};
+use litepost_core::{LaneAssignment, Millis, OrderingGroup, Seq, TopicFilter};
 use litepost_store::lanes::Acquire;
 
 use super::Create;
 use super::fixture::{D, Outbox, claim, key, settlement, waits};
 
 /// The row of an event that is due at ten times its position.
-fn scheduled(seq: i64) -> (Line, BlockedLine) {
-    (Line::event(Seq(seq)), BlockedLine { next_attempt: Millis(seq * 10), ..waits(seq, 1, BlockedState::Scheduled) })
+fn scheduled(seq: i64) -> (OrderingGroup, BlockedGroup) {
+    (
+        OrderingGroup::event(Seq(seq)),
+        BlockedGroup { next_attempt: Millis(seq * 10), ..waits(seq, 1, BlockedState::Scheduled) },
+    )
 }
 
 pub(super) fn a_lane_loads_scheduled_events_by_due_time_and_by_position(create: Create) {
     let mut outbox = Outbox::new(create, 9, 1);
     let failing = (key("k7"), waits(8, 1, BlockedState::Backoff));
     outbox.settle(0, &settlement(9, &[], [2, 3, 4, 5].map(scheduled).into_iter().chain([failing]).collect()));
-    let sorted = |rows: Vec<BlockedLine>| {
+    let sorted = |rows: Vec<BlockedGroup>| {
         let mut firsts: Vec<i64> = rows.iter().map(|row| row.first.0).collect();
         firsts.sort_unstable();
         firsts
@@ -45,11 +48,11 @@ pub(super) fn an_interrupted_change_of_lanes_is_finished_or_undone(create: Creat
     const EVENTS: i64 = 1_100;
     let mut outbox = Outbox::new(create, 1_100, 1);
     outbox.settle(0, &settlement(EVENTS, &[], (1..=EVENTS).map(scheduled).collect()));
-    let with_priority = Split { priority: TopicFilter::exact(["other"]), ..3.into() };
+    let with_priority = LaneAssignment { priority: TopicFilter::exact(["other"]), ..3.into() };
     let (splits, mut interrupted) = ([4.into(), 2.into(), with_priority, 1.into()], 0);
     let rows = |outbox: &Outbox| outbox.keys(|blocked| (blocked.row.first.0, blocked.lane));
-    let owned = |split: &Split| -> Vec<(i64, u32)> {
-        (1..=EVENTS).map(|seq| (seq, split.shared_lane_of(&Line::event(Seq(seq))))).collect()
+    let owned = |split: &LaneAssignment| -> Vec<(i64, u32)> {
+        (1..=EVENTS).map(|seq| (seq, split.shared_lane_of(&OrderingGroup::event(Seq(seq))))).collect()
     };
     for (steps, to) in (2..10).zip(splits.iter().cycle()) {
         let left = AtomicU32::new(0);

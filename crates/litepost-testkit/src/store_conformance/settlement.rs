@@ -1,7 +1,9 @@
 //! What a settlement writes, and what a lane is loaded with.
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Decisions, Settlement, Witness};
-use litepost_core::{DeadReason, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split};
+use litepost_core::pipeline::{
+    BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, OperatorDecisions, Settlement, WitnessEvent,
+};
+use litepost_core::{DeadReason, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::{FormerSplit, Settled, Start};
 use litepost_store::operations::{Scope, Who};
@@ -11,11 +13,15 @@ use super::Create;
 use super::fixture::{D, Outbox, claim, granted, held};
 
 fn acked(seq: i64) -> Settlement {
-    Settlement { acked: Seq(seq), added: Counters { delivered: seq, ..Counters::default() }, ..Settlement::default() }
+    Settlement {
+        acked: Seq(seq),
+        added: DeliveryCounters { delivered: seq, ..DeliveryCounters::default() },
+        ..Settlement::default()
+    }
 }
 
 fn former() -> FormerSplit {
-    let split = Split { ordering: Ordering::Strict, ..5.into() };
+    let split = LaneAssignment { ordering: Ordering::Strict, ..5.into() };
     FormerSplit { generation: 0, split, counts: true, reached: vec![Seq(7), Seq(0), Seq(12)] }
 }
 
@@ -24,7 +30,7 @@ pub(super) fn a_settlement_is_refused_if_its_witness_is_not_in_the_log(create: C
     let mut store = outbox.store().lanes().unwrap();
     let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
     let id = outbox.read(|state| state.event(Seq(2))).unwrap().id.to_string();
-    let about = |seq, id: &str| Settlement { witness: Some(Witness { seq: Seq(seq), id: id.into() }), ..acked(2) };
+    let about = |seq, id: &str| Settlement { witness: Some(WitnessEvent { seq: Seq(seq), id: id.into() }), ..acked(2) };
     for (seq, id) in [(2, "another"), (9, id.as_str()), (1, id.as_str())] {
         assert_eq!(store.settle(&[(&lease, &about(seq, id))], Millis(1)).unwrap(), [Settled::LeaseLost]);
         assert_eq!(outbox.cursors(|lane| lane.acked), [Seq(0)]);
@@ -64,8 +70,8 @@ pub(super) fn what_was_settled_is_loaded_again(create: Create) {
     let outbox = Outbox::new(create, 30, 1);
     let mut store = outbox.store().lanes().unwrap();
     let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
-    let line = Line { kind: LineKind::Key, name: "k1".into() };
-    let waits = BlockedLine {
+    let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "k1".into() };
+    let waits = BlockedGroup {
         first: Seq(3),
         waiting: 2,
         state: BlockedState::Backoff,
@@ -102,8 +108,8 @@ pub(super) fn a_scheduled_event_ages_only_from_its_due_time(create: Create) {
     let outbox = Outbox::new(create, 3, 1);
     let mut store = outbox.store().lanes().unwrap();
     let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
-    let line = |name: &str| Line { kind: LineKind::Key, name: name.into() };
-    let waits = |first, state, next| BlockedLine {
+    let line = |name: &str| OrderingGroup { kind: OrderingGroupKind::Key, name: name.into() };
+    let waits = |first, state, next| BlockedGroup {
         first: Seq(first),
         waiting: 1,
         state,
@@ -134,8 +140,8 @@ pub(super) fn only_the_named_key_is_released(create: Create) {
     let outbox = Outbox::new(create, 30, 2);
     let mut store = outbox.store().lanes().unwrap();
     let lanes = [0, 1].map(|lane| granted(store.acquire(D, lane, &claim("a"), None).unwrap()));
-    let line = |kind| Line { kind, name: "k1".into() };
-    let waits = BlockedLine {
+    let line = |kind| OrderingGroup { kind, name: "k1".into() };
+    let waits = BlockedGroup {
         first: Seq(2),
         waiting: 1,
         state: BlockedState::Backoff,
@@ -145,10 +151,10 @@ pub(super) fn only_the_named_key_is_released(create: Create) {
         blocked_at: Millis(1),
         next_attempt: Millis(2),
     };
-    let blocked = vec![(line(LineKind::Key), waits.clone()), (line(LineKind::Topic), waits)];
+    let blocked = vec![(line(OrderingGroupKind::Key), waits.clone()), (line(OrderingGroupKind::Topic), waits)];
     let block = Settlement { acked: Seq(5), blocked, ..Settlement::default() };
     store.settle(&[(&lanes[0], &block), (&lanes[1], &block)], Millis(1)).unwrap();
-    let release = Settlement { acked: Seq(5), released: vec![line(LineKind::Key)], ..Settlement::default() };
+    let release = Settlement { acked: Seq(5), released: vec![line(OrderingGroupKind::Key)], ..Settlement::default() };
     store.settle(&[(&lanes[0], &release)], Millis(1)).unwrap();
     let mut left = outbox.keys(|key| (key.lane, key.line.kind.as_str()));
     left.sort_unstable();
@@ -162,7 +168,7 @@ pub(super) fn a_settlement_updates_all_counters_and_removes_used_skip_marks(crea
     let marks = [(D, 3), (D, 4), ("shop.other", 3)];
     outbox.write(|tx| marks.iter().try_for_each(|mark| tx.mark_skipped(mark.0, Seq(mark.1)).map(drop)));
     let letter = |seq, reason| DeadLetter { seq: Seq(seq), reason, attempts: 0, error_code: None, error: None };
-    let added = Counters { delivered: 5, dead: 1, expired: 2, skipped: 1, unrouted: 3 };
+    let added = DeliveryCounters { delivered: 5, dead: 1, expired: 2, skipped: 1, unrouted: 3 };
     let dead = vec![
         letter(3, DeadReason::Skipped),
         letter(4, DeadReason::Permanent),
@@ -199,11 +205,11 @@ pub(super) fn a_lane_is_loaded_with_operator_decisions_and_former_splits(create:
         tx.accept_gap(Seq(40), Seq(44), &Who::default(), Millis(0)).and_then(|()| tx.save_split(D, &former()))
     });
     let (state, row) = outbox.lanes.load(D, 0).unwrap();
-    let mut expected = Decisions {
+    let mut expected = OperatorDecisions {
         skips: [Seq(3)].into(),
         paused_topics: ["bulk".into()].into(),
         paused_keys: ["k1".into()].into(),
-        ..Decisions::default()
+        ..OperatorDecisions::default()
     };
     expected.holes.insert_range(Seq(40), Seq(44));
     assert_eq!(state.decisions, expected);

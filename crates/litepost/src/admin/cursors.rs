@@ -1,6 +1,6 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::routing;
@@ -60,7 +60,7 @@ impl CursorAdmin for SqliteTx<'_> {
     fn replace_lanes(
         &self,
         destination: &str,
-        split: &Split,
+        split: &LaneAssignment,
         cursors: &[Cursor],
         settled: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {

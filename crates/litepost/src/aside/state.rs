@@ -3,8 +3,8 @@
 use std::borrow::{Borrow, Cow};
 use std::ops::{Deref, DerefMut};
 
-use litepost_core::pipeline::{BlockedLine, LaneState};
-use litepost_core::{Event, Line, Millis, Seq, SeqRanges};
+use litepost_core::pipeline::{BlockedGroup, LaneState};
+use litepost_core::{Event, Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::operations::Who;
 use litepost_store::routing::{Envelope, EnvelopeVisitor, LanePosition, Transaction};
@@ -258,7 +258,7 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         &self,
         destination: &str,
         lane: u32,
-        (lines, deleted): (&[(Line, BlockedLine)], &[Line]),
+        (lines, deleted): (&[(OrderingGroup, BlockedGroup)], &[OrderingGroup]),
         added: i64,
     ) -> Result<(), StoreError> {
         lines.iter().try_for_each(|(line, row)| lanes::block(self.connection(), destination, lane, line, row))?;

@@ -3,7 +3,7 @@
 //! Called by the relay's store thread and by `litepost prune`. Invariant: no step takes the write lock unless a read has
 //! shown that there is something to write.
 
-use litepost_core::{Applied, Millis};
+use litepost_core::{AppliedEvents, Millis};
 use litepost_store::LaneWrite;
 use litepost_store::routing::{self, Checked, Configured, Routed};
 
@@ -55,7 +55,12 @@ impl LaneStore {
     }
 
     /// Settles the events that the destination has applied under its stored filter, and that the lane's cursor lacks.
-    pub fn record_applied(&mut self, lease: &Lease, _routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
+    pub fn record_applied(
+        &mut self,
+        lease: &Lease,
+        _routing: &Routing,
+        applied: &AppliedEvents,
+    ) -> Result<(), StoreError> {
         LaneWrite::record_applied(self, lease, applied)
     }
 

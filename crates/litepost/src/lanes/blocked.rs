@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, ScheduledRows};
-use litepost_core::{Line, LineKind, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, ScheduledRows};
+use litepost_core::{Millis, OrderingGroup, OrderingGroupKind, Seq};
 use rusqlite::{Connection, Params, Row, params};
 
 use crate::cached::Cached as _;
@@ -46,7 +46,7 @@ pub(super) fn until(
     destination: &str,
     lane: u32,
     horizon: Option<Millis>,
-) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
     let Some(horizon) = horizon else { return select(connection, "true", params![destination, lane]) };
     let mut lines = select(connection, "state < 'scheduled'", params![destination, lane])?;
     lines.append(&mut select(connection, "state > 'scheduled'", params![destination, lane])?);
@@ -78,7 +78,7 @@ pub(crate) fn scheduled(
     destination: &str,
     lane: u32,
     which: &ScheduledRows,
-) -> Result<Vec<BlockedLine>, StoreError> {
+) -> Result<Vec<BlockedGroup>, StoreError> {
     let lines = match which {
         ScheduledRows::Due(after, last) => due(connection, destination, lane, (*after, *last))?,
         ScheduledRows::Skipped(seqs) | ScheduledRows::Cancelled(seqs) => {
@@ -111,7 +111,7 @@ fn due(
     destination: &str,
     lane: u32,
     (after, last): (Millis, Millis),
-) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
     let condition = "state = 'scheduled' AND next_attempt > ?3 AND next_attempt <= ?4";
     select(connection, condition, params![destination, lane, after.0, last.0])
 }
@@ -121,7 +121,7 @@ fn select(
     connection: &Connection,
     condition: &str,
     parameters: impl Params,
-) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+) -> Result<BTreeMap<OrderingGroup, BlockedGroup>, StoreError> {
     let sql = format!(
         "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
          FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND {condition}"
@@ -131,11 +131,14 @@ fn select(
     std::iter::from_fn(|| rows.next().doing(DOING).and_then(|row| row.map(decode).transpose()).transpose()).collect()
 }
 
-fn decode(row: &Row<'_>) -> Result<(Line, BlockedLine), StoreError> {
+fn decode(row: &Row<'_>) -> Result<(OrderingGroup, BlockedGroup), StoreError> {
     let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
     let text = |at: usize| row.get_ref(at).and_then(|value| Ok(value.as_str()?)).doing(DOING);
-    let line = Line { kind: LineKind::parse(text(0)?).ok_or_else(|| bad("line_kind"))?, name: text(1)?.into() };
-    let blocked = BlockedLine {
+    let line = OrderingGroup {
+        kind: OrderingGroupKind::parse(text(0)?).ok_or_else(|| bad("line_kind"))?,
+        name: text(1)?.into(),
+    };
+    let blocked = BlockedGroup {
         first: Seq(row.get(2).doing(DOING)?),
         waiting: row.get(3).doing(DOING)?,
         state: BlockedState::parse(text(4)?).ok_or_else(|| bad("state"))?,

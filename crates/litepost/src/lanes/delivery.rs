@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
-use litepost_core::{Chunk, EventRef, Millis, Seq, Split};
+use litepost_core::pipeline::{BlockedGroup, ScheduledRows, Settlement};
+use litepost_core::{EventRef, LaneAssignment, LogChunk, Millis, Seq};
 use litepost_store::lease::Holding;
 use litepost_store::receipts::{PruneBudget, Written};
 use litepost_store::{LaneWrite, Loaded, LogRead, StoreError, StoredState};
@@ -14,7 +14,12 @@ use crate::error::Doing as _;
 use crate::log::LogReader;
 
 impl LogRead for LogReader {
-    fn read_stored_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+    fn read_stored_after(
+        &mut self,
+        after: Seq,
+        max_events: usize,
+        max_bytes: usize,
+    ) -> Result<Arc<LogChunk>, StoreError> {
         Self::read_stored_after(self, after, max_events, max_bytes)
     }
 
@@ -26,7 +31,7 @@ impl LogRead for LogReader {
         crate::cancelled::after(self.connection(), after, limit)
     }
 
-    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError> {
+    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedGroup>, StoreError> {
         super::blocked::scheduled(self.connection(), destination, lane, which)
     }
 
@@ -72,7 +77,7 @@ impl LaneWrite for LaneStore {
         &self.connection
     }
 
-    fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
+    fn register(&mut self, destination: &str, split: LaneAssignment, start: Start) -> Result<(), StoreError> {
         Self::register(self, destination, split, start)
     }
 

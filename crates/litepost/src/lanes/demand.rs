@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::lanes::Routing;
 use litepost_store::meta;
 use litepost_store::routing::{self, LanePosition};
@@ -64,7 +64,7 @@ impl LaneStore {
     #[doc(hidden)]
     pub fn demand_of(
         &self,
-        wanted: &[(Routing, Split)],
+        wanted: &[(Routing, LaneAssignment)],
         owner: &str,
         now_wall: Millis,
         waiting: &[(Arc<str>, u32)],

@@ -1,6 +1,6 @@
 //! Tells whether a rejected event may depend on an earlier one that is not delivered yet.
 
-use litepost_core::{Line, Seq};
+use litepost_core::{OrderingGroup, Seq};
 use rusqlite::Connection;
 
 use crate::error::StoreError;
@@ -16,7 +16,7 @@ pub struct Dependent<'a> {
     /// Its position.
     pub seq: Seq,
     /// Its ordering group.
-    pub line: &'a Line,
+    pub line: &'a OrderingGroup,
 }
 
 /// Whether an earlier event of another ordering group is blocked or held, or another lane has not come as far.

@@ -28,7 +28,7 @@ use std::path::Path;
 use std::time::Instant;
 
 pub(crate) use self::prune::has_replica;
-pub use litepost_core::Split;
+pub use litepost_core::LaneAssignment;
 pub use litepost_store::lanes::{
     Acquire, Beat, CursorRow, Demand, FormerSplit, HolderInfo, Lease, LeaseClaim, Pruned, Retention, Settled, Start,
     Tended, Wish, holder_is_gone,
@@ -50,6 +50,10 @@ pub(crate) use register::{decisions, former, split, split_of};
 pub(crate) use settle::{block, forget_line};
 pub use vacuum::Vacuumed;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::LaneAssignment as Split;
+
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
 const PAGES_KIB: usize = 2_000;
 
@@ -64,7 +68,7 @@ pub struct LaneStore {
     durable: Durable,
     busy_timeout_ms: u32,
     /// How each destination is split, as far as this process knows.
-    registered: HashMap<Box<str>, Split>,
+    registered: HashMap<Box<str>, LaneAssignment>,
     /// The pulses of the lanes that were granted here.
     shown: lease::Shown,
     pace: pace::Pace,

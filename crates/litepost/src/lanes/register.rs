@@ -1,6 +1,6 @@
 //! Registers destinations and loads the durable state of a lane.
 
-use litepost_core::pipeline::{Counters, Decisions, LaneState};
+use litepost_core::pipeline::{DeliveryCounters, LaneState, OperatorDecisions};
 use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
 use litepost_store::Loaded;
 use litepost_store::StoredState as _;
@@ -9,7 +9,7 @@ use litepost_store::routing::check_ledger_change;
 use rusqlite::{Connection, Row, params};
 
 use super::blocked::{self, settled_by_all};
-use super::{Beat, CursorRow, FormerSplit, LaneStore, Split, Start};
+use super::{Beat, CursorRow, FormerSplit, LaneAssignment, LaneStore, Start};
 use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
@@ -32,7 +32,12 @@ fn before_time(connection: &Connection, time: Millis, passed: i64) -> rusqlite::
 impl LaneStore {
     /// Creates the rows of a destination's lanes, unless they exist. Fails if the stored lane assignment differs,
     /// because the stored cursors would be meaningless under the new one.
-    pub fn register(&mut self, destination: &str, split: impl Into<Split>, start: Start) -> Result<(), StoreError> {
+    pub fn register(
+        &mut self,
+        destination: &str,
+        split: impl Into<LaneAssignment>,
+        start: Start,
+    ) -> Result<(), StoreError> {
         let doing = "registering a destination";
         let split = split.into();
         let lanes = split.lanes;
@@ -212,7 +217,7 @@ fn forget_confirmed(tx: &Connection, destination: &str) -> Result<(), StoreError
 }
 
 /// The lanes a destination has: number and where delivery began.
-fn rows_of(connection: &Connection, destination: &str, asked: &Split) -> Result<Vec<(u32, i64)>, StoreError> {
+fn rows_of(connection: &Connection, destination: &str, asked: &LaneAssignment) -> Result<Vec<(u32, i64)>, StoreError> {
     let doing = "registering a destination";
     let sql = "SELECT lane, start_after, lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1";
     let read = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, split_of(row, 2, "litepost_cursor")));
@@ -225,10 +230,10 @@ fn rows_of(connection: &Connection, destination: &str, asked: &Split) -> Result<
 }
 
 /// The split that the columns `lanes, ordering, priority` of a row of `table` say, the first of them at `at`.
-pub(crate) fn split_of(row: &Row<'_>, at: usize, table: &'static str) -> Result<Split, StoreError> {
+pub(crate) fn split_of(row: &Row<'_>, at: usize, table: &'static str) -> Result<LaneAssignment, StoreError> {
     let doing = "reading the lane assignment";
     let (ordering, priority): (String, String) = (row.get(at + 1).doing(doing)?, row.get(at + 2).doing(doing)?);
-    Ok(Split {
+    Ok(LaneAssignment {
         lanes: row.get(at).doing(doing)?,
         ordering: Ordering::parse(&ordering).ok_or(StoreError::BadState { table, column: "ordering" })?,
         priority: TopicFilter::from_text(&priority).ok_or(StoreError::BadState { table, column: "priority" })?,
@@ -236,7 +241,7 @@ pub(crate) fn split_of(row: &Row<'_>, at: usize, table: &'static str) -> Result<
 }
 
 /// How a destination is split into lanes.
-pub(crate) fn split(connection: &Connection, destination: &str) -> Result<Split, StoreError> {
+pub(crate) fn split(connection: &Connection, destination: &str) -> Result<LaneAssignment, StoreError> {
     let doing = "reading the lane assignment";
     let sql = "SELECT lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1 LIMIT 1";
     let found = connection.row(doing, sql, [destination], |row| Ok(split_of(row, 0, "litepost_cursor")))?;
@@ -257,7 +262,7 @@ fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)
         former: Vec::new().into(),
         settled_by_all: Seq(row.get(20)?),
         start_after: Seq(row.get(1)?),
-        counters: Counters {
+        counters: DeliveryCounters {
             delivered: row.get(4)?,
             dead: row.get(5)?,
             expired: row.get(6)?,
@@ -275,9 +280,9 @@ fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)
 }
 
 /// What an operator has decided; the pause of a whole destination is a matter of its lease.
-pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<Decisions, StoreError> {
+pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<OperatorDecisions, StoreError> {
     let doing = "loading operator decisions";
-    let mut decisions = Decisions::default();
+    let mut decisions = OperatorDecisions::default();
     let skips = "SELECT seq FROM main.litepost_skip WHERE destination = ?1";
     for seq in connection.rows(doing, skips, [destination], |row| row.get(0))? {
         match seq {

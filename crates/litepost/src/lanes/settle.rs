@@ -4,8 +4,8 @@
 //! dead letter is copied whole from the log or the whole transaction fails; what is marked durable is on the disk when
 //! this returns.
 
-use litepost_core::pipeline::{BlockedLine, DeadLetter, Settlement};
-use litepost_core::{DeadReason, Line, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, DeadLetter, Settlement};
+use litepost_core::{DeadReason, Millis, OrderingGroup, Seq};
 use rusqlite::{Connection, Transaction, params};
 
 use super::lease::Shown;
@@ -106,7 +106,12 @@ fn settle_one(
 }
 
 /// A line waits no more.
-pub(crate) fn forget_line(tx: &Connection, destination: &str, lane: u32, line: &Line) -> Result<(), StoreError> {
+pub(crate) fn forget_line(
+    tx: &Connection,
+    destination: &str,
+    lane: u32,
+    line: &OrderingGroup,
+) -> Result<(), StoreError> {
     let sql = "DELETE FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND line_kind = ?3 AND line = ?4";
     tx.run(DOING, sql, params![destination, lane, line.kind.as_str(), &*line.name]).map(drop)
 }
@@ -178,8 +183,8 @@ pub(crate) fn block(
     tx: &Connection,
     destination: &str,
     lane: u32,
-    line: &Line,
-    waits: &BlockedLine,
+    line: &OrderingGroup,
+    waits: &BlockedGroup,
 ) -> Result<(), StoreError> {
     let sql = "INSERT OR REPLACE INTO main.litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, \
          state, attempts, error_code, error, blocked_at, next_attempt) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, \

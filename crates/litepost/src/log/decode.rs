@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use litepost_core::{Chunk, Event, Payload, Seq, change};
+use litepost_core::{Event, LogChunk, Payload, Seq, change};
 use rusqlite::types::ValueRef;
 
 use crate::contract::millis;
@@ -169,7 +169,7 @@ impl Decoder {
     }
 
     /// The events that were added.
-    pub(super) fn finish(&mut self) -> Arc<Chunk> {
+    pub(super) fn finish(&mut self) -> Arc<LogChunk> {
         let (mut events, buffer) = (std::mem::take(&mut self.events), std::mem::take(&mut self.buffer));
         (self.last_events, self.last_bytes) = (events.len(), buffer.len());
         // A small chunk behind a large one would keep the large one's room for as long as it lives.
@@ -183,7 +183,7 @@ impl Decoder {
             *bytes = buffer.slice(start..end);
             start = end;
         }
-        Chunk::new(events)
+        LogChunk::new(events)
     }
 }
 
@@ -251,7 +251,7 @@ mod tests {
 
     use super::*;
 
-    fn chunk(decoder: &mut Decoder, outbox: &Connection, events: u32) -> Arc<Chunk> {
+    fn chunk(decoder: &mut Decoder, outbox: &Connection, events: u32) -> Arc<LogChunk> {
         let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
              SELECT i, 'id', 't', NULL, '', printf('%.*c', 1000, 'x'), NULL, NULL, NULL, 1, NULL, NULL, NULL FROM n";
         let mut statement = outbox.prepare(sql).unwrap();

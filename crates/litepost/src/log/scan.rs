@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost_core::{Chunk, Seq};
+use litepost_core::{LogChunk, Seq};
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::{Connection, ffi};
 
@@ -55,9 +55,9 @@ impl Scanner {
         after: Seq,
         events_max: usize,
         bytes_max: usize,
-    ) -> Result<Arc<Chunk>, StoreError> {
+    ) -> Result<Arc<LogChunk>, StoreError> {
         if events_max == 0 {
-            return Ok(Chunk::new(Vec::new()));
+            return Ok(LogChunk::new(Vec::new()));
         }
         let mut scan = self.lock();
         scan.decoder.begin(events_max, bytes_max);

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::path::Path;
 use std::time::Duration;
 
-use litepost_core::{Seq, Split};
+use litepost_core::{LaneAssignment, Seq};
 use litepost_store::operations;
 use rusqlite::Connection;
 use rusqlite::types::Value;
@@ -158,7 +158,11 @@ impl Operator {
     }
 
     /// Assigns a destination's events to lanes in another way.
-    pub fn change_lanes(&mut self, destination: &str, to: impl Into<Split>) -> Result<LanesChanged, StoreError> {
+    pub fn change_lanes(
+        &mut self,
+        destination: &str,
+        to: impl Into<LaneAssignment>,
+    ) -> Result<LanesChanged, StoreError> {
         self.0.change_lanes(destination, to)
     }
 

@@ -1,7 +1,7 @@
 //! Reads cursors, blocked keys and receipts.
 
-use litepost_core::pipeline::{Counters, LaneState};
-use litepost_core::{Millis, Seq, SeqRanges, Split};
+use litepost_core::pipeline::{DeliveryCounters, LaneState};
+use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
 use litepost_store::browse::{Position, Wait};
 use litepost_store::lanes::{CursorRow, FormerSplit};
 use litepost_store::locate::Receipt;
@@ -32,7 +32,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         lanes::load(self.connection, destination, lane)
     }
 
-    fn split(&self, destination: &str) -> Result<Split, StoreError> {
+    fn split(&self, destination: &str) -> Result<LaneAssignment, StoreError> {
         lanes::split(self.connection, destination)
     }
 
@@ -168,7 +168,7 @@ fn cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
         acked: Seq(row.get(5)?),
         acked_above: SeqRanges::parse(&text(row, 6)?),
         reached: Seq(row.get(7)?),
-        counters: Counters {
+        counters: DeliveryCounters {
             delivered: row.get(8)?,
             dead: row.get(9)?,
             expired: row.get(10)?,

@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedState, Decisions};
+use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::StoredState;
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
@@ -151,7 +151,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         Ok(KeyTotals { keys: keys as usize, events, first: first.map(Seq) })
     }
 
-    fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
+    fn decisions(&self, destination: &str) -> Result<OperatorDecisions, StoreError> {
         lanes::decisions(self.connection, destination)
     }
 

@@ -157,39 +157,39 @@ impl<'a> Scanner<'a> {
 
 #[cfg(test)]
 mod tests {
-    use litepost_core::statement::{Args, Statement, Value};
+    use litepost_core::statement::{BindArgs, BindValue, Statement};
 
     use super::*;
 
-    fn args(payload: &str) -> Result<Args, String> {
+    fn args(payload: &str) -> Result<BindArgs, String> {
         Statement::parse(&statement("INSERT \"x\"", payload)).map(|s| s.args).map_err(|error| error.to_string())
     }
 
     #[test]
     fn pythons_dialect_comes_out_exactly() {
         let all = r#" [1, -9223372036854775808, 1.5, 1e+16, NaN, Infinity, -Infinity, true, false, null, "gr\u00fcn \ud83d\ude00 ]\",", [1, {"a": "]"}], {"$blob": "x"}] "#;
-        let Ok(Args::Positional(found)) = args(all) else { panic!("{:?}", args(all)) };
-        assert!(matches!(found[4], Value::Real(nan) if nan.is_nan()));
+        let Ok(BindArgs::Positional(found)) = args(all) else { panic!("{:?}", args(all)) };
+        assert!(matches!(found[4], BindValue::Real(nan) if nan.is_nan()));
         let expected = [
-            Value::Integer(1),
-            Value::Integer(i64::MIN),
-            Value::Real(1.5),
-            Value::Real(1e16),
+            BindValue::Integer(1),
+            BindValue::Integer(i64::MIN),
+            BindValue::Real(1.5),
+            BindValue::Real(1e16),
             found[4].clone(),
-            Value::Real(f64::INFINITY),
-            Value::Real(f64::NEG_INFINITY),
-            Value::Bool(true),
-            Value::Bool(false),
-            Value::Null,
-            Value::Text("grün \u{1f600} ]\",".into()),
-            Value::Json(r#"[1, {"a": "]"}]"#.into()),
-            Value::Json(r#"{"$blob": "x"}"#.into()),
+            BindValue::Real(f64::INFINITY),
+            BindValue::Real(f64::NEG_INFINITY),
+            BindValue::Bool(true),
+            BindValue::Bool(false),
+            BindValue::Null,
+            BindValue::Text("grün \u{1f600} ]\",".into()),
+            BindValue::Json(r#"[1, {"a": "]"}]"#.into()),
+            BindValue::Json(r#"{"$blob": "x"}"#.into()),
         ];
         for (at, (found, expected)) in found.iter().zip(&expected).enumerate() {
             assert!(at == 4 || found == expected, "{found:?} is not {expected:?}");
         }
         assert_eq!(found.len(), expected.len());
-        assert_eq!(args("[]"), Ok(Args::Positional(Vec::new())));
+        assert_eq!(args("[]"), Ok(BindArgs::Positional(Vec::new())));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use litepost::{EnqueueError, NewEvent, Outbox};
-use litepost_core::{Seq, Value};
+use litepost_core::{BindValue, Seq};
 use rusqlite::TransactionBehavior;
 
 use crate::support::{count, file, file_with, fill, open};
@@ -249,7 +249,7 @@ mod system {
         litepost::enqueue(&tx, &NewEvent::new("nul", "a\0b").key("k\0k").kind("t\0")).unwrap();
         let names: Vec<_> = (0..2000).map(|n| (format!("h{n}"), "v".repeat(100))).collect();
         litepost::enqueue(&tx, &NewEvent::new("headers", "").headers(names)).unwrap();
-        litepost::enqueue(&tx, &NewEvent::statement("orders", "UPDATE t SET x = ?", [Value::Integer(i64::MAX)]))
+        litepost::enqueue(&tx, &NewEvent::statement("orders", "UPDATE t SET x = ?", [BindValue::Integer(i64::MAX)]))
             .unwrap();
         tx.commit().unwrap();
         let mut log = litepost::log::LogReader::open(&file.path).unwrap();
@@ -260,7 +260,7 @@ mod system {
         assert!(headers.headers.as_ref().unwrap().len() > 200_000);
         assert_eq!(&*statement.kind, "sql");
         let parsed = litepost_core::Statement::parse(statement.payload.as_str().unwrap()).unwrap();
-        assert_eq!(parsed, litepost_core::Statement::new("UPDATE t SET x = ?", vec![Value::Integer(i64::MAX)]));
+        assert_eq!(parsed, litepost_core::Statement::new("UPDATE t SET x = ?", vec![BindValue::Integer(i64::MAX)]));
         let ids: BTreeSet<_> = chunk.events().iter().map(|event| event.id.clone()).collect();
         assert_eq!(ids.len(), 4);
     }

@@ -1,7 +1,7 @@
 //! Pruning and the WAL as somebody else sees them: other people's triggers fire, nobody waits for what is not worth it.
 
 use litepost::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
-use litepost_core::pipeline::{Counters, Settlement};
+use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 
 use crate::support::{File, count, file, file_with, fill, open};
@@ -15,7 +15,7 @@ fn delivered(file: &File, events: i64) -> LaneStore {
     store.register(D, 1, Start::Earliest).unwrap();
     let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 1000 };
     let Acquire::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
-    let added = Counters { delivered: events, ..Counters::default() };
+    let added = DeliveryCounters { delivered: events, ..DeliveryCounters::default() };
     let newest = "SELECT coalesce(max(seq), 0) FROM litepost_outbox";
     let acked = Seq(open(&file.path).query_row(newest, [], |row| row.get(0)).unwrap());
     store.settle(&[(&lease, &Settlement { acked, added, ..Settlement::default() })], Millis(0)).unwrap();

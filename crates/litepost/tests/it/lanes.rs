@@ -1,7 +1,7 @@
 //! Leases and pruning, as far as they depend on SQLite. The rest is in the conformance suite.
 
 use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Mode, Retention, Settled, Start};
-use litepost_core::pipeline::{Counters, Settlement};
+use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 
 use crate::support::{File, count, file, fill, open, write_over};
@@ -26,7 +26,11 @@ fn granted(answer: Acquire) -> Lease {
 }
 
 fn acked(seq: i64) -> Settlement {
-    Settlement { acked: Seq(seq), added: Counters { delivered: seq, ..Counters::default() }, ..Settlement::default() }
+    Settlement {
+        acked: Seq(seq),
+        added: DeliveryCounters { delivered: seq, ..DeliveryCounters::default() },
+        ..Settlement::default()
+    }
 }
 
 #[test]

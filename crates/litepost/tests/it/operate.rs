@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::dead::DeadFilter;
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Split, Start};
+use litepost::lanes::{Acquire, LaneAssignment, LaneStore, Lease, LeaseClaim, Start};
 use litepost::operate::{Moved, NewBody, Operator, Who};
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
-use litepost_core::{DeadReason, Line, LineKind, Millis, Seq, SeqRanges};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
@@ -23,7 +23,7 @@ struct Desk {
 }
 
 impl Desk {
-    fn new(events: usize, split: impl Into<Split>) -> Self {
+    fn new(events: usize, split: impl Into<LaneAssignment>) -> Self {
         let file = file();
         fill(&file.path, events);
         let mut store = LaneStore::open(&file.path).unwrap();
@@ -88,12 +88,12 @@ fn letter(seq: i64, reason: DeadReason) -> DeadLetter {
     DeadLetter { seq: Seq(seq), reason, attempts: 3, error_code: Some("500".into()), error: Some("no".into()) }
 }
 
-fn key(name: &str) -> Line {
-    Line { kind: LineKind::Key, name: name.into() }
+fn key(name: &str) -> OrderingGroup {
+    OrderingGroup { kind: OrderingGroupKind::Key, name: name.into() }
 }
 
-fn waits(first: i64, waiting: i64, state: BlockedState) -> BlockedLine {
-    BlockedLine {
+fn waits(first: i64, waiting: i64, state: BlockedState) -> BlockedGroup {
+    BlockedGroup {
         first: Seq(first),
         waiting,
         state,
@@ -120,7 +120,7 @@ fn under_way() -> Desk {
     let settlement = Settlement {
         acked: Seq(20),
         acked_above: above,
-        added: Counters { delivered: 20, ..Counters::default() },
+        added: DeliveryCounters { delivered: 20, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 20)],
         blocked: vec![(key("k3"), waits(4, 2, BlockedState::Backoff))],
         ..Settlement::default()

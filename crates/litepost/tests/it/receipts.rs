@@ -2,7 +2,7 @@
 
 use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Retention, Start};
 use litepost::{Problem, verify};
-use litepost_core::pipeline::{Counters, Settlement};
+use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 use litepost_store::LaneWrite;
 use litepost_store::receipts::{PruneBudget, PrunedBatches, Written};
@@ -22,7 +22,7 @@ fn begin(store: &mut LaneStore, destination: &str, start: Start) -> Lease {
 }
 
 fn settle(store: &mut LaneStore, lease: &Lease, acked: i64, delivered: i64) {
-    let added = Counters { delivered, ..Counters::default() };
+    let added = DeliveryCounters { delivered, ..DeliveryCounters::default() };
     store.settle(&[(lease, &Settlement { acked: Seq(acked), added, ..Settlement::default() })], Millis(1)).unwrap();
 }
 

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost::StoreError;
-use litepost::lanes::{Acquire, LaneStore, LeaseClaim, Split, Start};
+use litepost::lanes::{Acquire, LaneAssignment, LaneStore, LeaseClaim, Start};
 use litepost::operate::{Operator, Who};
-use litepost_core::pipeline::{BlockedLine, BlockedState, Settlement};
-use litepost_core::{Event, Line, LineKind, Millis, Ordering, Seq, TopicFilter};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
+use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use proptest::prelude::*;
 
 use crate::support::{File, file, open};
@@ -15,8 +15,9 @@ use crate::support::{File, file, open};
 const D: &str = "shop.audit";
 const TOPICS: [&str; 3] = ["orders", "alarms", "bulk"];
 
-fn splits() -> Vec<Split> {
-    let priority = |lanes, topics: &[&str]| Split { lanes, priority: TopicFilter::parse(topics).unwrap(), ..1.into() };
+fn splits() -> Vec<LaneAssignment> {
+    let priority =
+        |lanes, topics: &[&str]| LaneAssignment { lanes, priority: TopicFilter::parse(topics).unwrap(), ..1.into() };
     vec![
         1.into(),
         3.into(),
@@ -24,8 +25,8 @@ fn splits() -> Vec<Split> {
         priority(4, &["alarms"]),
         priority(3, &["al*", "orders"]),
         priority(2, &["*"]),
-        Split { ordering: Ordering::Strict, ..2.into() },
-        Split { ordering: Ordering::None, ..priority(3, &["alarms"]) },
+        LaneAssignment { ordering: Ordering::Strict, ..2.into() },
+        LaneAssignment { ordering: Ordering::None, ..priority(3, &["alarms"]) },
     ]
 }
 
@@ -61,7 +62,7 @@ impl Desk<'_> {
         (self.dice >> 33) % n
     }
 
-    fn go_on(&mut self, split: &Split) {
+    fn go_on(&mut self, split: &LaneAssignment) {
         let mut store = LaneStore::open(&self.file.path).unwrap();
         store.register(D, split.clone(), Start::Earliest).unwrap();
         let claim = LeaseClaim { owner: "test".into(), holder_json: "{}".into(), lease_ms: 1_000 };
@@ -70,15 +71,15 @@ impl Desk<'_> {
             let (state, _) = store.load(D, lane).unwrap();
             let mut settlement =
                 Settlement { acked: state.acked, acked_above: state.acked_above.clone(), ..Settlement::default() };
-            let mut lines: BTreeMap<Line, BlockedLine> = state.blocked.clone();
+            let mut lines: BTreeMap<OrderingGroup, BlockedGroup> = state.blocked.clone();
             // What is behind an open event of its line is open, too: order.
-            let mut open: BTreeSet<Line> = BTreeSet::new();
+            let mut open: BTreeSet<OrderingGroup> = BTreeSet::new();
             let top = self.below(self.log.len() as u64 + 1);
             for event in self.log.iter().take(usize::try_from(top).unwrap()) {
                 if event.seq <= state.acked || state.acked_above.contains(event.seq) {
                     continue;
                 }
-                let line = Line::of(event, split.ordering);
+                let line = OrderingGroup::of(event, split.ordering);
                 if split.lane_of(event) != lane {
                     settlement.added.unrouted += 1;
                 } else if open.contains(&line) {
@@ -108,7 +109,7 @@ impl Desk<'_> {
     }
 
     /// What the file says is what has been done, in whatever lane it belongs to now.
-    fn check(&self, split: &Split) {
+    fn check(&self, split: &LaneAssignment) {
         let store = LaneStore::open(&self.file.path).unwrap();
         for lane in 0..split.lanes {
             let (state, row) = store.load(D, lane).unwrap();
@@ -127,8 +128,8 @@ impl Desk<'_> {
     }
 }
 
-fn waits(first: Seq, state: BlockedState) -> BlockedLine {
-    BlockedLine {
+fn waits(first: Seq, state: BlockedState) -> BlockedGroup {
+    BlockedGroup {
         first,
         waiting: 1,
         state,
@@ -140,7 +141,7 @@ fn waits(first: Seq, state: BlockedState) -> BlockedLine {
     }
 }
 
-fn change(file: &File, to: &Split) -> Result<(), StoreError> {
+fn change(file: &File, to: &LaneAssignment) -> Result<(), StoreError> {
     let who = Who { actor: "test".into(), reason: None };
     Operator::open(&file.path, who).unwrap().change_lanes(D, to.clone()).map(drop)
 }
@@ -150,11 +151,11 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
     let file = file();
     // One key, a topic with priority and one without.
     let log = write(&file, &[(0, Some(1), false), (1, Some(1), false)]);
-    let two = Split { lanes: 2, priority: TopicFilter::parse(["alarms"]).unwrap(), ..1.into() };
+    let two = LaneAssignment { lanes: 2, priority: TopicFilter::parse(["alarms"]).unwrap(), ..1.into() };
     let mut store = LaneStore::open(&file.path).unwrap();
     store.register(D, two.clone(), Start::Earliest).unwrap();
     let claim = LeaseClaim { owner: "test".into(), holder_json: "{}".into(), lease_ms: 1_000 };
-    let line = Line { kind: LineKind::Key, name: "k1".into() };
+    let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "k1".into() };
     for event in &log {
         let Acquire::Granted(lease) = store.acquire(D, two.lane_of(event), &claim, None).unwrap() else { panic!() };
         let mut settlement = Settlement { acked: Seq(2), ..Settlement::default() };
@@ -169,14 +170,14 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
         rows.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap().map(Result::unwrap).collect()
     };
     for lanes in [5, 2, 3, 9, 2] {
-        let to = Split { lanes, ..two.clone() };
+        let to = LaneAssignment { lanes, ..two.clone() };
         change(&file, &to).unwrap();
         assert_eq!(lines(), [(to.lane_of(&log[0]), 1), (lanes - 1, 2)]);
     }
     let refused = change(&file, &1.into()).unwrap_err().to_string();
     assert!(refused.contains("are blocked by a failed or paused event"), "{refused}");
     let mut relay = LaneStore::open(&file.path).unwrap();
-    let other = Split { priority: TopicFilter::parse(["bulk"]).unwrap(), ..two };
+    let other = LaneAssignment { priority: TopicFilter::parse(["bulk"]).unwrap(), ..two };
     let told = relay.register(D, other, Start::Earliest).unwrap_err().to_string();
     assert_eq!(told, "destination shop.audit has different priority topics in this outbox and in the configuration");
 }

@@ -4,8 +4,8 @@ use std::io::{Seek as _, SeekFrom, Write as _};
 
 use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Start};
 use litepost::{Problem, verify, verify_file};
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
-use litepost_core::{DeadReason, Line, LineKind, Millis, Seq};
+use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
+use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
 use rusqlite::Connection;
 
 use crate::support::{File, file, fill, open};
@@ -28,7 +28,7 @@ fn used() -> File {
     let mut store = LaneStore::open(&file.path).unwrap();
     store.register(D, 1, Start::Earliest).unwrap();
     let lease = lease(&mut store);
-    let waits = BlockedLine {
+    let waits = BlockedGroup {
         first: Seq(1_404),
         waiting: 10,
         state: BlockedState::Backoff,
@@ -47,9 +47,9 @@ fn used() -> File {
     };
     let settlement = Settlement {
         acked: Seq(1_500),
-        added: Counters { delivered: 1_489, dead: 1, ..Counters::default() },
+        added: DeliveryCounters { delivered: 1_489, dead: 1, ..DeliveryCounters::default() },
         delivered: vec![("orders".into(), 1_489)],
-        blocked: vec![(Line { kind: LineKind::Key, name: "k3".into() }, waits)],
+        blocked: vec![(OrderingGroup { kind: OrderingGroupKind::Key, name: "k3".into() }, waits)],
         dead: vec![letter],
         ..Settlement::default()
     };
@@ -270,7 +270,7 @@ fn receipts_grow_in_place_and_the_old_ones_go() {
         fill(&file.path, 1_000);
         let settlement = Settlement {
             acked: Seq(round * 1_000),
-            added: Counters { delivered: 1_000, ..Counters::default() },
+            added: DeliveryCounters { delivered: 1_000, ..DeliveryCounters::default() },
             ..Settlement::default()
         };
         store.settle(&[(&lease, &settlement)], Millis(round)).unwrap();

@@ -5,7 +5,7 @@ use litepost::operate::{Operator, Who};
 use litepost::{
     Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, Problem, enqueue, enqueue_many, verify_file,
 };
-use litepost_core::pipeline::{Counters, DeadLetter, Settlement};
+use litepost_core::pipeline::{DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, Seq};
 use rusqlite::{Connection, TransactionBehavior, params};
 
@@ -52,7 +52,7 @@ fn deliver_and_prune(file: &File, dead: Option<i64>) {
     let buried = i64::from(dead.is_some());
     let all = Settlement {
         acked: Seq(newest),
-        added: Counters { delivered: newest - buried, dead: buried, ..Counters::default() },
+        added: DeliveryCounters { delivered: newest - buried, dead: buried, ..DeliveryCounters::default() },
         dead: dead.map(letter).into_iter().collect(),
         ..Settlement::default()
     };

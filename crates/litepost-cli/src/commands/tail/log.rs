@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use litepost::StoreError;
 use litepost::log::LogReader;
-use litepost_core::{Chunk, Seq};
+use litepost_core::{LogChunk, Seq};
 use litepost_relay::stores::Location;
 
 use crate::failure::Failure;
@@ -12,7 +12,7 @@ use crate::failure::Failure;
 pub(super) trait Log {
     fn head(&self) -> Result<Seq, StoreError>;
     fn oldest(&self) -> Result<Option<Seq>, StoreError>;
-    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError>;
+    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError>;
     /// Of an event of the last chunk.
     fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
 }
@@ -41,7 +41,7 @@ impl Log for LogReader {
         self.tail()
     }
 
-    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError> {
         self.read_after(after, max_events, max_bytes)
     }
 
@@ -62,7 +62,7 @@ impl Log for litepost_postgres::Browser {
         self.oldest()
     }
 
-    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<LogChunk>, StoreError> {
         self.read_after(after, max_events, max_bytes)
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 
 /// Keys, each a line of its own.
 const KEYS: u64 = 40;
@@ -35,7 +35,7 @@ impl Chance {
 pub(crate) struct Step {
     pub(crate) key: String,
     pub(crate) sql: &'static str,
-    pub(crate) values: Vec<Value>,
+    pub(crate) values: Vec<BindValue>,
 }
 
 #[derive(Clone)]
@@ -95,7 +95,7 @@ impl Model {
         Step { key: format!("key-{k}"), sql, values }
     }
 
-    fn choose(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn choose(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let kind = if self.rows[k].is_empty() { 0 } else { self.chance.below(100) };
         match kind {
             0..25 => self.insert(k),
@@ -129,20 +129,20 @@ impl Model {
         self.rows[k].insert(id, Row { n, note: note.to_owned() });
     }
 
-    fn insert(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn insert(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let (id, n, note) = (self.new_id(k), self.chance.number(), self.note());
         self.put(k, id, n, &note);
         ("INSERT", "INSERT INTO stock (id, k, n, note) VALUES (?, ?, ?, ?)", vec![int(id), key(k), int(n), text(note)])
     }
 
-    fn update_one(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn update_one(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let (id, more) = (self.some_id(k), self.chance.number());
         let row = self.rows[k].get_mut(&id).unwrap();
         row.n += more;
         ("UPDATE", "UPDATE stock SET n = n + ?1 WHERE id = ?2", vec![int(more), int(id)])
     }
 
-    fn update_many(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn update_many(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let more = self.chance.number();
         for row in self.rows[k].iter_mut().filter(|(id, _)| *id % 3 == 0).map(|(_, row)| row) {
             row.n = (row.n * 31 + more) % MODULUS;
@@ -151,13 +151,13 @@ impl Model {
         ("UPDATE of many rows", sql, vec![int(more), key(k)])
     }
 
-    fn delete(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn delete(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let id = self.some_id(k);
         self.rows[k].remove(&id);
         ("DELETE", "DELETE FROM stock WHERE id = $1", vec![int(id)])
     }
 
-    fn insert_select(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn insert_select(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let (from, to, note) = (self.some_id(k), self.new_id(k), self.note());
         let n = self.rows[k][&from].n;
         self.put(k, to, n, &note);
@@ -165,7 +165,7 @@ impl Model {
         ("INSERT ... SELECT", sql, vec![int(to), text(note), int(from)])
     }
 
-    fn upsert(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn upsert(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let id = if self.chance.below(2) == 0 { self.some_id(k) } else { self.new_id(k) };
         let (n, note) = (self.chance.number(), self.note());
         let before = self.rows[k].get(&id).map_or(0, |row| row.n);
@@ -173,7 +173,7 @@ impl Model {
         ("upsert", self.upsert, vec![int(id), key(k), int(n), text(note)])
     }
 
-    fn several_rows(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn several_rows(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let (first, second, n, note) = (self.new_id(k), self.new_id(k), self.chance.number(), self.note());
         self.put(k, first, n, &note);
         self.put(k, second, n + 1, &note);
@@ -183,7 +183,7 @@ impl Model {
         ("INSERT of several rows", sql, values)
     }
 
-    fn with(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn with(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         let (id, note) = (self.new_id(k), self.note());
         let sum: i64 = self.rows[k].values().map(|row| row.n).sum();
         self.put(k, id, sum % MODULUS, &note);
@@ -194,12 +194,12 @@ impl Model {
     }
 
     /// A table without a key: a statement applied twice would be there twice.
-    fn journal_entry(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn journal_entry(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         self.journal.push((k, self.steps));
         ("INSERT without a key", "INSERT INTO journal (k, step) VALUES (?, ?)", vec![key(k), int(self.steps)])
     }
 
-    fn poison(&mut self, k: usize) -> (&'static str, &'static str, Vec<Value>) {
+    fn poison(&mut self, k: usize) -> (&'static str, &'static str, Vec<BindValue>) {
         self.dead += 1;
         let id = self.new_id(k);
         let sql = "INSERT INTO stock (id, k, n, note) VALUES (?, ?, ?, ?)";
@@ -207,14 +207,14 @@ impl Model {
     }
 }
 
-fn int(n: i64) -> Value {
-    Value::Integer(n)
+fn int(n: i64) -> BindValue {
+    BindValue::Integer(n)
 }
 
-fn key(k: usize) -> Value {
-    Value::Integer(i64::try_from(k).unwrap())
+fn key(k: usize) -> BindValue {
+    BindValue::Integer(i64::try_from(k).unwrap())
 }
 
-fn text(text: String) -> Value {
-    Value::Text(text)
+fn text(text: String) -> BindValue {
+    BindValue::Text(text)
 }

@@ -2,7 +2,7 @@
 //!
 //! `tests/release/record-0.1.3.sh` shows what each installation holds. Receivers, time zones and shared tables are in `system.rs`.
 
-use litepost_core::{Stop, StopReason};
+use litepost_core::{DeliveryStop, StopReason};
 
 use super::data::{deliver, ids, text};
 use super::third::{Sqlite, Warehouse};
@@ -73,7 +73,7 @@ fn a_stored_stop_keeps_its_reason_and_ends_with_its_command() {
     ] {
         let place = installation(&format!("0.1.3/{name}"));
         let stored = text(&place, "shop.db", "SELECT state_error FROM litepost_cursor");
-        let stop = Stop::read(&stored).unwrap();
+        let stop = DeliveryStop::read(&stored).unwrap();
         assert!(stop.reason == reason && !stop.cause.contains("[stop"), "{stop:?}");
         assert!(place.litepost(&["status"]).says(command.split(" --").next().unwrap()));
         Sqlite.execute(&place, "INSERT OR IGNORE INTO items VALUES ('blocked'), ('late')");

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use litepost::failpoint::Point;
 use litepost::{NewEvent, enqueue_many};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_testkit::Patience;
 use litepost_testkit::servers::Postgres;
 use rusqlite::Connection;
@@ -138,7 +138,7 @@ impl Shop {
         let mut outbox = Connection::open(self.place.path("shop.db")).unwrap();
         let tx = outbox.transaction().unwrap();
         let event = |n: i64| {
-            NewEvent::statement("stock", "INSERT INTO stock (n) VALUES (?)", [Value::Integer(n)])
+            NewEvent::statement("stock", "INSERT INTO stock (n) VALUES (?)", [BindValue::Integer(n)])
                 .key((n % KEYS).to_string())
         };
         enqueue_many(&tx, &(1..=EVENTS).map(event).collect::<Vec<_>>()).unwrap();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_testkit::{Patience, until};
 use rusqlite::Connection;
 
@@ -82,8 +82,10 @@ fn produce(place: &Place, stop: &AtomicBool) -> i64 {
         let tx = outbox.transaction().unwrap();
         for _ in 0..4 {
             n += 1;
-            let args =
-                [Value::Integer(n), Value::Integer(if n % POISONED == 0 && n <= LAST_POISONED { -1 } else { 1 })];
+            let args = [
+                BindValue::Integer(n),
+                BindValue::Integer(if n % POISONED == 0 && n <= LAST_POISONED { -1 } else { 1 }),
+            ];
             let event = NewEvent::statement("stock", "INSERT INTO stock (n, ok) VALUES (?, ?)", args);
             enqueue(&tx, &event.key((n * 7 % KEYS).to_string())).unwrap();
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 
 use super::world::LANES;
 use crate::recovery::{Change, Cleanup, Entry, Ledger, Mark, Outbox, Record, STAMP_SEQ};
@@ -28,8 +28,10 @@ impl Tables {
         let mut rows = Vec::new();
         for (&(epoch, index), Lane { mark, entries, .. }) in &self.0 {
             let row = |lanes, seq, text: &str, at, token| {
-                let key = [epoch, 0, index.into(), lanes, seq].map(Value::Integer);
-                key.into_iter().chain([Value::Text(text.into()), Value::Integer(at), Value::Integer(token)]).collect()
+                let key = [epoch, 0, index.into(), lanes, seq].map(BindValue::Integer);
+                key.into_iter()
+                    .chain([BindValue::Text(text.into()), BindValue::Integer(at), BindValue::Integer(token)])
+                    .collect()
             };
             rows.push(row(LANES.into(), mark.seq, &mark.last_hash, mark.updated_at, mark.token));
             rows.extend(entries.iter().map(|(seq, (text, at))| row(-1, *seq, text, *at, 0)));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder::{self, InOrder, OutOfOrder};
-use litepost_core::{Chunk, Event, EventRef, Millis, Ordering, Seq, SeqRanges};
+use litepost_core::{Event, EventRef, LogChunk, Millis, Ordering, Seq, SeqRanges};
 use litepost_store::horizon::Horizon;
 use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage};
 use rand::rngs::StdRng;
@@ -159,7 +159,7 @@ impl World {
         event.created_at = Millis(self.now);
         event.deliver_after = self.random.random_bool(self.scheduled).then_some(Millis(self.now + delay));
         let key = self.below(KEYS);
-        self.database.written.push((EventRef::new(&Chunk::new(vec![event]), 0).unwrap(), key));
+        self.database.written.push((EventRef::new(&LogChunk::new(vec![event]), 0).unwrap(), key));
     }
 
     /// The steps of `claim` and `admit`.

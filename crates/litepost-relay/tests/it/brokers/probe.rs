@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::inspect::{Finding, FindingKind};
 use litepost_relay::sink::{Batch, SinkContext, SinkFactory};
@@ -49,7 +49,7 @@ pub(crate) fn assert_login_is_refused(desk: &Desk) {
     assert_eq!(checked.kind, UnavailableKind::Denied, "{checked:?}");
     let outcomes = with_factory(desk, async |factory, context| {
         let event = Event { key: Some("k".into()), ..Event::new(Seq(1), "e-1", "orders", "1") };
-        let events = vec![EventRef::new(&Chunk::new(vec![event]), 0).unwrap()];
+        let events = vec![EventRef::new(&LogChunk::new(vec![event]), 0).unwrap()];
         let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
         match factory.connect(context).await {
             Ok(mut sink) => sink.deliver(&batch).await,

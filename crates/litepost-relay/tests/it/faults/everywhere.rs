@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::statement::Args;
-use litepost_core::{Statement, Value};
+use litepost_core::statement::BindArgs;
+use litepost_core::{BindValue, Statement};
 use litepost_relay::config::{Config, Purpose};
 use rusqlite::Connection;
 
@@ -61,8 +61,8 @@ async fn fault_01_a_constraint_is_never_taken_for_a_redelivery(target: &Target) 
     let ddl = "CREATE TABLE stock (id BIGINT PRIMARY KEY, sku VARCHAR(9) NOT NULL UNIQUE, n BIGINT CHECK (n > 0))";
     let mut desk = desk(target, ddl, IMPATIENT);
     for (id, sku, n) in [(1, Some("a"), 1), (2, None, 1), (3, Some("c"), 0), (4, Some("a"), 1), (1, Some("e"), 1)] {
-        let sku = sku.map_or(Value::Null, |sku| Value::Text(sku.into()));
-        desk.values("INSERT INTO stock VALUES (?, ?, ?)", vec![Value::Integer(id), sku, Value::Integer(n)]);
+        let sku = sku.map_or(BindValue::Null, |sku| BindValue::Text(sku.into()));
+        desk.values("INSERT INTO stock VALUES (?, ?, ?)", vec![BindValue::Integer(id), sku, BindValue::Integer(n)]);
     }
     deliver(&desk, 4).await;
     assert_eq!(target.rows("SELECT id, sku, n FROM stock"), "1|a|1", "{}", target.kind());
@@ -81,8 +81,8 @@ async fn fault_02_an_update_of_two_rows_changes_both(target: &Target) {
 
 async fn fault_03_what_is_sent_again_makes_no_second_row(target: &Target) {
     let mut desk = desk(target, "CREATE TABLE stock (sku VARCHAR(9), n BIGINT)", "");
-    desk.values("INSERT INTO stock VALUES ('a', ?)", vec![Value::Integer(1)]);
-    desk.values("UPDATE stock SET n = n + ? WHERE sku = 'a'", vec![Value::Integer(1)]);
+    desk.values("INSERT INTO stock VALUES ('a', ?)", vec![BindValue::Integer(1)]);
+    desk.values("UPDATE stock SET n = n + ? WHERE sku = 'a'", vec![BindValue::Integer(1)]);
     desk.outbox.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     std::fs::copy(desk.path("shop.db"), desk.path("before.db")).unwrap();
     desk.drain_everything().await;
@@ -101,7 +101,7 @@ async fn fault_04_numbered_and_named_parameters_get_their_own_values(target: &Ta
     desk.statement("k", "INSERT INTO stock (n, id) VALUES (?2, ?1)", &[1, 10]);
     desk.statement("k", "INSERT INTO stock (id, n) VALUES ($1, $2)", &[2, 20]);
     desk.statement("k", "UPDATE stock SET n = ?2 + 0 + ?2 WHERE id = ?1", &[1, 5]);
-    let args = Args::Named(vec![("n".into(), Value::Integer(30)), ("id".into(), Value::Integer(3))]);
+    let args = BindArgs::Named(vec![("n".into(), BindValue::Integer(30)), ("id".into(), BindValue::Integer(3))]);
     let named = Statement { sql: "INSERT INTO stock (id, n) VALUES (:id, :n)".into(), args };
     raw(&mut desk, "k", &named.to_payload());
     deliver(&desk, 0).await;
@@ -270,7 +270,7 @@ async fn fault_19_a_name_is_a_name(target: &Target) {
         let tx = desk.outbox.transaction().unwrap();
         for id in 1..=3 {
             let insert = format!("INSERT INTO {quoted} VALUES (?)");
-            enqueue(&tx, &NewEvent::statement(name, insert, [Value::Integer(id)])).unwrap();
+            enqueue(&tx, &NewEvent::statement(name, insert, [BindValue::Integer(id)])).unwrap();
         }
         tx.commit().unwrap();
         desk.drain_everything().await;

@@ -12,8 +12,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::statement::Args;
-use litepost_core::{Statement, Value};
+use litepost_core::statement::BindArgs;
+use litepost_core::{BindValue, Statement};
 use rusqlite::Connection;
 
 use crate::desk::Desk;
@@ -69,8 +69,8 @@ async fn fault_01_a_constraint_is_never_taken_for_a_redelivery() {
         (1, Some("e"), 1), // PRIMARY KEY
     ];
     for (id, sku, n) in rows_sent {
-        let sku = sku.map_or(Value::Null, |sku| Value::Text(sku.into()));
-        desk.values("INSERT INTO stock VALUES (?, ?, ?)", vec![Value::Integer(id), sku, Value::Integer(n)]);
+        let sku = sku.map_or(BindValue::Null, |sku| BindValue::Text(sku.into()));
+        desk.values("INSERT INTO stock VALUES (?, ?, ?)", vec![BindValue::Integer(id), sku, BindValue::Integer(n)]);
     }
     deliver(&desk, 4).await;
     assert_eq!(rows(&desk, "SELECT group_concat(id || sku || n) FROM stock"), "1a1");
@@ -94,8 +94,8 @@ async fn fault_02_an_update_of_two_rows_changes_both() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fault_03_an_insert_that_is_sent_again_after_an_update_makes_no_second_row() {
     let mut desk = desk("CREATE TABLE stock (sku TEXT, n INTEGER)", "");
-    desk.values("INSERT INTO stock VALUES ('a', ?)", vec![Value::Integer(1)]);
-    desk.values("UPDATE stock SET n = n + ? WHERE sku = 'a'", vec![Value::Integer(1)]);
+    desk.values("INSERT INTO stock VALUES ('a', ?)", vec![BindValue::Integer(1)]);
+    desk.values("UPDATE stock SET n = n + ? WHERE sku = 'a'", vec![BindValue::Integer(1)]);
     desk.outbox.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").unwrap();
     std::fs::copy(desk.path("shop.db"), desk.path("before.db")).unwrap();
     desk.drain_everything().await;
@@ -115,7 +115,7 @@ async fn fault_04_numbered_and_named_parameters_get_their_own_values() {
     desk.statement("k", "INSERT INTO stock (n, id) VALUES (?2, ?1)", &[1, 10]);
     desk.statement("k", "INSERT INTO stock (id, n) VALUES ($1, $2)", &[2, 20]);
     desk.statement("k", "UPDATE stock SET n = ?2 + ?2 WHERE id = ?1", &[1, 5]);
-    let args = Args::Named(vec![("n".into(), Value::Integer(30)), ("id".into(), Value::Integer(3))]);
+    let args = BindArgs::Named(vec![("n".into(), BindValue::Integer(30)), ("id".into(), BindValue::Integer(3))]);
     let named = Statement { sql: "INSERT INTO stock (id, n) VALUES (:id, @n)".into(), args };
     raw(&mut desk, "k", &named.to_payload());
     deliver(&desk, 0).await;
@@ -246,7 +246,7 @@ async fn fault_19_a_table_of_any_legal_name_is_a_table_and_never_sql() {
     std::fs::write(desk.path("litepost.toml"), text).unwrap();
     let tx = desk.outbox.transaction().unwrap();
     let insert = format!("INSERT INTO \"{quoted}\" VALUES (?)");
-    enqueue(&tx, &NewEvent::statement(name, insert, [Value::Integer(1)])).unwrap();
+    enqueue(&tx, &NewEvent::statement(name, insert, [BindValue::Integer(1)])).unwrap();
     tx.commit().unwrap();
     desk.drain_everything().await;
     assert_eq!(rows(&desk, &format!("SELECT group_concat(id) FROM \"{quoted}\"")), "1");

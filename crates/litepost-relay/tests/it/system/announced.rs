@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Ordering, Outcome, Seq};
+use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::sink::{Batch, LogPeek, Sink, SinkContext};
 use litepost_testkit::conformance::consume_with;
@@ -48,7 +48,7 @@ fn events(from: i64, sign: i64) -> Vec<EventRef> {
         event.kind = "sql".into();
         event
     };
-    let chunk = Chunk::new((from..from + EVENTS).map(event).collect());
+    let chunk = LogChunk::new((from..from + EVENTS).map(event).collect());
     (0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect()
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Outcome, Seq, Statement, Value};
+use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::sink::{Batch, SinkContext};
 use litepost_testkit::servers::{MariaDb, Postgres};
@@ -34,7 +34,7 @@ async fn deliver(kind: &str, url: &str, combine: bool, origin: &str, statements:
         kind: "sql".into(),
         ..Event::new(Seq(seq), &format!("id-{seq}"), "stock", &statement.to_payload())
     };
-    let chunk = Chunk::new((1..).zip(statements).map(event).collect());
+    let chunk = LogChunk::new((1..).zip(statements).map(event).collect());
     let events = (0..statements.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
     let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
     assert_eq!(sink.deliver(&batch).await, vec![Outcome::Delivered; statements.len()], "{origin}");
@@ -43,7 +43,7 @@ async fn deliver(kind: &str, url: &str, combine: bool, origin: &str, statements:
 
 /// 32 statements with this text, which get the numbers from 1.
 fn numbered(sql: &str) -> Vec<Statement> {
-    (1..=32).map(|id| Statement::new(sql, vec![Value::Integer(id)])).collect()
+    (1..=32).map(|id| Statement::new(sql, vec![BindValue::Integer(id)])).collect()
 }
 
 /// A counter of the server.
@@ -127,8 +127,14 @@ fn random_statements(runner: &mut TestRunner, characters: [&'static str; 2]) -> 
     for id in (0..).take(ROWS) {
         let (native, other, integer, real) = row.new_tree(runner).unwrap().current();
         let text = if id == 0 { String::new() } else { String::from_iter(other) + &native };
-        let (id, value) = (Value::Integer(id), Value::Text(text.clone()));
-        let values = vec![id.clone(), value.clone(), Value::Text(native), Value::Integer(integer), Value::Real(real)];
+        let (id, value) = (BindValue::Integer(id), BindValue::Text(text.clone()));
+        let values = vec![
+            id.clone(),
+            value.clone(),
+            BindValue::Text(native),
+            BindValue::Integer(integer),
+            BindValue::Real(real),
+        ];
         statements.push(Statement::new("INSERT INTO stock (id, t, native, x, f) VALUES (?, ?, ?, ?, ?)", values));
         statements.push(Statement::new(&update, vec![value.clone(), id, value]));
         texts.push(text);

@@ -1,6 +1,6 @@
 //! SQLite, libSQL and MySQL store each value exactly or refuse it, also in the first batch after DDL.
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use mysql_async::prelude::Queryable as _;
 
 use crate::desk::Desk;
@@ -8,12 +8,12 @@ use crate::targets::Target;
 
 const ONCE: &str = "retry = { first = '5ms', cap = '20ms', max_attempts = 1 }";
 
-fn text(text: &str) -> Value {
-    Value::Text(text.into())
+fn text(text: &str) -> BindValue {
+    BindValue::Text(text.into())
 }
 
 /// Enqueues a statement for the running relay, and returns its error code: empty if it was delivered.
-async fn send(desk: &mut Desk, sql: &str, values: &[Value]) -> String {
+async fn send(desk: &mut Desk, sql: &str, values: &[BindValue]) -> String {
     desk.values(sql, values.to_vec());
     let seq = desk.number("SELECT max(seq) FROM litepost_outbox");
     let settled = "SELECT coalesce(sum(delivered + dead), 0) FROM litepost_cursor";
@@ -32,16 +32,16 @@ async fn sqlite_affinity_drops_no_digit_before_or_after_ddl() {
         for (column, value, stored) in [
             ("v TEXT)", text(long), Some(long)),
             ("v DECIMAL(30, 2))", text(long), None),
-            ("v NUMERIC)", Value::Decimal(long.into()), None),
-            ("v NUMERIC)", Value::Decimal("12.30".into()), Some("12.3")),
+            ("v NUMERIC)", BindValue::Decimal(long.into()), None),
+            ("v NUMERIC)", BindValue::Decimal("12.30".into()), Some("12.3")),
             ("v ANY) STRICT", text(long), Some(long)),
             ("v STRING)", text("123e4567"), None),
             ("v INTEGER)", text("9007199254740993"), Some("9007199254740993")),
             ("v REAL)", text("9007199254740993"), None),
-            ("v DOUBLE)", Value::Integer((1 << 53) + 1), None),
+            ("v DOUBLE)", BindValue::Integer((1 << 53) + 1), None),
             ("v TEXT)", text("007"), Some("007")),
             // A server's SQLite may write only 15 digits.
-            ("v TEXT)", Value::Real(0.1 + 0.2), Some("0.30000000000000004").filter(|_| target.kind() == "sqlite")),
+            ("v TEXT)", BindValue::Real(0.1 + 0.2), Some("0.30000000000000004").filter(|_| target.kind() == "sqlite")),
         ] {
             target.sql(&format!("DROP TABLE IF EXISTS stock; CREATE TABLE stock ({column}"));
             let code = send(&mut desk, INSERT, std::slice::from_ref(&value)).await;
@@ -79,16 +79,16 @@ async fn mysql_changes_no_value_before_or_after_ddl() {
         ("decimal(9,3)", INSERT, text("1.239"), Ok("1.239")),
         ("decimal(9,2)", "INSERT INTO stock SET id = 1, v = ?", text("1.239"), Err("22023")),
         ("decimal(9,2)", "INSERT stock VALUES (1, 0) ON DUPLICATE KEY UPDATE v = ?", text("1.239"), Err("22023")),
-        ("decimal(9,2)", "INSERT INTO stock SELECT 1, ?", Value::Json("1.239".into()), Err("22023")),
+        ("decimal(9,2)", "INSERT INTO stock SELECT 1, ?", BindValue::Json("1.239".into()), Err("22023")),
         ("datetime", INSERT, text("2026-11-30 04:05:06"), Ok("2026-11-30 04:05:06")),
         ("date", INSERT, text("2026-11-30 04:05:06"), Err("22023")),
         ("date", INSERT, text("2026-11-30"), Ok("2026-11-30")),
         ("time", INSERT, text("2026-11-30 04:05:06"), Err("22023")),
         ("time", INSERT, text("04:05:06.5"), Err("22023")),
-        ("year", INSERT, Value::Integer(26), Err("22023")),
+        ("year", INSERT, BindValue::Integer(26), Err("22023")),
         ("double", INSERT, text("9007199254740993"), Err("22023")),
-        ("double(9,2)", INSERT, Value::Real(0.125), Err("22023")),
-        ("varchar(5)", INSERT, Value::Real(0.123_456_789), Err("22023")),
+        ("double(9,2)", INSERT, BindValue::Real(0.125), Err("22023")),
+        ("varchar(5)", INSERT, BindValue::Real(0.123_456_789), Err("22023")),
         ("varchar(3)", INSERT, text("ab   "), Err("22023")),
         ("binary(3)", INSERT, text("ab"), Err("22023")),
         ("varchar(3)", "INSERT IGNORE INTO stock VALUES (1, ?)", text("four"), Err("1265")),
@@ -202,7 +202,7 @@ async fn a_chosen_parameter_is_checked_in_sqlite_postgres_and_mysql() {
             ("coalesce(?, ?, v)", vec![text("3"), odd.clone()], "v = 3"),
             ("coalesce(?, v) * 0", vec![odd.clone()], "v = 0"),
             ("CASE WHEN v <> ? THEN 5 END", vec![odd.clone()], "v = 5"),
-            ("nullif(?, 9007199254740993)", vec![Value::Integer((1 << 53) + 1)], "v IS NULL"),
+            ("nullif(?, 9007199254740993)", vec![BindValue::Integer((1 << 53) + 1)], "v IS NULL"),
         ] {
             let code = send(&mut desk, &format!("UPDATE stock SET v = {choice}"), &values).await;
             let found = target.rows(&format!("SELECT count(*) FROM stock WHERE {stored}"));
@@ -244,13 +244,13 @@ async fn a_float_next_to_a_parameter_rounds_nothing_in_postgres_and_mysql() {
             ("INSERT INTO stock (#) SELECT coalesce(?, x.id + 0.5) FROM price x WHERE p = @", true),
         ] {
             for (column, value, stored) in [
-                ("b", Value::Integer(12), "12"),
-                ("b", Value::Integer((1 << 53) + 1), "9007199254740993"),
+                ("b", BindValue::Integer(12), "12"),
+                ("b", BindValue::Integer((1 << 53) + 1), "9007199254740993"),
                 ("b", text("1152921504606847000"), "1152921504606847000"),
-                ("d", Value::Integer(1 << 60), "1152921504606846976.00000000000000000000"),
-                ("d", Value::Integer(1_234_567_890_123_456), "1234567890123456.00000000000000000000"),
-                ("d", Value::Decimal("1.23456789012345678901".into()), "1.23456789012345678901"),
-                ("t", Value::Integer(1_000_000_000_000_000), "1000000000000000"),
+                ("d", BindValue::Integer(1 << 60), "1152921504606846976.00000000000000000000"),
+                ("d", BindValue::Integer(1_234_567_890_123_456), "1234567890123456.00000000000000000000"),
+                ("d", BindValue::Decimal("1.23456789012345678901".into()), "1.23456789012345678901"),
+                ("t", BindValue::Integer(1_000_000_000_000_000), "1000000000000000"),
             ] {
                 let row = if sql.starts_with("UPDATE") { "; INSERT INTO stock (b) VALUES (NULL)" } else { "" };
                 target.sql(&format!("DELETE FROM stock{row}"));
@@ -283,7 +283,7 @@ async fn a_parameter_in_a_subquery_is_checked_in_sqlite_postgres_and_mysql() {
             target.sql("DELETE FROM stock");
             let sql = format!("INSERT INTO stock SELECT {list} FROM ({inner}) s");
             for (value, expected) in [((1 << 53) + 1, ("22023", "0")), (12, ("", "1"))] {
-                let code = send(&mut desk, &sql, &[Value::Integer(value)]).await;
+                let code = send(&mut desk, &sql, &[BindValue::Integer(value)]).await;
                 assert_eq!((&*code, &*target.rows("SELECT count(*) FROM stock")), expected, "{}: {sql}", target.kind());
             }
         }

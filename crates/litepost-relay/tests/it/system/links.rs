@@ -1,7 +1,7 @@
 //! SQL destinations behind a link that is slow, drops its connections, or loses one without telling either end.
 
 use litepost::NewEvent;
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_testkit::proxy::Proxy;
 
 use crate::desk::Desk;
@@ -24,7 +24,7 @@ fn behind_proxy(target: &Target, timeout_ms: u32) -> (Proxy, Desk) {
 fn insert(desk: &mut Desk, ids: std::ops::Range<i64>, bytes: usize) {
     let tx = desk.outbox.transaction().unwrap();
     for id in ids {
-        let values = [Value::Integer(id), Value::Text("x".repeat(bytes))];
+        let values = [BindValue::Integer(id), BindValue::Text("x".repeat(bytes))];
         let event = NewEvent::statement("stock", "INSERT INTO stock VALUES (?, ?)", values);
         litepost::enqueue(&tx, &event.key(id.to_string())).unwrap();
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Outcome, Seq, Statement, Value};
+use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::sink::{Batch, Sink, SinkContext};
 
@@ -33,10 +33,10 @@ fn sequence(seed: u64) -> Vec<Statement> {
         let shape = usize::try_from(dice.below(8)).unwrap();
         for _ in 0..2 + dice.below(8) {
             let value = match dice.below(8) {
-                0 => Value::Null,
-                1 | 2 => Value::Integer(pick(&mut dice, &[7, 0, 1067, 1000, -7, 9_007_199_254_740_993])),
-                3 => Value::Real(pick(&mut dice, &[7.0, 7.5, 0.1])),
-                _ => Value::Text(pick(&mut dice, &TEXTS).into()),
+                0 => BindValue::Null,
+                1 | 2 => BindValue::Integer(pick(&mut dice, &[7, 0, 1067, 1000, -7, 9_007_199_254_740_993])),
+                3 => BindValue::Real(pick(&mut dice, &[7.0, 7.5, 0.1])),
+                _ => BindValue::Text(pick(&mut dice, &TEXTS).into()),
             };
             let (new, old) = (100 + i64::try_from(statements.len()).unwrap(), 1 + dice.below(8));
             let (sql, id) = [
@@ -49,7 +49,7 @@ fn sequence(seed: u64) -> Vec<Statement> {
                 ("UPDATE stock SET amount = amount + 100 WHERE n = ? AND id <> ?", old),
                 ("DELETE FROM stock WHERE code = ? AND id > ?", 8),
             ][shape];
-            statements.push(Statement::new(sql, vec![value, Value::Integer(id)]));
+            statements.push(Statement::new(sql, vec![value, BindValue::Integer(id)]));
         }
     }
     statements
@@ -69,7 +69,7 @@ async fn deliver(sink: &mut dyn Sink, statements: &[Statement]) -> Vec<bool> {
         kind: "sql".into(),
         ..Event::new(Seq(seq), &format!("id-{seq}"), "stock", &statement.to_payload())
     };
-    let (chunk, mut applied) = (Chunk::new((1..).zip(statements).map(event).collect()), Vec::new());
+    let (chunk, mut applied) = (LogChunk::new((1..).zip(statements).map(event).collect()), Vec::new());
     while applied.len() < statements.len() {
         let events = (applied.len()..statements.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
         let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
@@ -138,7 +138,7 @@ async fn mysql_sessions_have_the_collation_of_a_utf8mb4_database() {
     let target = Target::mysql();
     let insert = Statement::new(
         "INSERT INTO stock VALUES (?, collation(CAST(1 AS CHAR)))",
-        vec![Value::Text("\u{1f4ee}".into())],
+        vec![BindValue::Text("\u{1f4ee}".into())],
     );
     for (database, session) in [
         ("utf8mb4_0900_ai_ci", "utf8mb4_0900_ai_ci"),

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_relay::relay::Drained;
 use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::MariaDb;
@@ -103,19 +103,22 @@ async fn values_arrive_without_loss() {
     );
     let mut desk = desk(&server, &table, "");
     let values = vec![
-        Value::Integer(i64::MIN),
-        Value::Real(0.1),
-        Value::Text("it's \u{20AC} \u{1F4E6}\0 \\n".into()),
-        Value::Blob(vec![0, 255]),
-        Value::Decimal("12.30".into()),
-        Value::Uuid("01890000-0000-7000-8000-000000000000".into()),
-        Value::Json("{\"a\": [1]}".into()),
-        Value::Timestamp("2026-11-30T06:05:06.789+02:00".into()),
-        Value::Bool(true),
-        Value::Null,
+        BindValue::Integer(i64::MIN),
+        BindValue::Real(0.1),
+        BindValue::Text("it's \u{20AC} \u{1F4E6}\0 \\n".into()),
+        BindValue::Blob(vec![0, 255]),
+        BindValue::Decimal("12.30".into()),
+        BindValue::Uuid("01890000-0000-7000-8000-000000000000".into()),
+        BindValue::Json("{\"a\": [1]}".into()),
+        BindValue::Timestamp("2026-11-30T06:05:06.789+02:00".into()),
+        BindValue::Bool(true),
+        BindValue::Null,
     ];
     desk.values("INSERT INTO stock VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values);
-    desk.values("INSERT INTO stock (id, f) VALUES (?, ?)", vec![Value::Integer(i64::MAX), Value::Real(-1.7e308)]);
+    desk.values(
+        "INSERT INTO stock (id, f) VALUES (?, ?)",
+        vec![BindValue::Integer(i64::MAX), BindValue::Real(-1.7e308)],
+    );
     desk.drain_everything().await;
     let row = server.sql(
         "SELECT concat_ws('|', id, f, hex(t), hex(b), d, u, j, w, y, coalesce(z, 'null')) FROM stock WHERE id < 0;
@@ -137,26 +140,26 @@ async fn values_that_do_not_fit_are_refused_with_the_reason() {
     let mut desk = desk(&server, table, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }");
     let mysql = server.is_mysql();
     let mut refused = vec![
-        ("f", Value::Real(f64::NAN), "22023", "cannot store the float NaN"),
-        ("f", Value::Real(f64::INFINITY), "22023", "cannot store the float inf"),
-        ("f", Value::Text("yesterday".into()), "1366", if mysql { "Incorrect DOUBLE" } else { "Incorrect double" }),
-        ("t", Value::Text("four".into()), "1406", "too long"),
-        ("i", Value::Integer(1 << 31), "1264", "Out of range"),
-        ("i", Value::Text("12a".into()), "1265", "column 'i'"),
-        ("w", Value::Timestamp("yesterday".into()), "22023", "not an RFC 3339 timestamp"),
-        ("w", Value::Timestamp("2026-11-30T04:05:06.1234567Z".into()), "22023", "to 6 digits of a second"),
-        ("j", Value::Text("{bad".into()), if mysql { "3140" } else { "4025" }, "stock.j"),
-        ("t", Value::Blob(vec![255]), "1366", "Incorrect string"),
-        ("b", Value::Blob(vec![1; 2_000_000]), "1153", "max_allowed_packet"),
+        ("f", BindValue::Real(f64::NAN), "22023", "cannot store the float NaN"),
+        ("f", BindValue::Real(f64::INFINITY), "22023", "cannot store the float inf"),
+        ("f", BindValue::Text("yesterday".into()), "1366", if mysql { "Incorrect DOUBLE" } else { "Incorrect double" }),
+        ("t", BindValue::Text("four".into()), "1406", "too long"),
+        ("i", BindValue::Integer(1 << 31), "1264", "Out of range"),
+        ("i", BindValue::Text("12a".into()), "1265", "column 'i'"),
+        ("w", BindValue::Timestamp("yesterday".into()), "22023", "not an RFC 3339 timestamp"),
+        ("w", BindValue::Timestamp("2026-11-30T04:05:06.1234567Z".into()), "22023", "to 6 digits of a second"),
+        ("j", BindValue::Text("{bad".into()), if mysql { "3140" } else { "4025" }, "stock.j"),
+        ("t", BindValue::Blob(vec![255]), "1366", "Incorrect string"),
+        ("b", BindValue::Blob(vec![1; 2_000_000]), "1153", "max_allowed_packet"),
     ];
     if !mysql {
         server.sql("ALTER TABLE stock ADD u uuid");
-        refused.push(("u", Value::Uuid("zz".into()), "1292", "Incorrect uuid"));
+        refused.push(("u", BindValue::Uuid("zz".into()), "1292", "Incorrect uuid"));
     }
     for (column, value, ..) in &refused {
         desk.values(&format!("INSERT INTO stock ({column}) VALUES (?)"), vec![value.clone()]);
     }
-    desk.values("INSERT INTO stock (t) VALUES (?)", vec![Value::Text("end".into())]);
+    desk.values("INSERT INTO stock (t) VALUES (?)", vec![BindValue::Text("end".into())]);
     let relay = desk.start();
     let dead = i64::try_from(refused.len()).unwrap();
     desk.until("all are dead letters", |d| d.number("SELECT count(*) FROM litepost_dead") == dead).await;
@@ -182,8 +185,8 @@ async fn nothing_is_written_while_the_server_cannot_say_what_its_columns_keep() 
     let mut desk = desk(&server, table, IMPATIENT);
     // MariaDB's information_schema needs a temporary file, which has no folder now. MySQL's needs none, and can always say it.
     server.lose_temporary_folder();
-    desk.values("INSERT INTO stock (d) VALUES (?)", vec![Value::Decimal("1.239".into())]);
-    desk.values("INSERT INTO stock (d) VALUES (?)", vec![Value::Decimal("1.25".into())]);
+    desk.values("INSERT INTO stock (d) VALUES (?)", vec![BindValue::Decimal("1.239".into())]);
+    desk.values("INSERT INTO stock (d) VALUES (?)", vec![BindValue::Decimal("1.25".into())]);
     let relay = desk.start();
     if !server.is_mysql() {
         let failures = "SELECT coalesce(max(state_error), '') FROM litepost_cursor";
@@ -203,17 +206,17 @@ async fn a_value_that_the_column_would_change_is_refused() {
     let server = MariaDb::start();
     let table = "CREATE TABLE stock (id bigint PRIMARY KEY AUTO_INCREMENT, i int, f double, g float, d decimal(10,2), w datetime(3), v datetime, y date, `s``x` decimal(4,1))";
     let mut desk = desk(&server, table, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }");
-    let decimal = |t: &str| Value::Decimal(t.into());
-    let moment = |t: &str| Value::Timestamp(t.into());
+    let decimal = |t: &str| BindValue::Decimal(t.into());
+    let moment = |t: &str| BindValue::Timestamp(t.into());
     let refused = [
-        ("i", Value::Real(1.5)),
+        ("i", BindValue::Real(1.5)),
         ("i", decimal("1.5")),
-        ("i", Value::Text("1.5".into())),
-        ("f", Value::Integer((1 << 53) + 1)),
+        ("i", BindValue::Text("1.5".into())),
+        ("f", BindValue::Integer((1 << 53) + 1)),
         ("f", decimal("12345678901234567890.5")),
-        ("g", Value::Integer((1 << 24) + 1)),
+        ("g", BindValue::Integer((1 << 24) + 1)),
         ("d", decimal("1.239")),
-        ("d", Value::Real(0.125)),
+        ("d", BindValue::Real(0.125)),
         ("w", moment("2026-11-30T04:05:06.7891Z")),
         ("v", moment("2026-11-30T04:05:06.7Z")),
         ("y", moment("2026-11-30T23:30:00-02:00")),
@@ -223,9 +226,9 @@ async fn a_value_that_the_column_would_change_is_refused() {
         desk.values(&format!("INSERT INTO stock ({column}) VALUES (?)"), vec![value.clone()]);
     }
     desk.values("UPDATE litepost.stock SET d = ?", vec![decimal("1.239")]);
-    desk.values("INSERT INTO stock VALUES (DEFAULT, ?, 1, 1, 1, NULL, NULL, NULL, NULL)", vec![Value::Real(2.5)]);
+    desk.values("INSERT INTO stock VALUES (DEFAULT, ?, 1, 1, 1, NULL, NULL, NULL, NULL)", vec![BindValue::Real(2.5)]);
     // What the statement itself rounds is meant.
-    let fine = vec![decimal("1.239"), Value::Real(2.0), decimal("0.1"), moment("2026-11-30T06:05:06.789+02:00")];
+    let fine = vec![decimal("1.239"), BindValue::Real(2.0), decimal("0.1"), moment("2026-11-30T06:05:06.789+02:00")];
     desk.values("INSERT INTO stock (d, i, f, w) VALUES (round(?, 2), ?, ?, ?)", fine);
     // Runs on through a moment in which the server cannot be used, which ends a drain.
     let relay = desk.start();
@@ -248,7 +251,7 @@ async fn a_trigger_that_is_added_meanwhile_sees_every_row_by_itself() {
     let insert = |desk: &mut Desk, from: i64| {
         let tx = desk.outbox.transaction().unwrap();
         for id in from..from + 100 {
-            let args = [Value::Integer(id)];
+            let args = [BindValue::Integer(id)];
             enqueue(&tx, &NewEvent::statement("stock", "INSERT INTO stock (id, n) VALUES (?, 0)", args)).unwrap();
         }
         tx.commit().unwrap();

@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_relay::sinks::MySqlUrl;
 use litepost_testkit::servers::MariaDb;
 use litepost_testkit::tls::Certificate;
@@ -52,7 +52,7 @@ async fn each_ssl_mode_checks_what_it_promises() {
     }
     server.sql("CREATE TABLE stock (t text)");
     let mut desk = desk(&format!("{}?ssl-mode=REQUIRED&charset=latin1", server.url()));
-    desk.values("INSERT INTO stock VALUES (?)", vec![Value::Text("\u{1F4E6}".into())]);
+    desk.values("INSERT INTO stock VALUES (?)", vec![BindValue::Text("\u{1F4E6}".into())]);
     desk.drain_everything().await;
     assert_eq!(server.sql("SELECT hex(t) FROM stock"), "F09F93A6");
 }
@@ -122,11 +122,11 @@ async fn no_session_state_is_left_or_relied_on_between_transactions() {
     );
     let (port, queries) = multiplexer(server.port(), "CALL other_client()");
     let mut desk = desk(&server.url().replace(&server.port().to_string(), &port.to_string()));
-    let noon = Value::Timestamp("2026-11-30T12:00:00Z".into());
+    let noon = BindValue::Timestamp("2026-11-30T12:00:00Z".into());
     for text in ["one", "four", "two"] {
-        desk.values("INSERT INTO stock VALUES (?, ?)", vec![Value::Text(text.into()), noon.clone()]);
+        desk.values("INSERT INTO stock VALUES (?, ?)", vec![BindValue::Text(text.into()), noon.clone()]);
         for _ in 0..4 {
-            desk.values("UPDATE stock SET t = t WHERE t = ?", vec![Value::Text(text.into())]);
+            desk.values("UPDATE stock SET t = t WHERE t = ?", vec![BindValue::Text(text.into())]);
         }
     }
     desk.drain_everything().await;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_testkit::hrana::{HranaOptions, HranaServer};
 use litepost_testkit::servers::Postgres;
 use rusqlite::Connection;
@@ -224,7 +224,7 @@ async fn sql_in_every_spelling_carries_its_number() {
     let target =
         target(&desk, "CREATE TABLE stock (id INTEGER PRIMARY KEY, \"values\" TEXT, größe TEXT); CREATE TABLE o (x);");
     sqlite(&desk, TABLES);
-    let one = |n: i64, s: &str| vec![Value::Integer(n), Value::Text(s.into())];
+    let one = |n: i64, s: &str| vec![BindValue::Integer(n), BindValue::Text(s.into())];
     desk.values("INSERT INTO stock (\"values\", id) VALUES (?2, ?1)", one(1, "numbered"));
     desk.values("INSERT INTO stock (id, \"values\") VALUES (:id, upper(:v))", one(2, "named"));
     desk.values(
@@ -280,7 +280,7 @@ async fn each_table_has_its_own_settings() {
     for table in ["stock", "plain", "held"] {
         let tx = desk.outbox.transaction().unwrap();
         let sql = format!("INSERT INTO {table} (id) VALUES (?)");
-        litepost::enqueue(&tx, &litepost::NewEvent::statement(table, &sql, [Value::Integer(1)])).unwrap();
+        litepost::enqueue(&tx, &litepost::NewEvent::statement(table, &sql, [BindValue::Integer(1)])).unwrap();
         tx.commit().unwrap();
     }
     let relay = desk.start();
@@ -390,7 +390,7 @@ async fn in_postgres_a_table_is_found_by_the_name_that_its_statements_write() {
     let keys = "tables = [\"Stock\"]\ndedupe = \"outbox_seq\"";
     config(&desk, "copy", "postgres", keys, &format!("url = \"{}\"", server.url()));
     let tx = desk.outbox.transaction().unwrap();
-    let insert = litepost::NewEvent::statement("Stock", "INSERT INTO Stock (id) VALUES (?)", [Value::Integer(5)]);
+    let insert = litepost::NewEvent::statement("Stock", "INSERT INTO Stock (id) VALUES (?)", [BindValue::Integer(5)]);
     litepost::enqueue(&tx, &insert).unwrap();
     tx.commit().unwrap();
     desk.drain_everything().await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Drained;
 use litepost_relay::remote;
@@ -110,15 +110,15 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
     let mut desk = Desk::new();
     config(&desk, &server, "");
     let values = vec![
-        Value::Integer(i64::MIN),
-        Value::Real(f64::INFINITY),
-        Value::Text("it's \u{20AC}".into()),
-        Value::Blob(vec![0, 255]),
-        Value::Decimal("12.30".into()),
-        Value::Uuid("01890000-0000-7000-8000-000000000000".into()),
-        Value::Json("{\"a\": [1]}".into()),
-        Value::Timestamp("2026-11-30T04:05:06.789Z".into()),
-        Value::Bool(true),
+        BindValue::Integer(i64::MIN),
+        BindValue::Real(f64::INFINITY),
+        BindValue::Text("it's \u{20AC}".into()),
+        BindValue::Blob(vec![0, 255]),
+        BindValue::Decimal("12.30".into()),
+        BindValue::Uuid("01890000-0000-7000-8000-000000000000".into()),
+        BindValue::Json("{\"a\": [1]}".into()),
+        BindValue::Timestamp("2026-11-30T04:05:06.789Z".into()),
+        BindValue::Bool(true),
     ];
     desk.values("INSERT INTO stock VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", values);
     desk.drain_everything().await;
@@ -127,7 +127,7 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
         row.trim(),
         "-9223372036854775808|Infinity|it's \u{20AC}|00ff|12.30|01890000-0000-7000-8000-000000000000|{\"a\": [1]}|1796011506.789000|t"
     );
-    desk.values("INSERT INTO stock (t) VALUES (?)", vec![Value::Text("a\0b".into())]);
+    desk.values("INSERT INTO stock (t) VALUES (?)", vec![BindValue::Text("a\0b".into())]);
     let report = desk.drain().await;
     assert!(matches!(only(&report), Drained::Everything | Drained::Blocked { .. }), "{report:?}");
     assert_eq!(server.psql("SELECT count(*) FROM stock").trim(), "1", "PostgreSQL has no NUL in text");
@@ -141,15 +141,15 @@ async fn a_value_that_the_column_would_change_is_refused() {
     );
     let mut desk = Desk::new();
     config(&desk, &server, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }");
-    let decimal = |t: &str| Value::Decimal(t.into());
-    let moment = |t: &str| Value::Timestamp(t.into());
+    let decimal = |t: &str| BindValue::Decimal(t.into());
+    let moment = |t: &str| BindValue::Timestamp(t.into());
     let refused = [
         ("d", decimal("1.239")),
-        ("d", Value::Real(0.125)),
-        ("d", Value::Text("1.239".into())),
-        ("f", Value::Integer((1 << 53) + 1)),
+        ("d", BindValue::Real(0.125)),
+        ("d", BindValue::Text("1.239".into())),
+        ("f", BindValue::Integer((1 << 53) + 1)),
         ("f", decimal("12345678901234567890.5")),
-        ("i", Value::Real(1.5)),
+        ("i", BindValue::Real(1.5)),
         ("i", decimal("1.5")),
         ("w", moment("2026-11-30T04:05:06.7891Z")),
         ("u", moment("2026-11-30T04:05:06.1234567Z")),
@@ -197,7 +197,7 @@ async fn a_trigger_that_is_added_meanwhile_sees_every_statement() {
     let insert = |desk: &mut Desk, from: i64| {
         let tx = desk.outbox.transaction().unwrap();
         for id in from..from + 100 {
-            let args = [Value::Integer(id)];
+            let args = [BindValue::Integer(id)];
             litepost::enqueue(&tx, &litepost::NewEvent::statement("stock", "INSERT INTO stock VALUES (?, 1)", args))
                 .unwrap();
         }

@@ -76,7 +76,8 @@ async fn destinations_of_other_tables_or_databases_are_not_taken_for_renames() {
     let mut desk = Desk::new();
     desk.statement("k", ADD, &[1]);
     let tx = desk.outbox.transaction().unwrap();
-    litepost::enqueue(&tx, &litepost::NewEvent::statement("prices", ADD, [litepost_core::Value::Integer(10)])).unwrap();
+    litepost::enqueue(&tx, &litepost::NewEvent::statement("prices", ADD, [litepost_core::BindValue::Integer(10)]))
+        .unwrap();
     tx.commit().unwrap();
     for target in [&target, &other] {
         target.sql("CREATE TABLE stock (n int); INSERT INTO stock VALUES (0)");

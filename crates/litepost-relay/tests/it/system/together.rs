@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Outcome, Seq, Statement, Value};
+use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement};
 use litepost_relay::sink::Batch;
 use litepost_testkit::servers::{MariaDb, Postgres};
 
@@ -34,19 +34,19 @@ async fn deliver(kind: &str, url: &str, batch_size: usize, blob: &str) {
     let whole = [i64::MIN, i64::MAX, 0, -1, 1, 1 << 53, (1 << 53) + 1, -(1 << 40)];
     let decimals = ["12.30", "-0.0000000001", "99999999999999999999.9999999999", "0", "1", "-7", "0.5", "1000"];
     for at in 0..8_usize {
-        let id = Value::Integer(i64::try_from(at).unwrap());
-        let nothing = |value: Value| if at == 5 { Value::Null } else { value };
+        let id = BindValue::Integer(i64::try_from(at).unwrap());
+        let nothing = |value: BindValue| if at == 5 { BindValue::Null } else { value };
         let values = vec![
             id.clone(),
-            nothing(Value::Integer(whole[at])),
-            nothing(Value::Real(reals[at])),
-            Value::Text(texts[at].into()),
-            nothing(Value::Decimal(decimals[at].into())),
-            nothing(Value::Bool(at % 2 == 0)),
+            nothing(BindValue::Integer(whole[at])),
+            nothing(BindValue::Real(reals[at])),
+            BindValue::Text(texts[at].into()),
+            nothing(BindValue::Decimal(decimals[at].into())),
+            nothing(BindValue::Bool(at % 2 == 0)),
         ];
         desk.values(INSERT, values);
-        desk.values("UPDATE stock SET t = ? WHERE id = ?", vec![Value::Text(texts[7 - at].into()), id.clone()]);
-        desk.values(&format!("UPDATE stock SET {blob} WHERE id = ?"), vec![Value::Blob(vec![0, 39, 92, 255]), id]);
+        desk.values("UPDATE stock SET t = ? WHERE id = ?", vec![BindValue::Text(texts[7 - at].into()), id.clone()]);
+        desk.values(&format!("UPDATE stock SET {blob} WHERE id = ?"), vec![BindValue::Blob(vec![0, 39, 92, 255]), id]);
     }
     desk.drain_everything().await;
     desk.verify();
@@ -98,7 +98,7 @@ async fn a_statement_that_a_block_would_change_goes_by_itself() {
            area box, list int[], s size, m mood, u uuid, j jsonb, c name, \"litepost at\" bigint DEFAULT 7)",
     );
     let mut desk = desk("postgres", &server.url(), 500);
-    let text = |text: &str| Value::Text(text.into());
+    let text = |text: &str| BindValue::Text(text.into());
     // Each is written often enough for a block, with what comes before it in the text, and what it changes.
     let alone = [
         ("a variable", "UPDATE stock SET {} WHERE id = ? AND found", None),
@@ -108,24 +108,24 @@ async fn a_statement_that_a_block_would_change_goes_by_itself() {
         ("a result", "UPDATE stock SET {} WHERE id = ? RETURNING id", None),
         ("a comment", "/* first */ UPDATE stock SET {} WHERE id = ?", None),
         ("a delimiter", "UPDATE stock SET {}, area = ? WHERE id = ?", Some(text("(1,1),(0,0)"))),
-        ("a domain", "UPDATE stock SET {}, s = ? WHERE id = ?", Some(Value::Integer(99))),
+        ("a domain", "UPDATE stock SET {}, s = ? WHERE id = ?", Some(BindValue::Integer(99))),
         ("an array", "UPDATE stock SET {}, list = ? WHERE id = ?", Some(text("{1,NULL,3}"))),
         ("an enum", "UPDATE stock SET {}, m = ? WHERE id = ?", Some(text("it's \"ok\""))),
-        ("a uuid", "UPDATE stock SET {}, u = ? WHERE id = ?", Some(Value::Blob((0..16).collect()))),
-        ("json", "UPDATE stock SET {}, j = ? WHERE id = ?", Some(Value::Json(r#"{"a": "\\ \""}"#.into()))),
+        ("a uuid", "UPDATE stock SET {}, u = ? WHERE id = ?", Some(BindValue::Blob((0..16).collect()))),
+        ("json", "UPDATE stock SET {}, j = ? WHERE id = ?", Some(BindValue::Json(r#"{"a": "\\ \""}"#.into()))),
         ("a comment behind", "UPDATE stock SET {} WHERE id = ? -- 'behind'", None),
         ("its own name", "UPDATE stock SET {} WHERE id = ? AND \"litepost at\" = 7", None),
     ];
     let cases = alone.iter().chain(&together);
     let seen = "seen = seen + (current_query() LIKE 'DO %')::int";
     for (id, (name, sql, value)) in (0..).zip(cases) {
-        desk.values("INSERT INTO stock (id, k) VALUES (?, ?)", vec![Value::Integer(id), text(name)]);
+        desk.values("INSERT INTO stock (id, k) VALUES (?, ?)", vec![BindValue::Integer(id), text(name)]);
         for _ in 0..16 {
-            desk.values(&sql.replace("{}", seen), value.iter().cloned().chain([Value::Integer(id)]).collect());
+            desk.values(&sql.replace("{}", seen), value.iter().cloned().chain([BindValue::Integer(id)]).collect());
         }
     }
     desk.drain_everything().await;
-    let said = |seen: &str, cases: &[(&str, &str, Option<Value>)]| {
+    let said = |seen: &str, cases: &[(&str, &str, Option<BindValue>)]| {
         cases.iter().fold(String::new(), |said, (name, ..)| said + name + ": " + seen + "\n")
     };
     let found = server.psql("SELECT k || ': ' || seen FROM stock ORDER BY id");
@@ -143,8 +143,8 @@ async fn a_null_is_one_whatever_the_server_makes_of_it_in_an_array() {
     server.psql("CREATE TABLE stock (id bigint, t text)");
     let mut desk = desk("postgres", &server.url(), 500);
     for id in 0..9 {
-        desk.values("INSERT INTO stock (id) VALUES (?)", vec![Value::Integer(id)]);
-        desk.values("UPDATE stock SET t = ? WHERE id = ?", vec![Value::Null, Value::Integer(id)]);
+        desk.values("INSERT INTO stock (id) VALUES (?)", vec![BindValue::Integer(id)]);
+        desk.values("UPDATE stock SET t = ? WHERE id = ?", vec![BindValue::Null, BindValue::Integer(id)]);
     }
     desk.drain_everything().await;
     assert_eq!(server.psql("SELECT count(*), count(t) FROM stock").trim(), "9|0");
@@ -162,8 +162,9 @@ async fn a_column_that_changes_its_type_is_written_in_the_new_one() {
     let mut sink = factory.connect(&context(0, Lane::ONLY, 1, &[])).await.unwrap();
     let sql = "UPDATE stock SET x = ?, m = ?, together = current_query() LIKE 'DO %' WHERE n = ?";
     let event = |seq: i64| {
-        let row = Value::Integer((seq - 1) % 9 + 1);
-        let payload = Statement::new(sql, vec![Value::Integer(seq), Value::Text("good".into()), row]).to_payload();
+        let row = BindValue::Integer((seq - 1) % 9 + 1);
+        let payload =
+            Statement::new(sql, vec![BindValue::Integer(seq), BindValue::Text("good".into()), row]).to_payload();
         Event { kind: "sql".into(), ..Event::new(Seq(seq), &format!("id-{seq}"), "stock", &payload) }
     };
     let changes = [
@@ -176,7 +177,7 @@ async fn a_column_that_changes_its_type_is_written_in_the_new_one() {
         target.sql(change);
         // The first batch finds the new types, and the second is a block again.
         for _ in 0..2 {
-            let chunk = Chunk::new((next..next + 18).map(event).collect());
+            let chunk = LogChunk::new((next..next + 18).map(event).collect());
             let events: Vec<_> = (0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
             let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
             assert_eq!(sink.deliver(&batch).await, vec![Outcome::Delivered; 18], "{change}");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use litepost::operate::{Operator, Who};
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Ordering, Outcome, Seq, UnavailableKind};
+use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
 use litepost_engine::sink::{Batch, LogPeek, Sink, SinkContext};
 use rusqlite::Connection;
 use rusqlite::backup::Backup;
@@ -102,7 +102,7 @@ fn context(token: i64) -> SinkContext {
 /// Delivers the newest event.
 async fn deliver(pair: &Pair, sink: &mut dyn Sink) -> Outcome {
     let seq = Seq(number(&pair.app, "SELECT max(seq) FROM litepost_outbox"));
-    let chunk = Chunk::with_gaps(vec![Event::new(seq, "id", "$litepost.rows", "")], Seq::ZERO);
+    let chunk = LogChunk::with_gaps(vec![Event::new(seq, "id", "$litepost.rows", "")], Seq::ZERO);
     let events = vec![EventRef::new(&chunk, 0).unwrap()];
     let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
     sink.deliver(&batch).await.remove(0)

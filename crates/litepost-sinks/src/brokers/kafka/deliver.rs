@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
-use litepost_core::{EventRef, Line, Ordering, Outcome, Rejection, UnavailableKind};
+use litepost_core::{EventRef, Ordering, OrderingGroup, Outcome, Rejection, UnavailableKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::FutureRecord;
@@ -29,7 +29,7 @@ pub(super) struct KafkaSink {
 }
 
 /// The first event that the current producer sent for each Kafka topic and ordering group of a batch.
-type FirstEvents = HashMap<(String, Line), usize>;
+type FirstEvents = HashMap<(String, OrderingGroup), usize>;
 
 /// What became of what was produced together.
 enum Report {
@@ -138,7 +138,7 @@ impl KafkaSink {
             }
             // A partition checks sequence numbers only while it remembers a record of this producer. Until then, it
             // would store a later request after refusing the first.
-            let first = *firsts.entry((topic.clone(), Line::of(event, self.ordering))).or_insert(at);
+            let first = *firsts.entry((topic.clone(), OrderingGroup::of(event, self.ordering))).or_insert(at);
             if first != at && !windows.is_delivered(first) {
                 continue;
             }

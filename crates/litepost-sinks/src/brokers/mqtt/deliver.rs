@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Line, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, OrderingGroup, Outcome, Rejection, Unavailable, UnavailableKind};
 use rumqttc::mqttbytes::v5::{PubAckReason, PubCompReason, PubRecReason, PublishProperties};
 use rumqttc::{PublishNotice, PublishNoticeError, PublishOptions, PublishResult, QoS};
 use tokio::sync::watch;
@@ -64,7 +64,7 @@ impl MqttSink {
         let mut failed = HashSet::new();
         let mut stop = false;
         for (event, outcome) in batch.events.iter().zip(outcomes) {
-            let line = Line::of(event, self.context.ordering);
+            let line = OrderingGroup::of(event, self.context.ordering);
             if matches!(outcome, Outcome::Unavailable(_)) {
                 *outcome = Outcome::Deferred;
                 if !stop && !failed.contains(&line) {

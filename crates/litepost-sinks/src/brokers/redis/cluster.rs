@@ -16,7 +16,7 @@ use std::sync::{Arc, LazyLock};
 
 use futures_util::future::{BoxFuture, join_all};
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Event, Line, Outcome, Seq, Unavailable};
+use litepost_core::{AppliedEvents, Event, OrderingGroup, Outcome, Seq, Unavailable};
 use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
@@ -210,12 +210,12 @@ impl ClusterSink {
 
     /// The entries to add, each with its slot. The other events get their outcome here.
     fn entries<'a>(&self, batch: &'a Batch, bulk_bytes: usize, outcomes: &mut [Outcome]) -> Vec<(Tag, Entry<'a>)> {
-        let mut lines: HashMap<Line, usize> = HashMap::new();
+        let mut lines: HashMap<OrderingGroup, usize> = HashMap::new();
         let mut refused = HashSet::new();
         let mut entries = Vec::with_capacity(batch.events.len());
         for (at, event) in batch.events.iter().enumerate() {
             let next = lines.len();
-            let line = *lines.entry(Line::of(event, self.context.ordering)).or_insert(next);
+            let line = *lines.entry(OrderingGroup::of(event, self.context.ordering)).or_insert(next);
             if refused.contains(&line) {
                 continue;
             }
@@ -389,7 +389,7 @@ impl Sink for ClusterSink {
         Some(Seq(self.claim.reached))
     }
 
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         Some(self.claim.applied())
     }
 }

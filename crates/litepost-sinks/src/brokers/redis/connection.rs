@@ -7,7 +7,10 @@
 use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Event, FormerLanes, Seq, SeqRanges, Split, StopReason, Unavailable, UnavailableKind};
+use litepost_core::{
+    AppliedEvents, Event, FormerLaneWatermarks, LaneAssignment, Seq, SeqRanges, StopReason, Unavailable,
+    UnavailableKind,
+};
 use litepost_engine::{loss, recovery};
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
@@ -30,7 +33,7 @@ const FORMER: &str = include_str!("former.lua");
 /// What was added by lanes of earlier splits, or before a failover.
 #[derive(Default)]
 pub(super) struct Former {
-    pub(super) lanes: Vec<FormerLanes>,
+    pub(super) lanes: Vec<FormerLaneWatermarks>,
     pub(super) alone: BTreeSet<Seq>,
     /// Added in order, even if the outbox has them in a blocked key: a failover or a restore may have lost its release.
     released: Vec<SeqRanges>,
@@ -64,11 +67,12 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    pub(super) fn applied(&self) -> Applied {
+    pub(super) fn applied(&self) -> AppliedEvents {
         // `in_order` cannot have gaps.
         let (reached, passed) = (Seq(self.reached), self.gaps.passed(0));
-        let own = (!passed.is_empty()).then(|| FormerLanes::new(Split::from(1), vec![reached]).with_gaps(vec![passed]));
-        Applied {
+        let own = (!passed.is_empty())
+            .then(|| FormerLaneWatermarks::new(LaneAssignment::from(1), vec![reached]).with_gaps(vec![passed]));
+        AppliedEvents {
             in_order: if own.is_some() { Seq::ZERO } else { reached },
             one_by_one: self.alone.union(&self.former.alone).copied().collect(),
             former: self.former.lanes.iter().cloned().chain(own).collect(),
@@ -234,7 +238,9 @@ async fn inherit(
         let event = context.log.event(seq).await.map_err(|e| unreadable(&e))?;
         match event.filter(|event| *event.id == *pair[1]) {
             Some(_) if at == 0 => {
-                former.lanes.push(FormerLanes::new(Split::from(1), vec![seq]).with_gaps(vec![gaps.ranges.clone()]));
+                former.lanes.push(
+                    FormerLaneWatermarks::new(LaneAssignment::from(1), vec![seq]).with_gaps(vec![gaps.ranges.clone()]),
+                );
                 former.released.push(super::gaps::added(context, &gaps, seq));
             }
             Some(_) => _ = former.alone.insert(seq),
@@ -305,7 +311,7 @@ async fn former(
             }
         }
         if before.counts {
-            all.lanes.push(FormerLanes::new(before.split.clone(), marks).with_gaps(passed));
+            all.lanes.push(FormerLaneWatermarks::new(before.split.clone(), marks).with_gaps(passed));
         }
     }
     Ok(all)

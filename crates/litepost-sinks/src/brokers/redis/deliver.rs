@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use redis::{Cmd, Pipeline, RedisError, Value};
 
 use super::connection::{self, Session};
@@ -172,13 +172,17 @@ impl RedisSink {
         outcomes: &mut [Outcome],
     ) -> Vec<Entry<'a>> {
         let in_order = batch.order == DeliveryOrder::InOrder;
-        let mut lines: HashMap<Line, usize> = HashMap::new();
+        let mut lines: HashMap<OrderingGroup, usize> = HashMap::new();
         let mut entries = Vec::with_capacity(batch.events.len() - from);
         let mut refused: Vec<usize> = Vec::new();
         for (at, event) in batch.events.iter().enumerate().skip(from) {
             let next = lines.len();
             // In order, the first failure ends the batch, whatever its line.
-            let line = if in_order { 0 } else { *lines.entry(Line::of(event, self.context.ordering)).or_insert(next) };
+            let line = if in_order {
+                0
+            } else {
+                *lines.entry(OrderingGroup::of(event, self.context.ordering)).or_insert(next)
+            };
             if refused.contains(&line) {
                 continue;
             }
@@ -344,7 +348,7 @@ impl Sink for RedisSink {
         Some(Seq(self.session.claim.reached))
     }
 
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         Some(self.session.claim.applied())
     }
 }

@@ -260,8 +260,8 @@ fn read(file: &mut File) -> io::Result<(Vec<Identity>, Place, Option<Intent>)> {
 
 #[cfg(test)]
 mod tests {
-    use litepost_core::pipeline::{BlockedLine, BlockedState, LaneState};
-    use litepost_core::{Line, LineKind, Millis};
+    use litepost_core::pipeline::{BlockedGroup, BlockedState, LaneState};
+    use litepost_core::{Millis, OrderingGroup, OrderingGroupKind};
 
     use super::*;
 
@@ -274,8 +274,8 @@ mod tests {
         journal.done(&[event], Place::default()).unwrap();
     }
 
-    fn topic(name: &str) -> Line {
-        Line { kind: LineKind::Topic, name: name.into() }
+    fn topic(name: &str) -> OrderingGroup {
+        OrderingGroup { kind: OrderingGroupKind::Topic, name: name.into() }
     }
 
     fn event(writer: Writer, seq: i64, name: &str) -> Identity {
@@ -292,7 +292,7 @@ mod tests {
             [event(Writer::of("north", "rewound", "0"), 9, "a"), event(other_lane, 1, "a"), event(north, 2, "paused")];
         let unsettled =
             [event(north, 3, "paused"), event(other_lane, 4, "a"), event(south, 1, "a"), event(north, 999, "a")];
-        let paused = BlockedLine {
+        let paused = BlockedGroup {
             first: Seq(3),
             waiting: 1,
             state: BlockedState::Held,

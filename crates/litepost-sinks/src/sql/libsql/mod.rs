@@ -11,7 +11,7 @@ mod time_limit;
 
 use std::sync::Arc;
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{BindValue, Unavailable};
 use litepost_sql::TimeLimits;
 use litepost_sql::libsql::client::Client;
 use litepost_sql::libsql::{Connection, Database};
@@ -78,8 +78,8 @@ impl Server for LibSql {
 /// Reports a server that acknowledges commits before it syncs them. sqld does by default, and does not let a client change that.
 async fn durability(session: &mut HranaSession) -> Option<Finding> {
     match session.query("PRAGMA synchronous", &[]).await.ok().as_ref().and_then(|rows| rows.first()?.first()) {
-        Some(Value::Integer(2..)) => None,
-        Some(Value::Integer(_)) => Some(Finding::weaker(
+        Some(BindValue::Integer(2..)) => None,
+        Some(BindValue::Integer(_)) => Some(Finding::weaker(
             "the server runs with synchronous below FULL: a host crash may lose acknowledged statements",
             "set durability_mode to \"strong\" through sqld's admin API, after every start of sqld",
         )),

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Rejection, RetryHint, Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Rejection, RetryHint, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, may_compile_later};
 use litepost_sql::libsql::client::{Client, Refusal, Stream};
@@ -102,7 +102,7 @@ impl HranaSession {
         self.stream = Stream::default();
     }
 
-    async fn run(&mut self, sql: &str, values: &[Value], want_rows: bool) -> Result<StmtResult, Fault> {
+    async fn run(&mut self, sql: &str, values: &[BindValue], want_rows: bool) -> Result<StmtResult, Fault> {
         let args = wire::encode_all(values).map_err(Fault::Rejected)?;
         // A replica answers from its own copy, which can lack the stream's own writes, unless a transaction is open.
         let on_primary = want_rows && self.client.is_whole();
@@ -350,14 +350,18 @@ impl Session for HranaSession {
         })
     }
 
-    fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+    fn query<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
         Box::pin(async move {
             let result = self.run(sql, values, true).await?;
             Ok(result.rows.into_iter().map(|row| row.into_iter().map(wire::decode).collect()).collect())
         })
     }
 
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>> {
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>> {
         Box::pin(async move { Ok(self.run(sql, values, false).await?.affected_row_count) })
     }
 
@@ -368,7 +372,7 @@ impl Session for HranaSession {
             let mut owners: Vec<(usize, Option<Rejection>)> = Vec::with_capacity(work.steps.len());
             let mut affinities = Affinities::default();
             for (at, step) in work.steps.iter().enumerate() {
-                let encode = |values: &[Value]| wire::encode_all(values).map_err(|r| Failure::Step(at, r));
+                let encode = |values: &[BindValue]| wire::encode_all(values).map_err(|r| Failure::Step(at, r));
                 for check in if self.allows_affinity { Vec::new() } else { affinities.checks(step) } {
                     items.push(Item { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
                     owners.push((at, Some(check.rejection)));

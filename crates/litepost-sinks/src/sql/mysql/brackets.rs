@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_sql::dialect::MySqlModes;
 use litepost_sql::ledger::{self, Guard};
 use mysql_async::prelude::Queryable as _;
@@ -28,7 +28,7 @@ impl Brackets {
     pub(super) fn commit_after(&self, write: &Guard, modes: MySqlModes) -> Option<String> {
         let [commit] = &self.commit[..] else { return None };
         let literals = write.values.iter().map(|value| match value {
-            Value::Integer(number) => number.to_string(),
+            BindValue::Integer(number) => number.to_string(),
             text => My::from(ledger::text(Some(text))).as_sql(modes.no_backslash_escapes),
         });
         let parts = write.sql.split('?').zip(literals.chain([format!("; {commit}")]));

@@ -7,7 +7,7 @@
 
 use std::fmt::Write as _;
 
-use litepost_core::Value;
+use litepost_core::BindValue;
 use litepost_sql::Fault;
 use litepost_sql::mysql::errors;
 use mysql_async::prelude::Queryable as _;
@@ -99,14 +99,14 @@ impl Compound {
 
     /// The values as literals, unless one is not the same as a literal: a BLOB is text to the server when it is bound, and
     /// compares as such.
-    fn literals(&self, values: &[Value]) -> Option<String> {
+    fn literals(&self, values: &[BindValue]) -> Option<String> {
         let mut literals = String::new();
         for (at, value) in values.iter().enumerate() {
             if at > 0 {
                 literals.push_str(", ");
             }
             match (value, types::encode(value, at + 1).ok()?) {
-                (Value::Blob(_), _) => return None,
+                (BindValue::Blob(_), _) => return None,
                 (_, My::Bytes(text)) if text.len() > TEXT_BYTES_MAX => return None,
                 // With an exponent it is a DOUBLE, without one a DECIMAL.
                 (_, My::Double(real)) => {
@@ -126,17 +126,18 @@ mod tests {
     use super::*;
     use litepost_sql::dialect::{Arguments, Dialect, MySqlModes, translate};
 
-    fn planned(sql: &str, values: Vec<Value>) -> Planned {
+    fn planned(sql: &str, values: Vec<BindValue>) -> Planned {
         let text = translate(sql, &Arguments::Positional(values.len()), Dialect::MySql(MySqlModes::default()));
         Planned { text: Arc::new(text.unwrap()), writes: Arc::default(), values }
     }
 
     #[test]
     fn prepared_neighbours_are_executed_by_one_message_with_exact_literals() {
-        let values = vec![Value::Integer(-3), Value::Text("it's \\ so".into()), Value::Real(0.1), Value::Null];
+        let values =
+            vec![BindValue::Integer(-3), BindValue::Text("it's \\ so".into()), BindValue::Real(0.1), BindValue::Null];
         let odd = planned("UPDATE t SET a = ? WHERE b = ? AND c = ? AND d <=> ?", values);
         let (plain, rare) = (planned("DELETE FROM t", vec![]), planned("DELETE FROM u", vec![]));
-        let blob = planned("DELETE FROM t WHERE a = ?", vec![Value::Blob(vec![65])]);
+        let blob = planned("DELETE FROM t WHERE a = ?", vec![BindValue::Blob(vec![65])]);
         assert!(Compound::of("8.4.0", false).is_none(), "MySQL has no such statements");
         let mut compound = Compound::of("10.11.19-MariaDB-0+deb12u1", false).unwrap();
         for (step, name) in [(&odd, "odd"), (&plain, "plain"), (&blob, "blob")] {

@@ -3,7 +3,7 @@
 //! Called through `tables`, once the columns of the statement's tables are known. Invariant: a parameter is refused only if the
 //! statement, a column or the server shows a float next to it, and the conversion would change its value.
 
-use litepost_core::{Rejection, Value};
+use litepost_core::{BindValue, Rejection};
 use litepost_sql::dialect::{Class, Operand, Store};
 
 use crate::sql::shared::{Columns, FromFloat, Holds, Planned};
@@ -22,8 +22,8 @@ pub(super) fn check(columns: &Columns, step: &Planned, is_float: impl Fn(&Store)
             _ => continue,
         };
         let checked = match step.values.get(at) {
-            Some(Value::Integer(integer)) => conversion.check(&integer.to_string(), false, &column.name, at + 1),
-            Some(Value::Text(text) | Value::Decimal(text) | Value::Json(text)) => {
+            Some(BindValue::Integer(integer)) => conversion.check(&integer.to_string(), false, &column.name, at + 1),
+            Some(BindValue::Text(text) | BindValue::Decimal(text) | BindValue::Json(text)) => {
                 conversion.check(text, false, &column.name, at + 1)
             }
             _ => Ok(()),
@@ -38,9 +38,9 @@ pub(super) fn check(columns: &Columns, step: &Planned, is_float: impl Fn(&Store)
 /// Whether the operands next to the parameter of `store` make it a float.
 pub(super) fn is_converted(columns: &Columns, step: &Planned, store: &Store, is_mariadb: bool) -> bool {
     let bound = |at: usize| match step.values.get(at)? {
-        Value::Null => None,
-        Value::Real(_) => Some(Class::Double),
-        Value::Integer(_) | Value::Bool(_) => Some(Class::Exact),
+        BindValue::Null => None,
+        BindValue::Real(_) => Some(Class::Double),
+        BindValue::Integer(_) | BindValue::Bool(_) => Some(Class::Exact),
         _ => Some(Class::Text),
     };
     let has = |class: Class| {

@@ -17,7 +17,7 @@ mod types;
 
 use std::sync::Arc;
 
-use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Unavailable, UnavailableKind};
 use litepost_sql::mysql::{Connection, Database};
 use litepost_sql::{TimeLimits, ledger};
 
@@ -50,8 +50,8 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 impl MySql {
     /// A table whose engine knows no rollback would keep the rows of a batch that failed.
     async fn refuse_unsafe_tables(&self, session: &mut MySqlSession) -> Result<(), Unavailable> {
-        let names: Vec<Value> =
-            self.tables.iter().map(String::as_str).chain(ledger::TABLES).map(|t| Value::Text(t.into())).collect();
+        let names: Vec<BindValue> =
+            self.tables.iter().map(String::as_str).chain(ledger::TABLES).map(|t| BindValue::Text(t.into())).collect();
         let found = session.without_rollback(&names).await.map_err(shared::unavailable)?;
         match found {
             None => Ok(()),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, MySqlModes, Table};
 use litepost_sql::mysql::{MySqlUrl, errors};
@@ -78,15 +78,15 @@ impl MySqlSession {
     }
 
     /// A table among `names` whose engine knows no transactions, with its engine.
-    pub(super) async fn without_rollback(&mut self, names: &[Value]) -> Result<Option<(String, String)>, Fault> {
+    pub(super) async fn without_rollback(&mut self, names: &[BindValue]) -> Result<Option<(String, String)>, Fault> {
         let places = vec!["?"; names.len()].join(", ");
         let sql = format!(
             "SELECT t.table_name, t.engine FROM information_schema.tables t JOIN information_schema.engines e ON e.engine = t.engine
              WHERE t.table_schema = DATABASE() AND e.transactions <> 'YES' AND t.table_name IN ({places})"
         );
         let rows = self.query(&sql, names).await?;
-        let text = |value: Option<&Value>| match value {
-            Some(Value::Text(text)) => text.clone(),
+        let text = |value: Option<&BindValue>| match value {
+            Some(BindValue::Text(text)) => text.clone(),
             _ => String::new(),
         };
         Ok(rows.first().map(|row| (text(row.first()), text(row.get(1)))))
@@ -325,7 +325,7 @@ fn whole(fault: Fault) -> Failure {
     }
 }
 
-fn encode_all(values: &[Value]) -> Result<Vec<My>, Rejection> {
+fn encode_all(values: &[BindValue]) -> Result<Vec<My>, Rejection> {
     values.iter().enumerate().map(|(at, value)| types::encode(value, at + 1)).collect()
 }
 
@@ -344,10 +344,14 @@ fn run_length(steps: &[&Planned], at: usize) -> usize {
     ROWS.into_iter().find(|&size| size <= run).unwrap_or(1)
 }
 
-fn weight(value: &Value) -> usize {
+fn weight(value: &BindValue) -> usize {
     match value {
-        Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => t.len() + 9,
-        Value::Blob(bytes) => bytes.len() + 9,
+        BindValue::Text(t)
+        | BindValue::Decimal(t)
+        | BindValue::Timestamp(t)
+        | BindValue::Uuid(t)
+        | BindValue::Json(t) => t.len() + 9,
+        BindValue::Blob(bytes) => bytes.len() + 9,
         _ => 9,
     }
 }
@@ -361,7 +365,11 @@ impl Session for MySqlSession {
         Box::pin(async move { self.conn()?.query_drop(ddl).await.map_err(|e| errors::sort(&e)) })
     }
 
-    fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+    fn query<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
         Box::pin(async move {
             let params = Params::Positional(encode_all(values).map_err(Fault::Rejected)?);
             self.begin().await?;
@@ -370,7 +378,7 @@ impl Session for MySqlSession {
         })
     }
 
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>> {
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>> {
         Box::pin(async move {
             let values = encode_all(values).map_err(Fault::Rejected)?;
             self.begin().await?;

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Store, Table};
 use litepost_sql::mysql::errors;
@@ -102,7 +102,7 @@ impl Tables {
     pub(super) fn check_spelling(&self, step: &Planned, parameters: &[Column]) -> Result<(), Rejection> {
         for store in step.writes.stores.iter().filter(|store| store.value.is_indirect) {
             let at = store.value.parameter;
-            if let Some(Value::Text(text) | Value::Decimal(text) | Value::Json(text)) = step.values.get(at)
+            if let Some(BindValue::Text(text) | BindValue::Decimal(text) | BindValue::Json(text)) = step.values.get(at)
                 && parameters.get(at).is_some_and(|parameter| parameter.column_type().is_numeric_type())
                 && let Some((_, column)) = self.columns.find(&step.writes, store)
                 && column.is_text
@@ -133,7 +133,7 @@ async fn definition(conn: &mut Conn, table: &Table) -> Result<String, Unavailabl
     }
 }
 
-async fn columns(conn: &mut Conn, table: &Table) -> Result<Vec<Vec<Value>>, Unavailable> {
+async fn columns(conn: &mut Conn, table: &Table) -> Result<Vec<Vec<BindValue>>, Unavailable> {
     let mut path = table.path.iter().rev().cloned();
     let (name, schema) = (path.next(), path.next());
     let rows: Result<Vec<Row>, _> = conn.exec(types::COLUMNS, (schema, name)).await;

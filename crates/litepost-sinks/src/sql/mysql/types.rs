@@ -4,33 +4,35 @@
 //! that every version understands.
 
 use jiff::tz::TimeZone;
-use litepost_core::{Rejection, Value};
+use litepost_core::{BindValue, Rejection};
 use mysql_async::Value as My;
 
 use crate::sql::shared::{Held, Holds, moment};
 
 /// `value` as parameter `position` (from 1).
-pub(super) fn encode(value: &Value, position: usize) -> Result<My, Rejection> {
+pub(super) fn encode(value: &BindValue, position: usize) -> Result<My, Rejection> {
     let wrong = |what: String| Rejection::never("22023", format!("parameter {position}: {what}"));
     Ok(match value {
-        Value::Null => My::NULL,
-        Value::Bool(b) => My::Int(i64::from(*b)),
-        Value::Integer(i) => My::Int(*i),
-        Value::Real(r) if !r.is_finite() => return Err(wrong(format!("MySQL cannot store the float {r}"))),
-        Value::Real(r) => My::Double(*r),
-        Value::Blob(bytes) => My::Bytes(bytes.clone()),
-        Value::Text(t) | Value::Decimal(t) | Value::Uuid(t) | Value::Json(t) => My::Bytes(t.clone().into_bytes()),
-        Value::Timestamp(t) => My::Bytes(timestamp(t).map_err(wrong)?.into_bytes()),
+        BindValue::Null => My::NULL,
+        BindValue::Bool(b) => My::Int(i64::from(*b)),
+        BindValue::Integer(i) => My::Int(*i),
+        BindValue::Real(r) if !r.is_finite() => return Err(wrong(format!("MySQL cannot store the float {r}"))),
+        BindValue::Real(r) => My::Double(*r),
+        BindValue::Blob(bytes) => My::Bytes(bytes.clone()),
+        BindValue::Text(t) | BindValue::Decimal(t) | BindValue::Uuid(t) | BindValue::Json(t) => {
+            My::Bytes(t.clone().into_bytes())
+        }
+        BindValue::Timestamp(t) => My::Bytes(timestamp(t).map_err(wrong)?.into_bytes()),
     })
 }
 
 /// Rows with integers as integers and everything else as text.
-pub(super) fn decode(rows: Vec<mysql_async::Row>) -> Vec<Vec<Value>> {
+pub(super) fn decode(rows: Vec<mysql_async::Row>) -> Vec<Vec<BindValue>> {
     let value = |value: My| match value {
-        My::Int(i) => Value::Integer(i),
-        My::UInt(u) => i64::try_from(u).map_or(Value::Null, Value::Integer),
-        My::Bytes(bytes) => Value::Text(String::from_utf8_lossy(&bytes).into_owned()),
-        _ => Value::Null,
+        My::Int(i) => BindValue::Integer(i),
+        My::UInt(u) => i64::try_from(u).map_or(BindValue::Null, BindValue::Integer),
+        My::Bytes(bytes) => BindValue::Text(String::from_utf8_lossy(&bytes).into_owned()),
+        _ => BindValue::Null,
     };
     rows.into_iter().map(|row| row.unwrap().into_iter().map(value).collect()).collect()
 }
@@ -46,24 +48,24 @@ pub(super) const COLUMNS: &str =
   WHERE c.table_schema = coalesce(?, DATABASE()) AND c.table_name = ? ORDER BY c.extra LIKE '%INVISIBLE%', c.ordinal_position";
 
 /// Whether a row of [`COLUMNS`] says that a failed batch would stay in the table.
-pub(super) fn cannot_undo(row: &[Value]) -> bool {
-    matches!(row.get(4), Some(Value::Text(transactions)) if transactions != "YES")
+pub(super) fn cannot_undo(row: &[BindValue]) -> bool {
+    matches!(row.get(4), Some(BindValue::Text(transactions)) if transactions != "YES")
 }
 
 /// What a column keeps, by a row of [`COLUMNS`].
-pub(super) fn held(row: &[Value]) -> Held {
+pub(super) fn held(row: &[BindValue]) -> Held {
     let text = |at: usize| match row.get(at) {
-        Some(Value::Text(text)) => text.clone(),
+        Some(BindValue::Text(text)) => text.clone(),
         _ => String::new(),
     };
     let number = |at: usize| match row.get(at) {
-        Some(Value::Integer(number)) => i32::try_from(*number).unwrap_or(0),
+        Some(BindValue::Integer(number)) => i32::try_from(*number).unwrap_or(0),
         _ => 0,
     };
     let holds = match text(1).to_ascii_lowercase().as_str() {
         "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "bit" => Holds::Whole,
         "year" => Holds::Year,
-        "double" | "float" if matches!(row.get(2), Some(Value::Integer(_))) => Holds::Scaled(number(2)),
+        "double" | "float" if matches!(row.get(2), Some(BindValue::Integer(_))) => Holds::Scaled(number(2)),
         "decimal" => Holds::Scaled(number(2)),
         "double" => Holds::Double,
         "float" => Holds::Single,
@@ -93,7 +95,7 @@ mod tests {
         assert_eq!(timestamp("2026-11-30T06:05:06.789+02:00").unwrap(), "2026-11-30 04:05:06.789000");
         assert!(timestamp("2026-11-30T04:05:06.1234567Z").unwrap_err().contains("more precise"));
         assert!(timestamp("yesterday").unwrap_err().contains("not an RFC 3339 timestamp"));
-        let error = encode(&Value::Real(f64::NAN), 2).unwrap_err();
+        let error = encode(&BindValue::Real(f64::NAN), 2).unwrap_err();
         assert_eq!(error.message, "parameter 2: MySQL cannot store the float NaN");
     }
 }

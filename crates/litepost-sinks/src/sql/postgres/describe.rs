@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use futures_util::future::join3;
 use litepost_connect::one_line;
-use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Class, Column, Operand, Outline, Store, Verb};
 use litepost_sql::postgres::errors;
@@ -48,8 +48,8 @@ pub(super) struct Parameter {
 
 impl Described {
     /// The values as they are sent, or why one would not be stored exactly.
-    pub(super) fn encode(&self, values: &[Value]) -> Result<Vec<Encoded>, Rejection> {
-        let one = |(at, (value, parameter)): (usize, (&Value, &Parameter))| {
+    pub(super) fn encode(&self, values: &[BindValue]) -> Result<Vec<Encoded>, Rejection> {
+        let one = |(at, (value, parameter)): (usize, (&BindValue, &Parameter))| {
             let mut encoded = encode(value, &parameter.ty, at + 1)?;
             if let Encoded::Text(text) = &mut encoded {
                 for (_, target) in parameter.targets.iter().filter(|(store, _)| store.value.is_taken(values)) {
@@ -67,7 +67,7 @@ impl Described {
                         Type::INT2 | Type::INT4 | Type::INT8 => FromFloat::Whole,
                         Type::NUMERIC => FromFloat::Digits(if *is_single { 6 } else { 15 }),
                         Type::FLOAT8 if *is_single => FromFloat::Shortest,
-                        Type::TEXT | Type::VARCHAR | Type::BPCHAR if !matches!(value, Value::Real(_)) => {
+                        Type::TEXT | Type::VARCHAR | Type::BPCHAR if !matches!(value, BindValue::Real(_)) => {
                             FromFloat::Text
                         }
                         _ => continue,

@@ -2,7 +2,7 @@
 //!
 //! Called by the sink's `inspect`, in read-only transactions. Invariant: only the catalog is queried.
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{BindValue, Unavailable};
 use litepost_sql::dialect::Dialect;
 use litepost_sql::{Fault, ledger};
 
@@ -93,10 +93,10 @@ async fn events_table(session: &mut PostgresSession, options: &Options) -> Resul
 
 /// The first value of a query; `None` also when the server rejects a name in it.
 async fn text(session: &mut PostgresSession, sql: &str, values: &[&str]) -> Result<Option<String>, Unavailable> {
-    let values: Vec<Value> = values.iter().map(|value| Value::Text((*value).to_owned())).collect();
+    let values: Vec<BindValue> = values.iter().map(|value| BindValue::Text((*value).to_owned())).collect();
     match session.query(sql, &values).await {
         Ok(rows) => Ok(match rows.into_iter().flatten().next() {
-            Some(Value::Text(text)) => Some(text),
+            Some(BindValue::Text(text)) => Some(text),
             _ => None,
         }),
         Err(Fault::Rejected(_)) => Ok(None),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join, join3};
-use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, Outline, Verb};
 use litepost_sql::postgres::errors;
@@ -286,15 +286,15 @@ fn segments(steps: &[&Planned], outlines: &[Outline], singly: bool) -> Vec<Range
 }
 
 /// Values of the sink's own statements, which are integers and texts.
-fn own(values: &[Value]) -> Result<Vec<Encoded>, Rejection> {
+fn own(values: &[BindValue]) -> Result<Vec<Encoded>, Rejection> {
     values.iter().enumerate().map(|(at, value)| encode(value, &Type::UNKNOWN, at + 1)).collect()
 }
 
 /// Integers as integers, and everything else as text.
 fn decode(rows: &[Row]) -> Rows {
     let value = |row: &Row, at: usize| match row.try_get::<_, Option<i64>>(at) {
-        Ok(number) => number.map_or(Value::Null, Value::Integer),
-        Err(_) => row.try_get::<_, Option<String>>(at).ok().flatten().map_or(Value::Null, Value::Text),
+        Ok(number) => number.map_or(BindValue::Null, BindValue::Integer),
+        Err(_) => row.try_get::<_, Option<String>>(at).ok().flatten().map_or(BindValue::Null, BindValue::Text),
     };
     rows.iter().map(|row| (0..row.len()).map(|at| value(row, at)).collect()).collect()
 }
@@ -308,7 +308,11 @@ impl Session for PostgresSession {
         Box::pin(async move { self.alone(self.client.batch_execute(ddl)).await })
     }
 
-    fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+    fn query<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
         Box::pin(async move {
             let encoded = own(values).map_err(Fault::Rejected)?;
             Ok(decode(&self.alone(self.client.query_typed(sql, &typed(&encoded))).await?))
@@ -326,7 +330,7 @@ impl Session for PostgresSession {
         })
     }
 
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>> {
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>> {
         Box::pin(async move {
             let encoded = own(values).map_err(Fault::Rejected)?;
             self.alone(self.client.execute_typed(sql, &typed(&encoded))).await

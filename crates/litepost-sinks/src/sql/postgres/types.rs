@@ -6,7 +6,7 @@
 
 use bytes::{BufMut as _, BytesMut};
 use jiff::tz::TimeZone;
-use litepost_core::{Rejection, Value};
+use litepost_core::{BindValue, Rejection};
 use tokio_postgres::types::{Format, IsNull, ToSql, Type};
 
 use crate::sql::shared::moment;
@@ -87,33 +87,37 @@ impl ToSql for Encoded {
 const EXACT: i64 = 1 << 53;
 
 /// `value` as parameter `position` (from 1), which the server wants as `ty`.
-pub(super) fn encode(value: &Value, ty: &Type, position: usize) -> Result<Encoded, Rejection> {
+pub(super) fn encode(value: &BindValue, ty: &Type, position: usize) -> Result<Encoded, Rejection> {
     let wrong = |what: String| Rejection::new("22023", format!("parameter {position}: {what}"));
     match value {
-        Value::Null => Ok(Encoded::Null),
-        Value::Bool(b) => Ok(match *ty {
+        BindValue::Null => Ok(Encoded::Null),
+        BindValue::Bool(b) => Ok(match *ty {
             Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC | Type::FLOAT4 | Type::FLOAT8 | Type::UNKNOWN => {
                 text(&u8::from(*b))
             }
             Type::BYTEA => return Err(wrong("a boolean does not fit the type bytea".into())),
             _ => text(&b),
         }),
-        Value::Integer(i) => integer(*i, ty).map_err(wrong),
-        Value::Real(r) => real(*r, ty).map_err(wrong),
-        Value::Blob(bytes) => match *ty {
+        BindValue::Integer(i) => integer(*i, ty).map_err(wrong),
+        BindValue::Real(r) => real(*r, ty).map_err(wrong),
+        BindValue::Blob(bytes) => match *ty {
             Type::BYTEA | Type::UNKNOWN => Ok(Encoded::Bytes(bytes.clone())),
             Type::UUID if bytes.len() == 16 => Ok(Encoded::Text(hex("", bytes))),
             _ => Err(wrong(format!("a BLOB does not fit the type {ty}"))),
         },
-        Value::Timestamp(t) if [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::UNKNOWN].contains(ty) => {
+        BindValue::Timestamp(t) if [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::UNKNOWN].contains(ty) => {
             let at = moment("PostgreSQL", t).map_err(wrong)?;
             let form = if *ty == Type::TIMESTAMP { "%Y-%m-%d %H:%M:%S%.6f" } else { "%Y-%m-%d %H:%M:%S%.6f+00" };
             Ok(Encoded::Text(at.to_zoned(TimeZone::UTC).strftime(form).to_string()))
         }
-        Value::Timestamp(t) if [Type::DATE, Type::TIME, Type::TIMETZ].contains(ty) => {
+        BindValue::Timestamp(t) if [Type::DATE, Type::TIME, Type::TIMETZ].contains(ty) => {
             Err(wrong(format!("the type {ty} would store only part of {t}; send that part as text")))
         }
-        Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => {
+        BindValue::Text(t)
+        | BindValue::Decimal(t)
+        | BindValue::Timestamp(t)
+        | BindValue::Uuid(t)
+        | BindValue::Json(t) => {
             if t.contains('\0') {
                 return Err(Rejection::never(
                     "22021",
@@ -180,7 +184,7 @@ mod tests {
     #[test]
     fn a_number_is_no_moment() {
         for ty in [Type::DATE, Type::TIME, Type::TIMESTAMPTZ, Type::INTERVAL] {
-            let refused = encode(&Value::Integer(20_261_224), &ty, 1).unwrap_err();
+            let refused = encode(&BindValue::Integer(20_261_224), &ty, 1).unwrap_err();
             assert!(refused.message.contains("$timestamp"), "{refused:?}");
         }
     }

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use litepost_core::{Rejection, Value};
+use litepost_core::{BindValue, Rejection};
 use litepost_sql::dialect::{Column, Store};
 
 use super::exact::fits_double;
@@ -28,7 +28,7 @@ pub(crate) const CHECK: &str = "SELECT abs(-9223372036854775807 - count(*)) FROM
 #[derive(Debug)]
 pub(crate) struct Check {
     /// Its parameters.
-    pub(crate) values: [Value; 4],
+    pub(crate) values: [BindValue; 4],
     /// The event's error if it fails.
     pub(crate) rejection: Rejection,
 }
@@ -49,7 +49,7 @@ impl Affinities {
     }
 
     /// Whether some column would change `value`.
-    pub(crate) fn is_at_risk(&self, value: &Value) -> bool {
+    pub(crate) fn is_at_risk(&self, value: &BindValue) -> bool {
         self.changed_by(value).is_some()
     }
 
@@ -87,7 +87,12 @@ impl Affinities {
                 at + 1
             );
             checks.push(Check {
-                values: [Value::Text(table), Value::Text(name), Value::Integer(place), Value::Text(affinities.into())],
+                values: [
+                    BindValue::Text(table),
+                    BindValue::Text(name),
+                    BindValue::Integer(place),
+                    BindValue::Text(affinities.into()),
+                ],
                 rejection: Rejection::new("22023", message),
             });
         }
@@ -96,14 +101,18 @@ impl Affinities {
 
     /// The affinities that would change `value`.
     #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "tests whether digits are lost")]
-    fn changed_by(&self, value: &Value) -> Option<&'static str> {
+    fn changed_by(&self, value: &BindValue) -> Option<&'static str> {
         let integer = |i: i64| ((i as f64) as i128 != i128::from(i)).then_some("REAL");
         match value {
-            Value::Integer(i) => integer(*i),
-            Value::Real(r) if !self.exact_floats && r.is_finite() => {
+            BindValue::Integer(i) => integer(*i),
+            BindValue::Real(r) if !self.exact_floats && r.is_finite() => {
                 (format!("{r:.14e}").parse::<f64>() != Ok(*r)).then_some("TEXT")
             }
-            Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => {
+            BindValue::Text(t)
+            | BindValue::Decimal(t)
+            | BindValue::Timestamp(t)
+            | BindValue::Uuid(t)
+            | BindValue::Json(t) => {
                 let text = t.trim();
                 if !text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)) {
                     return None;

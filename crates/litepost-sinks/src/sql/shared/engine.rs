@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::{
+    AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
+};
 use litepost_engine::recovery::Mark;
 use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
@@ -290,7 +292,7 @@ impl<S: Session> SqlSink<S> {
         // The others are for the next delivery: a line must not go on behind an event that is not settled.
         let events = &events[..events.len().min(self.context.batch_events.max(1))];
         let mut planned: Vec<(usize, Planned)> = Vec::with_capacity(events.len());
-        let mut stopped: HashSet<Line> = HashSet::new();
+        let mut stopped: HashSet<OrderingGroup> = HashSet::new();
         let only = self.timeouts.only(events);
         for (at, event) in events.iter().enumerate() {
             match self.applied(event, DeliveryOrder::OutOfOrder) {
@@ -337,8 +339,8 @@ impl<S: Session> SqlSink<S> {
         answer.finish()
     }
 
-    fn line(&self, event: &EventRef) -> Line {
-        Line::of(event, self.context.ordering)
+    fn line(&self, event: &EventRef) -> OrderingGroup {
+        OrderingGroup::of(event, self.context.ordering)
     }
 }
 
@@ -361,7 +363,7 @@ impl<S: Session> Sink for SqlSink<S> {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         self.ledger.as_ref().map(State::remembered)
     }
 

@@ -5,8 +5,8 @@
 mod json;
 mod schema;
 
-use litepost_core::statement::Args;
-use litepost_core::{Event, Rejection, Statement, Value};
+use litepost_core::statement::BindArgs;
+use litepost_core::{BindValue, Event, Rejection, Statement};
 use litepost_sql::dialect::{Dialect, DialectError};
 
 use self::schema::COLUMNS;
@@ -48,26 +48,26 @@ impl EventsTable {
         let time = jiff::Timestamp::from_millisecond(event.created_at.0).map_err(|_| {
             undecodable(format!("created_at {} is not a time in milliseconds since 1970", event.created_at.0))
         })?;
-        let text = |text: &str| Value::Text(text.to_owned());
+        let text = |text: &str| BindValue::Text(text.to_owned());
         let bytes = event.payload.bytes();
         let json = std::str::from_utf8(bytes).ok().filter(|text| json::is_readable(text, self.dialect));
         // In the order of `COLUMNS`.
-        let values: [Value; COLUMNS.len()] = [
+        let values: [BindValue; COLUMNS.len()] = [
             text(&self.origin),
-            Value::Integer(self.epoch),
-            Value::Integer(event.seq.0),
+            BindValue::Integer(self.epoch),
+            BindValue::Integer(event.seq.0),
             text(&event.id),
             text(&event.topic),
-            event.key.as_deref().map_or(Value::Null, text),
+            event.key.as_deref().map_or(BindValue::Null, text),
             text(&event.kind),
-            Value::Blob(bytes.to_vec()),
-            json.map_or(Value::Null, text),
-            event.headers.as_deref().map_or(Value::Null, text),
-            event.version.map_or(Value::Null, Value::Integer),
-            event.source.as_deref().map_or(Value::Null, text),
+            BindValue::Blob(bytes.to_vec()),
+            json.map_or(BindValue::Null, text),
+            event.headers.as_deref().map_or(BindValue::Null, text),
+            event.version.map_or(BindValue::Null, BindValue::Integer),
+            event.source.as_deref().map_or(BindValue::Null, text),
             // A fixed number of digits keeps SQLite's text sortable.
-            Value::Timestamp(format!("{time:.3}")),
+            BindValue::Timestamp(format!("{time:.3}")),
         ];
-        Ok(Statement { sql: self.insert.clone(), args: Args::Positional(values.into()) })
+        Ok(Statement { sql: self.insert.clone(), args: BindArgs::Positional(values.into()) })
     }
 }

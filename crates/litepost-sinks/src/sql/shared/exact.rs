@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use litepost_core::{Rejection, Value};
+use litepost_core::{BindValue, Rejection};
 use litepost_sql::dialect::{Column, Store, Table, Writes};
 
 /// Statement texts remembered before the memory is emptied.
@@ -96,7 +96,7 @@ impl Columns {
     }
 
     /// Refuses a value that its column would change.
-    pub(crate) fn check(&mut self, sql: &str, writes: &Writes, values: &[Value]) -> Result<(), Rejection> {
+    pub(crate) fn check(&mut self, sql: &str, writes: &Writes, values: &[BindValue]) -> Result<(), Rejection> {
         let judged = match self.texts.get(sql) {
             Some(judged) => Arc::clone(judged),
             None => self.judged(sql, writes),
@@ -137,7 +137,7 @@ impl Holds {
         clippy::cast_possible_truncation,
         reason = "whether something is lost is asked"
     )]
-    fn check(self, value: &Value) -> Result<(), String> {
+    fn check(self, value: &BindValue) -> Result<(), String> {
         let digits = |text: &str, kept: i32| match Number::read(text) {
             Some(number) if number.fraction() > kept => {
                 Err(format!("would round {text} to {kept} digits after the decimal point"))
@@ -149,44 +149,52 @@ impl Holds {
         };
         // The database reads every kind of text by the column's type, whatever its tag.
         let text = match value {
-            Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => Some(&**t),
-            Value::Blob(bytes) => std::str::from_utf8(bytes).ok(),
+            BindValue::Text(t)
+            | BindValue::Decimal(t)
+            | BindValue::Timestamp(t)
+            | BindValue::Uuid(t)
+            | BindValue::Json(t) => Some(&**t),
+            BindValue::Blob(bytes) => std::str::from_utf8(bytes).ok(),
             _ => None,
         };
         let part = |t: &dyn std::fmt::Display| Err(format!("would store only part of {t}; send that part as text"));
         match (self, value, text) {
-            (Self::Whole | Self::Year, Value::Real(r), _) if r.fract() != 0.0 => digits(&format!("{r:?}"), 0),
-            (Self::Year, Value::Integer(1..=99), _) => Err("would add a century to a two-digit year".into()),
+            (Self::Whole | Self::Year, BindValue::Real(r), _) if r.fract() != 0.0 => digits(&format!("{r:?}"), 0),
+            (Self::Year, BindValue::Integer(1..=99), _) => Err("would add a century to a two-digit year".into()),
             (Self::Year, _, Some(t)) if t.trim().len() <= 2 => Err(format!("would add a century to {t}")),
             (Self::Whole | Self::Year, _, Some(t)) => digits(t, 0),
-            (Self::Scaled(kept) | Self::Seconds(kept) | Self::Time(kept), Value::Real(r), _) => {
+            (Self::Scaled(kept) | Self::Seconds(kept) | Self::Time(kept), BindValue::Real(r), _) => {
                 digits(&format!("{r:?}"), kept)
             }
             (Self::Scaled(kept), _, Some(t)) => digits(t, kept),
-            (Self::Double, Value::Integer(i), _) => exact((*i as f64) as i128 == i128::from(*i), i),
-            (Self::Single, Value::Integer(i), _) => exact((*i as f32) as i128 == i128::from(*i), i),
-            (Self::Single, Value::Real(r), _) => exact(fits::<f32>(&format!("{r:?}")), r),
+            (Self::Double, BindValue::Integer(i), _) => exact((*i as f64) as i128 == i128::from(*i), i),
+            (Self::Single, BindValue::Integer(i), _) => exact((*i as f32) as i128 == i128::from(*i), i),
+            (Self::Single, BindValue::Real(r), _) => exact(fits::<f32>(&format!("{r:?}")), r),
             (Self::Double, _, Some(t)) => exact(fits_double(t), &t),
             (Self::Single, _, Some(t)) => exact(fits::<f32>(t), &t),
-            (Self::Date | Self::Time(_), Value::Timestamp(t), _) if t.parse::<Timestamp>().is_ok() => part(t),
+            (Self::Date | Self::Time(_), BindValue::Timestamp(t), _) if t.parse::<Timestamp>().is_ok() => part(t),
             (Self::Date | Self::Seconds(_), _, Some(t)) if is_time_of_day(t) => {
                 Err(format!("would read the time of day {t} as a date"))
             }
             (Self::Date, _, Some(t)) if has_time(t) => part(&t),
-            (Self::Date, Value::Integer(i), _) if has_time(&i.to_string()) => part(i),
-            (Self::Date, Value::Real(r), _) if has_time(&r.to_string()) => part(r),
+            (Self::Date, BindValue::Integer(i), _) if has_time(&i.to_string()) => part(i),
+            (Self::Date, BindValue::Real(r), _) if has_time(&r.to_string()) => part(r),
             (Self::Time(_), _, Some(t)) if has_date(t) => part(&t),
-            (Self::Time(_), Value::Integer(i), _) if has_date(&i.to_string()) => part(i),
+            (Self::Time(_), BindValue::Integer(i), _) if has_date(&i.to_string()) => part(i),
             (Self::Seconds(kept) | Self::Time(kept), _, Some(t)) if second_digits(t) > kept => {
                 Err(format!("would cut {t} to {kept} digits of a second"))
             }
-            (Self::Characters(most), Value::Real(r), _) if r.to_string().len().min(format!("{r:e}").len()) > most => {
+            (Self::Characters(most), BindValue::Real(r), _)
+                if r.to_string().len().min(format!("{r:e}").len()) > most =>
+            {
                 Err(format!("would round {r:?} to {most} characters"))
             }
             (Self::Characters(most), _, Some(t)) if t.ends_with(char::is_whitespace) && t.chars().count() > most => {
                 Err(format!("would cut the text to {most} characters"))
             }
-            (Self::Bytes(all), Value::Blob(bytes), _) if bytes.len() < all => Err(format!("would pad to {all} bytes")),
+            (Self::Bytes(all), BindValue::Blob(bytes), _) if bytes.len() < all => {
+                Err(format!("would pad to {all} bytes"))
+            }
             (Self::Bytes(all), _, Some(t)) if t.len() < all => Err(format!("would pad to {all} bytes")),
             _ => Ok(()),
         }
@@ -305,8 +313,8 @@ impl Number {
 mod tests {
     use super::*;
 
-    fn texts(texts: &[&str]) -> Vec<Value> {
-        texts.iter().map(|text| Value::Text((*text).into())).collect()
+    fn texts(texts: &[&str]) -> Vec<BindValue> {
+        texts.iter().map(|text| BindValue::Text((*text).into())).collect()
     }
 
     #[test]
@@ -325,27 +333,35 @@ mod tests {
 
     #[test]
     fn what_a_column_would_change_is_refused() {
-        let decimal = |t: &str| Value::Decimal(t.into());
-        let moment = |t: &str| Value::Timestamp(t.into());
+        let decimal = |t: &str| BindValue::Decimal(t.into());
+        let moment = |t: &str| BindValue::Timestamp(t.into());
         for (holds, kept, changed) in [
-            (Holds::Whole, vec![Value::Real(2.0), decimal("3.0"), Value::Null], vec![Value::Real(1.5), decimal("3.1")]),
-            (Holds::Scaled(2), vec![Value::Real(0.1), decimal("1.20")], vec![Value::Real(0.125), decimal("1.239")]),
+            (
+                Holds::Whole,
+                vec![BindValue::Real(2.0), decimal("3.0"), BindValue::Null],
+                vec![BindValue::Real(1.5), decimal("3.1")],
+            ),
+            (
+                Holds::Scaled(2),
+                vec![BindValue::Real(0.1), decimal("1.20")],
+                vec![BindValue::Real(0.125), decimal("1.239")],
+            ),
             (
                 Holds::Double,
-                vec![Value::Integer(1 << 60), decimal("0.1"), Value::Real(0.1)],
-                vec![Value::Integer((1 << 53) + 1), decimal("12345678901234567890.5")],
+                vec![BindValue::Integer(1 << 60), decimal("0.1"), BindValue::Real(0.1)],
+                vec![BindValue::Integer((1 << 53) + 1), decimal("12345678901234567890.5")],
             ),
             (
                 Holds::Single,
-                vec![Value::Integer(1 << 24), Value::Real(0.1)],
-                vec![Value::Integer((1 << 24) + 1), Value::Real(1_234_567.891)],
+                vec![BindValue::Integer(1 << 24), BindValue::Real(0.1)],
+                vec![BindValue::Integer((1 << 24) + 1), BindValue::Real(1_234_567.891)],
             ),
             (
                 Holds::Seconds(3),
                 vec![moment("2026-11-30T04:05:06.789Z"), moment("2026-11-30T04:05:06.700000+02:00")],
-                vec![moment("2026-11-30T04:05:06.7891Z"), Value::Text("2026-11-30 04:05:06.7891".into())],
+                vec![moment("2026-11-30T04:05:06.7891Z"), BindValue::Text("2026-11-30 04:05:06.7891".into())],
             ),
-            (Holds::Date, vec![Value::Text("2026-11-30".into())], vec![moment("2026-11-30T04:05:06Z")]),
+            (Holds::Date, vec![BindValue::Text("2026-11-30".into())], vec![moment("2026-11-30T04:05:06Z")]),
             (Holds::Double, texts(&["0.1", "-1e300", "NaN", "x1"]), texts(&["9007199254740993", "1e999", "1e-999"])),
             (Holds::Single, texts(&["0.1", "16777216"]), texts(&["0.1234567891", "16777217"])),
             (

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use litepost_core::{RetryHint, Unavailable, Value};
+use litepost_core::{BindValue, RetryHint, Unavailable};
 use litepost_engine::recovery::{Conflict, Ledger, Outbox, decide};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
@@ -127,8 +127,8 @@ async fn durability(target: &mut impl Speak, found: &mut Vec<Finding>) -> Result
     };
     // Not every server shows its settings to everybody.
     match target.ask(sql, &[]).await.ok().as_ref().and_then(|rows| rows.first()?.first()) {
-        Some(Value::Text(value)) if weak.contains(&value.as_str()) => found.push(Finding::weaker(what, hint)),
-        Some(Value::Text(_)) => {}
+        Some(BindValue::Text(value)) if weak.contains(&value.as_str()) => found.push(Finding::weaker(what, hint)),
+        Some(BindValue::Text(_)) => {}
         _ => found.push(Finding::found(
             "whether the server syncs its commits was not checked: it does not show that setting",
         )),
@@ -176,7 +176,7 @@ async fn exists(target: &mut impl Speak, table: &str) -> Result<bool, Unavailabl
     let dialect = target.dialect();
     if dialect == Dialect::Sqlite {
         let sql = "SELECT 1 FROM sqlite_master WHERE type IN ('table', 'view') AND name = ?1 COLLATE NOCASE";
-        return Ok(!target.ask(sql, &[Value::Text(table.to_owned())]).await.map_err(unavailable)?.is_empty());
+        return Ok(!target.ask(sql, &[BindValue::Text(table.to_owned())]).await.map_err(unavailable)?.is_empty());
     }
     let mut names = vec![dialect.quote(table), dialect.quote_path(table)];
     if dialect == Dialect::Postgres {

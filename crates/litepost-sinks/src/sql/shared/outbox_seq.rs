@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 
@@ -21,9 +21,13 @@ pub(crate) trait Speak {
     /// How the target reads SQL.
     fn dialect(&self) -> Dialect;
     /// Runs a query; integers come back as integers, everything else as text.
-    fn ask<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>>;
+    fn ask<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>>;
     /// Runs a statement.
-    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>>;
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), Fault>>;
     /// See [`Session::run_all`].
     fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>>;
     /// See [`Session::create`].
@@ -35,11 +39,15 @@ impl<S: Session> Speak for S {
         Session::dialect(self)
     }
 
-    fn ask<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+    fn ask<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
         self.query(sql, values)
     }
 
-    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>> {
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(async move { self.execute(sql, values).await.map(|_| ()) })
     }
 
@@ -83,10 +91,10 @@ impl Numbers {
     }
 
     /// The two values of an event: origin and number.
-    pub(crate) fn values(&self, table: &str, seq: i64) -> Option<Result<[Value; 2], Rejection>> {
+    pub(crate) fn values(&self, table: &str, seq: i64) -> Option<Result<[BindValue; 2], Rejection>> {
         let base = *self.bases.get(table)?;
         Some(match base.checked_add(seq) {
-            Some(number) => Ok([Value::Text(self.origin.clone()), Value::Integer(number)]),
+            Some(number) => Ok([BindValue::Text(self.origin.clone()), BindValue::Integer(number)]),
             None => {
                 Err(Rejection::never("outbox_seq", format!("{table}: the sequence numbers above {base} are exhausted")))
             }
@@ -113,12 +121,12 @@ impl Numbers {
     /// sqloutbox's own index knows one outbox only: with two, the numbers of one are in the way of the other's.
     async fn sole_owner(&self, target: &mut impl Speak, names: &Names) -> Result<(), Fault> {
         let index = format!("idx_{}_outbox_seq", names.table);
-        let there = target.ask(names.find_index(), &[Value::Text(index.clone())]).await?;
+        let there = target.ask(names.find_index(), &[BindValue::Text(index.clone())]).await?;
         if there.is_empty() {
             return Ok(());
         }
         let sql = names.others()?;
-        let others = target.ask(&sql, &[Value::Text(self.origin.clone())]).await?;
+        let others = target.ask(&sql, &[BindValue::Text(self.origin.clone())]).await?;
         if others.is_empty() {
             return Ok(());
         }
@@ -132,7 +140,7 @@ impl Numbers {
 
     async fn base(&self, target: &mut impl Speak, names: &Names, auto_schema: bool) -> Result<i64, Fault> {
         let (read, seed) = (names.read_base()?, names.seed()?);
-        let who = [Value::Text(self.origin.clone()), Value::Text(names.table.clone())];
+        let who = [BindValue::Text(self.origin.clone()), BindValue::Text(names.table.clone())];
         let mut rows = match target.ask(&read, &who).await {
             Err(Fault::Rejected(_)) if auto_schema => {
                 let refused = |fault| holding(fault, "cannot create the table litepost_outbox_seq");
@@ -154,7 +162,7 @@ impl Numbers {
             rows = target.ask(&read, &who).await?;
         }
         match rows.first().and_then(|row| row.first()) {
-            Some(Value::Integer(base)) => Ok(*base),
+            Some(BindValue::Integer(base)) => Ok(*base),
             _ => Err(Fault::Unavailable(Unavailable::new(
                 UnavailableKind::Busy,
                 format!("the first sequence number of {} was recorded but cannot be found", names.table),
@@ -211,7 +219,7 @@ async fn complete(
             }
         }
     }
-    let index = Value::Text(names.index());
+    let index = BindValue::Text(names.index());
     if auto_schema && target.ask(names.find_index(), std::slice::from_ref(&index)).await?.is_empty() {
         let ddl = names.add_index();
         target.tell(&ddl, &[]).await.map_err(|fault| holding(fault, "cannot create the index on outbox_seq"))?;
@@ -231,9 +239,9 @@ async fn read_columns(target: &mut impl Speak, names: &Names) -> Result<Vec<Stri
         ),
         _ => ("SELECT lower(name) FROM pragma_table_info(?1)", names.table.clone()),
     };
-    let rows = target.ask(sql, &[Value::Text(value)]).await?;
-    let name = |row: Vec<Value>| match row.into_iter().next() {
-        Some(Value::Text(name)) => Some(name),
+    let rows = target.ask(sql, &[BindValue::Text(value)]).await?;
+    let name = |row: Vec<BindValue>| match row.into_iter().next() {
+        Some(BindValue::Text(name)) => Some(name),
         _ => None,
     };
     Ok(rows.into_iter().filter_map(name).collect())

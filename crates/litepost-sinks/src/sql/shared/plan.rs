@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use litepost_core::statement::Args;
-use litepost_core::{Rejection, Statement, Value};
+use litepost_core::statement::BindArgs;
+use litepost_core::{BindValue, Rejection, Statement};
 use litepost_sql::dialect::{
     Arguments, Dialect, Injected, Translated, Writes, inject, inject_unless_present, own_table, translate_with_writes,
 };
@@ -26,7 +26,7 @@ pub(crate) struct Planned {
     /// Where its parameters are stored.
     pub(crate) writes: Arc<Writes>,
     /// One value per parameter.
-    pub(crate) values: Vec<Value>,
+    pub(crate) values: Vec<BindValue>,
 }
 
 type Text = (Arc<Translated>, Arc<Writes>);
@@ -51,8 +51,8 @@ impl Planner {
     pub(crate) fn plan(&mut self, statement: Statement) -> Result<Planned, Rejection> {
         let Statement { sql, args } = statement;
         let ((text, writes), mut values) = match args {
-            Args::Positional(values) => (self.text(&sql, "", &Arguments::Positional(values.len()))?, values),
-            Args::Named(named) => {
+            BindArgs::Positional(values) => (self.text(&sql, "", &Arguments::Positional(values.len()))?, values),
+            BindArgs::Named(named) => {
                 let names: Vec<&str> = named.iter().map(|(name, _)| name.as_str()).collect();
                 let shape = names.join("\u{1f}");
                 let text = self.text(&sql, &shape, &Arguments::Named(names))?;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a missing table or privilege never stops delivery.
 
-use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{Ledger, Outbox, Records};
 use litepost_sql::Fault;
 use litepost_sql::ledger::records::{self, Kept, Reading};
@@ -73,7 +73,7 @@ pub(super) async fn read(
 async fn read_row(target: &mut impl Speak, reading: &Reading) -> Result<Option<Records>, Unavailable> {
     let (mut records, mut after, mut limit) = (Records::default(), 0, 16);
     let Some(extent) = unless_refused(run(target, &[], &[reading.extent()?]).await)? else { return Ok(None) };
-    let Some([Value::Integer(first), Value::Integer(positions)]) = extent.first().map(Vec::as_slice) else {
+    let Some([BindValue::Integer(first), BindValue::Integer(positions)]) = extent.first().map(Vec::as_slice) else {
         return Ok(Some(records));
     };
     records.set_extent(*first, *positions);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Rejection, Unavailable, Value};
+use litepost_core::{BindValue, Rejection, Unavailable};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
 
@@ -29,10 +29,14 @@ pub(crate) trait Session: Send {
     fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>>;
 
     /// Runs one query by itself. Integers come back as integers, everything else as text.
-    fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>>;
+    fn query<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>>;
 
     /// Runs one statement by itself; how many rows it changed.
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>>;
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>>;
 
     /// Runs `requests` in order up to the first that fails, and returns the rows of each. A session that can do so sends them in one
     /// round trip and one transaction.
@@ -69,13 +73,13 @@ pub(crate) trait Session: Send {
 }
 
 /// The answer to a query.
-pub(crate) type Rows = Vec<Vec<Value>>;
+pub(crate) type Rows = Vec<Vec<BindValue>>;
 
 /// One of the sink's own statements, with its values.
 #[derive(Clone, Debug)]
 pub(crate) enum Request<'a> {
-    Query((&'a str, Vec<Value>)),
-    Execute((&'a str, Vec<Value>)),
+    Query((&'a str, Vec<BindValue>)),
+    Execute((&'a str, Vec<BindValue>)),
 }
 
 /// What one transaction does.

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use litepost::sqloutbox::{SEQ_HEADER, UNCONFIRMED_HEADER, column_key};
-use litepost_core::{EventRef, Rejection, Value};
+use litepost_core::{BindValue, EventRef, Rejection};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
 use serde::Deserialize;
@@ -91,11 +91,11 @@ impl Takeover {
             return Ok(Verdict::Pending);
         };
         let value = |(name, at): &(String, usize)| Some((name.clone(), planned.values.get(*at)?.clone()));
-        let written: Vec<(String, Value)> = row.columns.iter().filter_map(value).collect();
+        let written: Vec<(String, BindValue)> = row.columns.iter().filter_map(value).collect();
         let mut columns = written.clone();
         columns.retain(|(name, _)| !event.changed.contains(&column_key(name)));
         // An inserted NULL may have become a generated key.
-        columns.retain(|(_, value)| row.is_update || !matches!(value, Value::Null));
+        columns.retain(|(_, value)| row.is_update || !matches!(value, BindValue::Null));
         // Numbers above the queue's last one come from another host or an earlier file.
         let shared = old.highest > event.last;
         if shared && (!event.active || columns.is_empty()) {
@@ -164,19 +164,20 @@ impl OldRows {
         target: &mut impl Speak,
         event: &Unconfirmed,
         table: &str,
-        written: &[(String, Value)],
+        written: &[(String, BindValue)],
     ) -> Result<bool, Fault> {
         if target.dialect() != Dialect::Sqlite || event.replaced.values().all(|&number| number > self.highest) {
             return Ok(false);
         }
-        let keys = match target.ask(UNIQUE_KEYS, &[Value::Text(column_key(table))]).await {
+        let keys = match target.ask(UNIQUE_KEYS, &[BindValue::Text(column_key(table))]).await {
             Err(Fault::Rejected(_)) => return Ok(false),
             keys => keys?,
         };
         for key in keys {
             let part = |name: &str| {
                 let name = column_key(name);
-                let column = written.iter().find(|(own, value)| column_key(own) == name && *value != Value::Null)?;
+                let column =
+                    written.iter().find(|(own, value)| column_key(own) == name && *value != BindValue::Null)?;
                 Some((*event.replaced.get(&name)?, column.clone()))
             };
             let parts: Option<(Vec<i64>, Vec<_>)> = text(key.first()).split(',').map(part).collect();
@@ -208,7 +209,7 @@ impl OldRows {
 }
 
 /// Whether one of the rows has these values.
-async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, Value)]) -> Result<bool, Fault> {
+async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, BindValue)]) -> Result<bool, Fault> {
     if let Some(found) = exists(target, from, columns).await? {
         return Ok(found);
     }
@@ -223,10 +224,10 @@ async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, Value)])
 }
 
 /// `None` if the destination refuses the comparison.
-async fn exists(target: &mut impl Speak, from: &str, columns: &[(String, Value)]) -> Result<Option<bool>, Fault> {
+async fn exists(target: &mut impl Speak, from: &str, columns: &[(String, BindValue)]) -> Result<Option<bool>, Fault> {
     let (mut sql, mut values) = (format!("SELECT {SEQ_COLUMN} {from}"), Vec::new());
     for (name, value) in columns {
-        if matches!(value, Value::Null) {
+        if matches!(value, BindValue::Null) {
             sql.extend([" AND ", name.as_str(), " IS NULL"]);
         } else {
             sql.extend([" AND ", name.as_str(), " = ?"]);

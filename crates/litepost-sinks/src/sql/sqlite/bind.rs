@@ -3,17 +3,17 @@
 //! Called by the target for each event. Invariant: a value arrives as it was written or the event is rejected; no
 //! placeholder is left without a value and no value without a placeholder.
 
-use litepost_core::statement::Args;
-use litepost_core::{Rejection, Value};
+use litepost_core::statement::BindArgs;
+use litepost_core::{BindValue, Rejection};
 use litepost_sql::Fault;
 use rusqlite::Statement;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
 /// Binds all of `args`.
-pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Fault> {
+pub(super) fn bind(statement: &mut Statement<'_>, args: &BindArgs) -> Result<(), Fault> {
     let placeholders = statement.parameter_count();
     match args {
-        Args::Positional(values) => {
+        BindArgs::Positional(values) => {
             if values.len() != placeholders {
                 return Err(count(placeholders, values.len()));
             }
@@ -26,7 +26,7 @@ pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Fau
                 statement.raw_bind_parameter(at, to_sql(value, number)?)?;
             }
         }
-        Args::Named(values) => {
+        BindArgs::Named(values) => {
             if values.len() != placeholders {
                 return Err(count(placeholders, values.len()));
             }
@@ -48,21 +48,23 @@ pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Fau
     Ok(())
 }
 
-pub(super) fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Fault> {
+pub(super) fn to_sql(value: &BindValue, position: usize) -> Result<ToSqlOutput<'_>, Fault> {
     let value = match value {
-        Value::Null => ValueRef::Null,
-        Value::Bool(b) => ValueRef::Integer(i64::from(*b)),
-        Value::Integer(i) => ValueRef::Integer(*i),
-        Value::Real(r) if r.is_nan() => {
+        BindValue::Null => ValueRef::Null,
+        BindValue::Bool(b) => ValueRef::Integer(i64::from(*b)),
+        BindValue::Integer(i) => ValueRef::Integer(*i),
+        BindValue::Real(r) if r.is_nan() => {
             return Err(never(format!(
                 "argument {position}: SQLite stores NaN as NULL; send null if that is intended"
             )));
         }
-        Value::Real(r) => ValueRef::Real(*r),
-        Value::Blob(b) => ValueRef::Blob(b),
-        Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => {
-            ValueRef::Text(t.as_bytes())
-        }
+        BindValue::Real(r) => ValueRef::Real(*r),
+        BindValue::Blob(b) => ValueRef::Blob(b),
+        BindValue::Text(t)
+        | BindValue::Decimal(t)
+        | BindValue::Timestamp(t)
+        | BindValue::Uuid(t)
+        | BindValue::Json(t) => ValueRef::Text(t.as_bytes()),
     };
     Ok(ToSqlOutput::Borrowed(value))
 }
@@ -83,7 +85,7 @@ mod tests {
     fn a_dollar_and_a_number_mean_the_value_of_that_number() {
         let db = rusqlite::Connection::open_in_memory().unwrap();
         let mut statement = db.prepare("SELECT $2 || $1").unwrap();
-        let args = Args::Positional(["a", "b"].map(|text| Value::Text(text.into())).to_vec());
+        let args = BindArgs::Positional(["a", "b"].map(|text| BindValue::Text(text.into())).to_vec());
         assert!(bind(&mut statement, &args).is_ok());
         let found: String = statement.raw_query().next().unwrap().unwrap().get(0).unwrap();
         assert_eq!(found, "ba");

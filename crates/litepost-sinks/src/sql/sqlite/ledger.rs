@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use litepost_core::{Unavailable, Value};
+use litepost_core::{BindValue, Unavailable};
 use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{Guard, records, rename};
 use litepost_sql::sqlite::errors;
@@ -15,26 +15,26 @@ use rusqlite::{Connection, Row, TransactionBehavior, params_from_iter};
 use super::session::wait_for_lock;
 use crate::sink::LedgerOf;
 
-fn bound(values: &[Value]) -> impl Iterator<Item = Sqlite> + '_ {
+fn bound(values: &[BindValue]) -> impl Iterator<Item = Sqlite> + '_ {
     values.iter().map(|value| match value {
-        Value::Integer(i) => Sqlite::Integer(*i),
-        Value::Text(text) => Sqlite::Text(text.clone()),
+        BindValue::Integer(i) => Sqlite::Integer(*i),
+        BindValue::Text(text) => Sqlite::Text(text.clone()),
         // The ledger's values are integers and text.
         _ => Sqlite::Null,
     })
 }
 
 /// All rows of a query.
-pub(super) fn query(db: &Connection, (sql, values): (&str, Vec<Value>)) -> rusqlite::Result<Vec<Vec<Value>>> {
+pub(super) fn query(db: &Connection, (sql, values): (&str, Vec<BindValue>)) -> rusqlite::Result<Vec<Vec<BindValue>>> {
     db.prepare_cached(sql)?.query_map(params_from_iter(bound(&values)), self::values)?.collect()
 }
 
 /// The integers and texts of a row; other values are read as NULL.
-pub(super) fn values(row: &Row<'_>) -> rusqlite::Result<Vec<Value>> {
+pub(super) fn values(row: &Row<'_>) -> rusqlite::Result<Vec<BindValue>> {
     let value = |stored| match stored {
-        ValueRef::Integer(i) => Value::Integer(i),
-        ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(text).into_owned()),
-        _ => Value::Null,
+        ValueRef::Integer(i) => BindValue::Integer(i),
+        ValueRef::Text(text) => BindValue::Text(String::from_utf8_lossy(text).into_owned()),
+        _ => BindValue::Null,
     };
     (0..row.as_ref().column_count()).map(|at| row.get_ref(at).map(value)).collect()
 }

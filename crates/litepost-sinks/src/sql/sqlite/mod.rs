@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::{AppliedEvents, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_engine::recovery::Ledger;
 use litepost_sql::ledger::records::Gauge;
 use litepost_sql::sqlite::Database;
@@ -128,7 +128,7 @@ impl SinkFactory for Factory {
 struct SqliteSink {
     worker: Worker,
     interrupt: Arc<InterruptHandle>,
-    applied: Option<Applied>,
+    applied: Option<AppliedEvents>,
     gauge: Option<Arc<Gauge>>,
     timeouts: LaneTimeouts,
     /// How long a statement may run in its trial.
@@ -168,7 +168,7 @@ impl Drop for InterruptOnDrop {
 }
 
 impl Sink for SqliteSink {
-    fn applied(&self) -> Option<Applied> {
+    fn applied(&self) -> Option<AppliedEvents> {
         self.applied.clone()
     }
 

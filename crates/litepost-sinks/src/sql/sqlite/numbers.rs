@@ -7,7 +7,7 @@ use std::future::ready;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::sqlite::errors::{self};
@@ -20,7 +20,7 @@ use crate::sql::shared::{EventsTable, Numbers, Planned, Request, Rows, Speak, Un
 pub(super) struct Direct<'a>(pub(super) &'a Connection);
 
 impl Direct<'_> {
-    fn run(&self, sql: &str, values: &[Value]) -> Result<Vec<Vec<Value>>, Fault> {
+    fn run(&self, sql: &str, values: &[BindValue]) -> Result<Vec<Vec<BindValue>>, Fault> {
         let mut statement = self.0.prepare(sql).map_err(|e| errors::compiling(&e, sql))?;
         for (at, value) in values.iter().enumerate() {
             if let Ok(value) = bind::to_sql(value, at + 1) {
@@ -40,11 +40,15 @@ impl Speak for Direct<'_> {
         Dialect::Sqlite
     }
 
-    fn ask<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+    fn ask<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [BindValue],
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
         Box::pin(ready(self.run(sql, values)))
     }
 
-    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>> {
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), Fault>> {
         Box::pin(ready(self.run(sql, values).map(|_| ())))
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use litepost::connection::open_to_read;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{Change, Ledger, Mark};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
@@ -173,7 +173,7 @@ impl Target {
     }
 
     /// What the ledger remembers; `None` without a ledger.
-    pub(super) fn applied(&self) -> Option<Applied> {
+    pub(super) fn applied(&self) -> Option<AppliedEvents> {
         self.ledger.as_ref().map(State::remembered)
     }
 
@@ -222,10 +222,10 @@ impl Target {
 
     /// Each in a transaction of its own; a line ends with its first failure.
     fn one_by_one(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
-        let mut stopped: HashSet<Line> = HashSet::new();
+        let mut stopped: HashSet<OrderingGroup> = HashSet::new();
         let mut outcomes = Vec::with_capacity(events.len());
         for event in events {
-            let line = Line::of(event, self.context.ordering);
+            let line = OrderingGroup::of(event, self.context.ordering);
             if stopped.contains(&line) {
                 outcomes.push(Outcome::Deferred);
                 continue;
@@ -292,12 +292,12 @@ impl Target {
         applied: &mut Vec<&'e EventRef>,
     ) -> Result<Run, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
-        let mut stopped: HashSet<Line> = HashSet::new();
+        let mut stopped: HashSet<OrderingGroup> = HashSet::new();
         let Self { db, guard, planner, numbers, rows, ledger, context, options, careful, limit, .. } = self;
         let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
         for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
-            if !stopped.is_empty() && (in_order || stopped.contains(&Line::of(event, context.ordering))) {
+            if !stopped.is_empty() && (in_order || stopped.contains(&OrderingGroup::of(event, context.ordering))) {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
@@ -334,7 +334,7 @@ impl Target {
                     // What is missing may be the column or the index: the next attempt looks again.
                     speaker.forget_numbers(&event.topic);
                     outcomes.push(Outcome::Rejected(rejection));
-                    stopped.insert(Line::of(event, context.ordering));
+                    stopped.insert(OrderingGroup::of(event, context.ordering));
                 }
                 Err(Fault::Unavailable(unavailable)) => return Err(unavailable),
             }

@@ -5,7 +5,7 @@
 //! which is a large part of what a small statement takes. Invariants: no text is executed that the guard has not checked;
 //! an event that is refused leaves nothing behind when each has its savepoint.
 
-use litepost_core::statement::Args;
+use litepost_core::statement::BindArgs;
 use litepost_core::{EventRef, Rejection, Statement};
 use litepost_sql::Fault;
 use litepost_sql::sqlite::errors::{self};
@@ -67,7 +67,7 @@ impl<'t> Speaker<'t> {
         }
         self.guard.event_speaks(true);
         let executed = match planned {
-            Some(planned) => self.speak(&planned.text.sql, &Args::Positional(planned.values)),
+            Some(planned) => self.speak(&planned.text.sql, &BindArgs::Positional(planned.values)),
             None => self.speak(&statement.sql, &statement.args),
         };
         self.guard.event_speaks(false);
@@ -90,8 +90,8 @@ impl<'t> Speaker<'t> {
     fn must_be_exact(&mut self, statement: &Statement) -> Result<(), Fault> {
         self.affinities.note(&statement.sql);
         let at_risk = match &statement.args {
-            Args::Positional(values) => values.iter().any(|value| self.affinities.is_at_risk(value)),
-            Args::Named(values) => values.iter().any(|(_, value)| self.affinities.is_at_risk(value)),
+            BindArgs::Positional(values) => values.iter().any(|value| self.affinities.is_at_risk(value)),
+            BindArgs::Named(values) => values.iter().any(|(_, value)| self.affinities.is_at_risk(value)),
         };
         // SQLite itself judges a statement that cannot be planned.
         let Some(Ok(planned)) = at_risk.then(|| self.planner.plan(statement.clone())) else { return Ok(()) };
@@ -121,7 +121,7 @@ impl<'t> Speaker<'t> {
         Ok(Some(planned))
     }
 
-    fn speak(&mut self, sql: &str, args: &Args) -> Result<(), Fault> {
+    fn speak(&mut self, sql: &str, args: &BindArgs) -> Result<(), Fault> {
         let at = match self.at_hand.iter().position(|(text, _)| text == sql) {
             Some(at) => at,
             None => self.prepare(sql)?,

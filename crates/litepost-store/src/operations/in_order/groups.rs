@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{DeadReason, Event, Line, LineKind, Ordering, Seq, Split};
+use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 
 use super::{Request, filter, malformed, put_back};
 use crate::StoreError;
@@ -20,7 +20,7 @@ use crate::snapshot::Snapshot;
 #[derive(Clone)]
 pub(super) struct Group {
     /// The lane and the ordering group, if it is held.
-    pub(super) held: Option<(u32, Line)>,
+    pub(super) held: Option<(u32, OrderingGroup)>,
     /// In the order of delivery.
     pub(super) letters: Vec<DeadSummary>,
     /// Whether all of them could be put back when they were selected.
@@ -81,12 +81,17 @@ pub(super) fn select(state: &dyn Snapshot, request: Request<'_>) -> Result<Vec<G
 }
 
 /// The lane and the ordering group of an event.
-pub(super) fn place_of(event: &Event, split: &Split) -> (u32, Line) {
-    (split.lane_of(event), Line::of(event, split.ordering))
+pub(super) fn place_of(event: &Event, split: &LaneAssignment) -> (u32, OrderingGroup) {
+    (split.lane_of(event), OrderingGroup::of(event, split.ordering))
 }
 
-fn find_held(state: &dyn Snapshot, destination: &str, lane: u32, line: &Line) -> Result<Option<Blocked>, StoreError> {
-    if line.kind == LineKind::Event {
+fn find_held(
+    state: &dyn Snapshot,
+    destination: &str,
+    lane: u32,
+    line: &OrderingGroup,
+) -> Result<Option<Blocked>, StoreError> {
+    if line.kind == OrderingGroupKind::Event {
         return Ok(None);
     }
     Ok(state.keys(&KeyFilter::of(destination).in_lane(lane).in_line(line).in_state(BlockedState::Held), 1)?.pop())

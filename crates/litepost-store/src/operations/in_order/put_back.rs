@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use litepost_core::Event;
-use litepost_core::pipeline::{BlockedLine, BlockedState};
+use litepost_core::pipeline::{BlockedGroup, BlockedState};
 
 use super::groups::place_of;
 use super::{Request, claim, scope_of};
@@ -92,7 +92,8 @@ pub(super) fn run(
         held.row.first = letters[0].seq;
         if release {
             let state = BlockedState::Releasing;
-            held.row = BlockedLine { state, attempts: 0, error_code: None, error: None, next_attempt: now, ..held.row };
+            held.row =
+                BlockedGroup { state, attempts: 0, error_code: None, error: None, next_attempt: now, ..held.row };
         }
         let events: Vec<_> = letters.iter().map(|letter| letter.seq).collect();
         routing::after_reinstating(tx.stored(), destination, &events)?;

@@ -3,8 +3,8 @@
 //! A destination with a ledger may have applied more than the outbox knows. Its watermarks belong to the old lanes, so the old
 //! assignment is kept, and the new lanes look up each event in the ledger by its old lane.
 
-use litepost_core::pipeline::Counters;
-use litepost_core::{Millis, Seq, SeqRanges, Split};
+use litepost_core::pipeline::DeliveryCounters;
+use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
 
 use crate::admin::AdminTx;
 use crate::breaker::BreakerState;
@@ -19,13 +19,14 @@ const FORGET_AFTER_MS: i64 = 86_400_000;
 /// The lanes before a change. There is at least one.
 pub(super) struct OldLanes {
     pub(super) lanes: Vec<Cursor>,
-    pub(super) split: Split,
+    pub(super) split: LaneAssignment,
 }
 
 impl OldLanes {
     pub(super) fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
         let lanes = cursors::readable(state, Some(destination))?;
-        let split = Split { lanes: u32::try_from(lanes.len()).unwrap_or(u32::MAX), ..state.split(destination)? };
+        let split =
+            LaneAssignment { lanes: u32::try_from(lanes.len()).unwrap_or(u32::MAX), ..state.split(destination)? };
         Ok(Self { lanes, split })
     }
 
@@ -57,7 +58,7 @@ impl OldLanes {
     pub(super) fn positions(
         &self,
         state: &dyn Snapshot,
-        to: &Split,
+        to: &LaneAssignment,
         between: &mut i64,
     ) -> Result<Vec<(Seq, SeqRanges)>, StoreError> {
         let slowest = self.lanes.iter().map(|lane| lane.acked).min().unwrap_or(Seq::ZERO);
@@ -82,7 +83,7 @@ impl OldLanes {
             ledger: self.has_ledger(),
             start_after: self.lanes.iter().map(|lane| lane.start_after).min().unwrap_or_default(),
             token: self.lanes.iter().map(|lane| lane.token).fold(0, i64::max),
-            counters: Counters {
+            counters: DeliveryCounters {
                 delivered: sum(|lane| lane.counters.delivered),
                 dead: sum(|lane| lane.counters.dead),
                 expired: sum(|lane| lane.counters.expired),
@@ -99,7 +100,7 @@ impl OldLanes {
         let successor = |((acked, above), lane)| {
             let mut new = Cursor { lane, acked, acked_above: Some(above), ..first.clone() };
             if lane > 0 {
-                (new.counters, new.purged) = (Counters::default(), 0);
+                (new.counters, new.purged) = (DeliveryCounters::default(), 0);
             }
             new.adjusted = new.counters.total() + waiting[lane as usize] - (cursors::passed(&new) - new.start_after.0);
             new

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost_core::pipeline::BlockedLine;
+use litepost_core::pipeline::BlockedGroup;
 use litepost_core::pipeline::BlockedState;
-use litepost_core::{Line, LineKind, Seq, SeqRanges, Split};
+use litepost_core::{LaneAssignment, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
 use super::old::OldLanes;
 use super::{LanesChanged, PAUSE_NAME, require_unblocked};
@@ -23,8 +23,8 @@ const BATCH_ROWS: usize = 250;
 
 pub(in crate::operations) enum Write {
     /// Rows of one lane.
-    Insert(u32, Vec<(Line, BlockedLine)>),
-    Delete(u32, Vec<(Line, BlockedLine)>),
+    Insert(u32, Vec<(OrderingGroup, BlockedGroup)>),
+    Delete(u32, Vec<(OrderingGroup, BlockedGroup)>),
     Switch(Box<Switch>),
     /// Ends the pause.
     Resume,
@@ -32,7 +32,7 @@ pub(in crate::operations) enum Write {
 
 /// Everything that the switch needs, read beforehand.
 pub(in crate::operations) struct Switch {
-    to: Split,
+    to: LaneAssignment,
     positions: Vec<(Seq, SeqRanges)>,
     /// The blocked events of each new lane, strays included.
     waiting: Vec<i64>,
@@ -68,7 +68,7 @@ impl Write {
         destination: &str,
         moved: &mut Moved,
     ) -> Result<usize, StoreError> {
-        let events = |rows: &[(Line, BlockedLine)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
+        let events = |rows: &[(OrderingGroup, BlockedGroup)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
         match self {
             Self::Insert(lane, rows) => {
                 *moved.0.entry(lane).or_default() += events(&rows);
@@ -76,7 +76,7 @@ impl Write {
             }
             Self::Delete(lane, rows) => {
                 *moved.0.entry(lane).or_default() -= events(&rows);
-                let lines: Vec<Line> = rows.into_iter().map(|(line, _)| line).collect();
+                let lines: Vec<OrderingGroup> = rows.into_iter().map(|(line, _)| line).collect();
                 tx.stored().save_lines(destination, lane, (&[], &lines), 0).map(|()| lines.len())
             }
             Self::Switch(switch) => {
@@ -97,7 +97,7 @@ impl Write {
 /// Groups rows into writes of one lane each.
 pub(in crate::operations) fn batches(
     mut keys: Vec<Blocked>,
-    write: fn(u32, Vec<(Line, BlockedLine)>) -> Write,
+    write: fn(u32, Vec<(OrderingGroup, BlockedGroup)>) -> Write,
 ) -> Vec<Write> {
     keys.sort_by_key(|key| key.lane);
     let rows = |keys: &[Blocked]| keys.iter().map(|key| (key.line.clone(), key.row.clone())).collect();
@@ -107,7 +107,7 @@ pub(in crate::operations) fn batches(
 
 /// Version 0.1.1 also leaves empty rows of single events. An empty key is no stray: a ledger may have passed its next events.
 fn is_stray(key: &Blocked, owner: u32) -> bool {
-    key.line.kind == LineKind::Event && (key.lane != owner || key.row.waiting == 0)
+    key.line.kind == OrderingGroupKind::Event && (key.lane != owner || key.row.waiting == 0)
 }
 
 /// The next writes towards `to`: the deletion of the strays if there are any, otherwise the copies and the switch. None are left
@@ -115,7 +115,7 @@ fn is_stray(key: &Blocked, owner: u32) -> bool {
 pub(super) fn next(
     state: &dyn Snapshot,
     destination: &str,
-    to: &Split,
+    to: &LaneAssignment,
 ) -> Result<(LanesChanged, Vec<Write>), StoreError> {
     let old = OldLanes::read(state, destination)?;
     if state.split(destination)? != old.split {
@@ -146,7 +146,7 @@ pub(super) fn next(
     let (mut copies, mut leaving, mut arriving) = (Vec::new(), Vec::new(), Vec::new());
     for (key, lane) in keys.into_iter().zip(lanes) {
         switch.waiting[lane as usize] += key.row.waiting;
-        if lane != key.lane && key.line.kind == LineKind::Event {
+        if lane != key.lane && key.line.kind == OrderingGroupKind::Event {
             if let Some(with_original) = switch.waiting.get_mut(key.lane as usize) {
                 *with_original += key.row.waiting;
             }
@@ -164,9 +164,14 @@ pub(super) fn next(
 
 /// The lane under `to` of each key, which are sorted by position. A single event's topic decides whether it has priority. A key
 /// or topic keeps its priority, which cannot change while it is blocked.
-fn lanes_under(state: &dyn Snapshot, keys: &[Blocked], from: &Split, to: &Split) -> Result<Vec<u32>, StoreError> {
+fn lanes_under(
+    state: &dyn Snapshot,
+    keys: &[Blocked],
+    from: &LaneAssignment,
+    to: &LaneAssignment,
+) -> Result<Vec<u32>, StoreError> {
     let mut urgent = SeqRanges::default();
-    let mut events = keys.iter().filter(|key| key.line.kind == LineKind::Event).map(|key| key.row.first);
+    let mut events = keys.iter().filter(|key| key.line.kind == OrderingGroupKind::Event).map(|key| key.row.first);
     if let (Some(lane), Some(first)) = (to.priority_lane(), events.next()) {
         state.each_envelope(first.prev(), events.next_back().unwrap_or(first), &mut |event| {
             if to.lane_of(&event) == lane {
@@ -176,15 +181,15 @@ fn lanes_under(state: &dyn Snapshot, keys: &[Blocked], from: &Split, to: &Split)
     }
     let lane_of = |key: &Blocked| {
         // A keyless event that failed under `ordering = "keyed"` has its own row, in the lane of its topic.
-        if key.line.kind == LineKind::Event
+        if key.line.kind == OrderingGroupKind::Event
             && key.row.state != BlockedState::Scheduled
             && let Some(event) = state.envelope(key.row.first)?
         {
             return Ok(to.lane_of(&event));
         }
         let is_urgent = match key.line.kind {
-            LineKind::Event => urgent.contains(key.row.first),
-            LineKind::Key | LineKind::Topic => from.priority_lane() == Some(key.lane),
+            OrderingGroupKind::Event => urgent.contains(key.row.first),
+            OrderingGroupKind::Key | OrderingGroupKind::Topic => from.priority_lane() == Some(key.lane),
         };
         Ok(to.priority_lane().filter(|_| is_urgent).unwrap_or_else(|| to.shared_lane_of(&key.line)))
     };
@@ -209,7 +214,7 @@ fn settled_by_lanes(
     let shorter = |acked: Seq, above: &SeqRanges, own: &[Seq]| settled_in_lane(acked, above, own, &all);
     let of_old =
         |(lane, own): (&Cursor, &Vec<Seq>)| shorter(lane.acked, &lane.acked_above.clone().unwrap_or_default(), own);
-    let singles = keys.iter().zip(lanes).filter(|(key, _)| key.line.kind == LineKind::Event);
+    let singles = keys.iter().zip(lanes).filter(|(key, _)| key.line.kind == OrderingGroupKind::Event);
     let singles: BTreeMap<Seq, u32> = singles.map(|(key, lane)| (key.row.first, *lane)).collect();
     let owners: Vec<Option<u32>> = all.iter().map(|seq| singles.get(seq).copied()).collect();
     let of_new = |((acked, above), lane): (&(Seq, SeqRanges), u32)| {

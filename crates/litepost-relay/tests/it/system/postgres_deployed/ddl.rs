@@ -1,13 +1,13 @@
 //! The first batch after DDL is right, whoever has run the DDL.
 
-use litepost_core::{Outcome, Value};
+use litepost_core::{BindValue, Outcome};
 use litepost_testkit::servers::Postgres;
 use litepost_testkit::until;
 
 use super::{Step, Writer, step, text};
 
-fn insert(id: i64, value: Value) -> Step {
-    step("INSERT INTO stock (id, v) VALUES (?, ?)", [Value::Integer(id), value])
+fn insert(id: i64, value: BindValue) -> Step {
+    step("INSERT INTO stock (id, v) VALUES (?, ?)", [BindValue::Integer(id), value])
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -15,12 +15,12 @@ async fn the_first_batch_after_another_sessions_ddl_uses_the_new_type() {
     let server = Postgres::start();
     let mut writer = Writer::connect(&server.url(), "o").await.unwrap();
     let changes = [
-        ("integer", Value::Integer(1), "bigint", Value::Integer(5_000_000_000), "5000000000"),
-        ("integer", Value::Integer(1), "text", text("007"), "007"),
-        ("real", Value::Real(1.5), "float8", Value::Real(1_234_567.891), "1234567.891"),
+        ("integer", BindValue::Integer(1), "bigint", BindValue::Integer(5_000_000_000), "5000000000"),
+        ("integer", BindValue::Integer(1), "text", text("007"), "007"),
+        ("real", BindValue::Real(1.5), "float8", BindValue::Real(1_234_567.891), "1234567.891"),
         ("date", text("2026-01-01"), "timestamp", text("2026-03-04 15:16:17"), "2026-03-04 15:16:17"),
-        ("numeric(9,1)", Value::Real(1.5), "numeric(9,3)", Value::Real(1.125), "1.125"),
-        ("varchar", text("a"), "bytea USING v::bytea", Value::Blob(vec![1]), "\\x01"),
+        ("numeric(9,1)", BindValue::Real(1.5), "numeric(9,3)", BindValue::Real(1.125), "1.125"),
+        ("varchar", text("a"), "bytea USING v::bytea", BindValue::Blob(vec![1]), "\\x01"),
     ];
     // Statements alone, and in a block.
     for count in [1, 20] {
@@ -37,9 +37,9 @@ async fn the_first_batch_after_another_sessions_ddl_uses_the_new_type() {
     }
     // Only the type modifier changes, so that the server would round.
     server.psql("DROP TABLE stock; CREATE TABLE stock (id int, v numeric(9,3))");
-    writer.deliver(&[insert(1, Value::Real(1.125))]).await;
+    writer.deliver(&[insert(1, BindValue::Real(1.125))]).await;
     server.psql("ALTER TABLE stock ALTER v TYPE numeric(9,1)");
-    let outcomes = writer.send(&[insert(2, Value::Real(1.125))]).await;
+    let outcomes = writer.send(&[insert(2, BindValue::Real(1.125))]).await;
     assert!(matches!(&outcomes[..], [Outcome::Rejected(rejection)] if rejection.code == "22023"), "{outcomes:?}");
 }
 
@@ -74,7 +74,7 @@ async fn ddl_inside_a_batch_applies_to_the_statements_after_it() {
         writer.deliver(&[&create[..], &[insert(1, text("007"))]].concat()).await;
         let rows = |id: i64| vec![insert(id, text("007")); 20];
         // A boolean is encoded by the column's type, before it is sent.
-        writer.deliver(&[rows(1), vec![step(ddl, []), insert(2, Value::Bool(true))], rows(3)].concat()).await;
+        writer.deliver(&[rows(1), vec![step(ddl, []), insert(2, BindValue::Bool(true))], rows(3)].concat()).await;
         let stored = server.psql("SELECT id, v, count(*) FROM stock GROUP BY 1, 2 ORDER BY 1");
         assert_eq!(stored, "1|7|21\n2|true|1\n3|007|20", "{ddl}");
     }

@@ -1,6 +1,6 @@
 //! Only a wrong event uses up attempts, and `inspect` reports what keeps a relay from delivering.
 
-use litepost_core::{Outcome, RetryHint, Value};
+use litepost_core::{BindValue, Outcome, RetryHint};
 use litepost_relay::inspect::FindingKind;
 use litepost_testkit::servers::Postgres;
 
@@ -25,7 +25,7 @@ async fn an_event_is_held_when_the_database_is_not_ready_for_it() {
         ("INSERT INTO low VALUES (? + 10)", "23514", RetryHint::Policy),
         ("INSERT INTO stock VALUE (?)", "42601", RetryHint::Never),
     ] {
-        let outcomes = writer.send(&[step(sql, [Value::Integer(1)])]).await;
+        let outcomes = writer.send(&[step(sql, [BindValue::Integer(1)])]).await;
         assert!(
             matches!(&outcomes[..], [Outcome::Rejected(r)] if r.code == code && r.retry == retry),
             "{sql}: {outcomes:?}"

@@ -9,7 +9,7 @@ mod values;
 use std::sync::Arc;
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Chunk, Event, EventRef, Lane, Outcome, Seq, Statement, Unavailable, Value};
+use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement, Unavailable};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::inspect::{Finding, FindingKind};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -18,14 +18,14 @@ use crate::desk::Desk;
 use crate::lanes::context;
 
 /// A statement and its values.
-type Step = (String, Vec<Value>);
+type Step = (String, Vec<BindValue>);
 
-fn step(sql: &str, values: impl IntoIterator<Item = Value>) -> Step {
+fn step(sql: &str, values: impl IntoIterator<Item = BindValue>) -> Step {
     (sql.to_owned(), values.into_iter().collect())
 }
 
-fn text(text: &str) -> Value {
-    Value::Text(text.to_owned())
+fn text(text: &str) -> BindValue {
+    BindValue::Text(text.to_owned())
 }
 
 fn factory(url: &str) -> Arc<dyn SinkFactory> {
@@ -66,7 +66,7 @@ impl Writer {
                 ..Event::new(Seq(self.seq), &format!("id-{}", self.seq), "stock", &payload)
             });
         }
-        let chunk = Chunk::new(events);
+        let chunk = LogChunk::new(events);
         let events = (0..steps.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
         self.sink
             .deliver(&Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None })

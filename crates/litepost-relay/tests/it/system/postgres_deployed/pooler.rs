@@ -1,6 +1,6 @@
 //! PgBouncer in transaction mode, shared with other clients.
 
-use litepost_core::{Outcome, Value};
+use litepost_core::{BindValue, Outcome};
 use litepost_relay::inspect::FindingKind;
 use litepost_testkit::servers::{PgBouncer, Postgres};
 
@@ -17,7 +17,7 @@ async fn two_relays_run_their_own_statements_and_leave_nothing_in_the_pool() {
     );
     let pooler = PgBouncer::start_busy(&server);
     let insert = |table: &str, id: i64| {
-        step(&format!("INSERT INTO {table} (id, s) VALUES (?, ?)"), [Value::Integer(id), text("new")])
+        step(&format!("INSERT INTO {table} (id, s) VALUES (?, ?)"), [BindValue::Integer(id), text("new")])
     };
     assert_eq!(findings(&pooler.url(), FindingKind::Broken).await.unwrap(), [""; 0]);
     let mut payments = Writer::connect(&pooler.url(), "payments").await.unwrap();

@@ -1,6 +1,6 @@
 //! Every value is stored exactly or refused, however it is spelled and whichever statement stores it.
 
-use litepost_core::{Outcome, Value};
+use litepost_core::{BindValue, Outcome};
 use litepost_testkit::servers::Postgres;
 
 use super::{Writer, step, text};
@@ -135,7 +135,7 @@ async fn now_in_a_statements_text_is_the_time_of_its_own_transaction() {
     let mut writer = Writer::connect(&server.url(), "o").await.unwrap();
     for count in [1, 1, 20, 20] {
         writer
-            .deliver(&vec![step("INSERT INTO stock (id, written) VALUES (?, 'now')", [Value::Integer(1)]); count])
+            .deliver(&vec![step("INSERT INTO stock (id, written) VALUES (?, 'now')", [BindValue::Integer(1)]); count])
             .await;
     }
     assert_eq!(server.psql("SELECT count(*), count(DISTINCT written) FROM stock WHERE written = actual"), "42|4");

@@ -3,7 +3,7 @@
 //! Part of the engine. Invariant: every planned event has exactly one step, so the ledger also records an event that
 //! sqloutbox had already applied.
 
-use litepost_core::statement::Args;
+use litepost_core::statement::BindArgs;
 use litepost_core::{EventRef, Statement, Unavailable};
 use litepost_sql::Fault;
 
@@ -42,7 +42,7 @@ impl<S: Session> SqlSink<S> {
                 _ if after_writes => return Ok(None),
                 Verdict::Ambiguous(rejection) => return Err(Fault::Rejected(rejection)),
                 Verdict::Applied => {
-                    let nothing = Statement { sql: NOTHING.to_owned(), args: Args::Positional(Vec::new()) };
+                    let nothing = Statement { sql: NOTHING.to_owned(), args: BindArgs::Positional(Vec::new()) };
                     return self.planner.plan(nothing).map(Some).map_err(Fault::Rejected);
                 }
             }

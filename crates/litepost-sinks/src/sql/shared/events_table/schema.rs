@@ -3,7 +3,7 @@
 //! Invariant: an existing table is never altered. One that does not fit makes the destination unavailable, which costs
 //! no event an attempt.
 
-use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_core::{BindValue, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{integer, text};
@@ -176,7 +176,7 @@ impl EventsTable {
 
     /// The table's columns; none if it does not exist.
     async fn columns(&self, target: &mut impl Speak) -> Result<Vec<Found>, Unavailable> {
-        let value = |name: &str| Value::Text(name.to_owned());
+        let value = |name: &str| BindValue::Text(name.to_owned());
         let (sql, values) = match self.dialect {
             Dialect::Sqlite => (
                 "SELECT lower(name), type, \"notnull\", dflt_value IS NOT NULL OR (pk AND upper(type) = 'INTEGER')
@@ -195,12 +195,12 @@ impl EventsTable {
                  FROM information_schema.columns WHERE table_schema = coalesce(?, DATABASE()) AND table_name = ?",
                 match self.name.split_once('.') {
                     Some((schema, table)) => vec![value(schema), value(table)],
-                    None => vec![Value::Null, value(&self.name)],
+                    None => vec![BindValue::Null, value(&self.name)],
                 },
             ),
         };
         let rows = target.ask(sql, &values).await.map_err(|fault| self.failure("inspected", fault))?;
-        let column = |row: &Vec<Value>| Found {
+        let column = |row: &Vec<BindValue>| Found {
             name: text(row.first()),
             declared: text(row.get(1)).to_lowercase(),
             not_null: integer(row.get(2)) != 0,

@@ -8,19 +8,19 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::admit::fate;
+use super::admit::not_sent_reason;
 use super::search::GOLDEN;
-use super::slots::Slot;
-use super::types::{Action, DeliveryId, DeliveryOrder, Health};
+use super::slots::ConnectionSlot;
+use super::types::{DeliveryId, DeliveryOrder, LaneHealth, PipelineAction};
 use super::{EventRef, Pipeline};
-use crate::{Chunk, Now, Outcome, Seq};
+use crate::{ClockReading, LogChunk, Outcome, Seq};
 
 /// The scout reads no further once it has passed this many lines.
 const LINES_MAX: usize = 100_000;
 
 /// The search beyond the window.
 #[derive(Debug, Default)]
-pub(super) struct Scout {
+pub(super) struct LookaheadScan {
     /// The last position read. The search starts again when this is not ahead of the lane.
     position: Seq,
     /// Hashes of the lines that had an unsettled event up to `position`.
@@ -41,7 +41,7 @@ pub(super) struct Scout {
     pub(super) sent: Option<DeliveryId>,
 }
 
-impl Scout {
+impl LookaheadScan {
     /// Abandons the scout's pending read, if there is one.
     pub(super) fn stop_reading(&mut self) {
         if std::mem::take(&mut self.reading) {
@@ -59,28 +59,33 @@ impl Pipeline {
     fn may_scout(&self) -> bool {
         self.is_window_full()
             && (self.suspects.is_searching() || (self.throttle.has_probed && self.suspects.early_probes > 0))
-            && *self.breaker.health() != Health::Closed
+            && *self.breaker.health() != LaneHealth::Closed
             && self.scout.sent.is_none()
             && self.acked_above.as_slice().len() <= self.config.ranges_max
     }
 
     /// Reads further when no event was found, or a probe of a found event has failed.
-    pub(super) fn next_scout_read(&mut self) -> Option<Action> {
+    pub(super) fn next_scout_read(&mut self) -> Option<PipelineAction> {
         if self.scout.reading || !self.may_scout() {
             return None;
         }
         if self.scout.position <= self.scanned {
-            let queued = self.slots.iter().flat_map(Slot::unsettled);
+            let queued = self.slots.iter().flat_map(ConnectionSlot::unsettled);
             let lines = queued.map(|event| self.grouping.hash(event)).collect();
-            self.scout = Scout { position: self.scanned, lines, abandoned: self.scout.abandoned, ..Scout::default() };
+            self.scout = LookaheadScan {
+                position: self.scanned,
+                lines,
+                abandoned: self.scout.abandoned,
+                ..LookaheadScan::default()
+            };
         }
         let scout = &mut self.scout;
         scout.reading = !scout.ended && scout.lines.len() < LINES_MAX && (scout.found.is_empty() || scout.tried > 0);
-        scout.reading.then_some(Action::Read { after: scout.position })
+        scout.reading.then_some(PipelineAction::Read { after: scout.position })
     }
 
     /// Takes the chunk if it answers the scout.
-    pub(super) fn scouted(&mut self, chunk: &Arc<Chunk>) -> bool {
+    pub(super) fn take_lookahead_chunk(&mut self, chunk: &Arc<LogChunk>) -> bool {
         let after = chunk.events().first().map(|event| event.seq.prev());
         if !std::mem::take(&mut self.scout.reading) {
             return self
@@ -114,7 +119,7 @@ impl Pipeline {
     }
 
     /// A probe and its slot: the newest event found, then an even spread.
-    pub(super) fn take_scouted(&mut self, now: Now) -> Option<(usize, EventRef)> {
+    pub(super) fn take_scouted(&mut self, now: ClockReading) -> Option<(usize, EventRef)> {
         if self.scout.found.is_empty() || !self.may_scout() {
             return None;
         }
@@ -122,7 +127,7 @@ impl Pipeline {
         found.retain(|event| {
             event.seq > self.scanned
                 && self.perhaps_blocked_line(event).is_none()
-                && fate(event, DeliveryOrder::InOrder, &self.decisions, &self.applied, now).is_none()
+                && not_sent_reason(event, DeliveryOrder::InOrder, &self.decisions, &self.applied, now).is_none()
         });
         self.scout.found = found;
         let last = self.scout.found.len().checked_sub(1)?;
@@ -137,7 +142,7 @@ impl Pipeline {
     }
 
     /// Records the outcome of the scout's probe. The lane skips a delivered event when it reaches it.
-    pub(super) fn scout_answered(&mut self, event: &EventRef, outcome: &Outcome, now: Now) {
+    pub(super) fn scout_answered(&mut self, event: &EventRef, outcome: &Outcome, now: ClockReading) {
         if *outcome != Outcome::Delivered {
             return;
         }
@@ -147,7 +152,7 @@ impl Pipeline {
         if self.scout.found.is_empty() {
             // The next event of this line may be among those that were passed.
             self.scout.stop_reading();
-            self.scout = Scout { abandoned: self.scout.abandoned, ..Scout::default() };
+            self.scout = LookaheadScan { abandoned: self.scout.abandoned, ..LookaheadScan::default() };
         }
     }
 }
