@@ -5,7 +5,7 @@
 use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use litepost_store::browse::Wait;
+use litepost_store::browse::WaitReason;
 
 use crate::commands;
 use crate::failure::Failure;
@@ -171,8 +171,8 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Verify(command) => commands::verify::run(&command),
         Command::Prune(command) => commands::prune::run(&command),
         Command::Where(command) => commands::locate::run(&command),
-        Command::Blocked(command) => commands::waiting::run(&command, Wait::Blocked),
-        Command::Scheduled(command) => commands::waiting::run(&command, Wait::Scheduled),
+        Command::Blocked(command) => commands::waiting::run(&command, WaitReason::Blocked),
+        Command::Scheduled(command) => commands::waiting::run(&command, WaitReason::Scheduled),
         Command::Adopt(command) => commands::incarnation::adopt(&command),
         Command::FastForward(command) => commands::incarnation::fast_forward(&command),
         Command::Backup(command) => commands::backup::backup(&command),

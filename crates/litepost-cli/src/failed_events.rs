@@ -7,7 +7,7 @@ use std::sync::Arc;
 use comfy_table::{ContentArrangement, Table};
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_store::browse::Preview;
+use litepost_store::browse::EventPreview;
 use litepost_store::text::clip;
 
 use crate::args::Where;
@@ -50,7 +50,7 @@ impl Listing {
     }
 
     /// Adds an event. An empty cell is shown as `-`.
-    pub(crate) fn add(&mut self, name: &str, cells: &[&str], preview: &Preview, error: Option<&str>) {
+    pub(crate) fn add(&mut self, name: &str, cells: &[&str], preview: &EventPreview, error: Option<&str>) {
         let cell = |text: &&str| if text.is_empty() { "-".into() } else { harmless(&clip(text, CELL_CHARS_MAX)) };
         self.table.add_row(std::iter::once(harmless(name)).chain(cells.iter().map(cell)).collect::<Vec<_>>());
         let error = error.map(|error| format!(": {}", harmless(error))).unwrap_or_default();
@@ -67,7 +67,7 @@ impl Listing {
 }
 
 /// The JSON of a row, with its preview and its outbox.
-pub(crate) fn document(row: &impl serde::Serialize, preview: &Preview, location: &Location) -> serde_json::Value {
+pub(crate) fn document(row: &impl serde::Serialize, preview: &EventPreview, location: &Location) -> serde_json::Value {
     let mut document = serde_json::json!(row);
     document["payload_start"] = preview.payload_start.as_str().into();
     document["max_attempts"] = preview.max_attempts.into();

@@ -10,7 +10,9 @@ use clap::Args;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_store::StoreError;
-use litepost_store::operations::{self, Operation, OperationError, Operator, Outcome, Scope, Selector, Who};
+use litepost_store::operations::{
+    self, AuditAttribution, CommandSelector, Operation, OperationError, OperationOutcome, OperationScope, Operator,
+};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::Where;
@@ -57,7 +59,7 @@ fn failure(error: OperationError, location: &Location) -> Failure {
 impl Hands {
     /// Connects to one outbox.
     pub(crate) fn open(&self, location: &Location, taking: Taking) -> Result<Operator, Failure> {
-        let who = Who { actor: self.actor(), reason: self.reason.clone() };
+        let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
         let operator = Operator::open(&*location.store(), who).map_err(|error| Failure::from(error).about(location))?;
         let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
         Ok(match taking.wait {
@@ -72,7 +74,7 @@ impl Hands {
         location: &Location,
         taking: Taking,
         operation: &Operation,
-        each: impl FnMut(Outcome),
+        each: impl FnMut(OperationOutcome),
     ) -> Result<(), Failure> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
             store::sequence(location)?;
@@ -86,7 +88,7 @@ impl Hands {
         locations: &[Location],
         taking: Taking,
         operation: &Operation,
-        mut each: impl FnMut(Outcome),
+        mut each: impl FnMut(OperationOutcome),
     ) -> Result<(), Failure> {
         let (mut refusal, mut done) = (None, false);
         for location in locations {
@@ -101,7 +103,7 @@ impl Hands {
 
     /// For deeds on what sqloutbox still holds.
     pub(crate) fn deed(&self) -> litepost::sqloutbox::Deed {
-        let who = Who { actor: self.actor(), reason: self.reason.clone() };
+        let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
         litepost::sqloutbox::Deed { who, dry_run: self.dry_run }
     }
 
@@ -128,20 +130,20 @@ pub(crate) struct Of {
 }
 
 impl Of {
-    pub(crate) fn scope(&self) -> Scope {
+    pub(crate) fn scope(&self) -> OperationScope {
         match (&self.topic, &self.key) {
-            (Some(topic), _) => Scope::Topic(topic.clone()),
-            (None, Some(key)) => Scope::Key(key.clone()),
-            (None, None) => Scope::Destination,
+            (Some(topic), _) => OperationScope::Topic(topic.clone()),
+            (None, Some(key)) => OperationScope::Key(key.clone()),
+            (None, None) => OperationScope::Destination,
         }
     }
 
     /// As words for people.
     pub(crate) fn words(&self, destination: &str) -> String {
         match self.scope() {
-            Scope::Destination => harmless(destination),
-            Scope::Topic(topic) => format!("topic {} of {}", harmless(&topic), harmless(destination)),
-            Scope::Key(key) => format!("key {} of {}", harmless(&key), harmless(destination)),
+            OperationScope::Destination => harmless(destination),
+            OperationScope::Topic(topic) => format!("topic {} of {}", harmless(&topic), harmless(destination)),
+            OperationScope::Key(key) => format!("key {} of {}", harmless(&key), harmless(destination)),
         }
     }
 }
@@ -154,9 +156,9 @@ pub(crate) fn files(place: &Where) -> Result<Vec<Location>, Failure> {
 }
 
 /// Refuses a selector that cannot match, and warns about names that are unknown.
-pub(crate) fn check(place: &Where, selector: Selector<'_>) -> Result<(), Failure> {
+pub(crate) fn check(place: &Where, selector: CommandSelector<'_>) -> Result<(), Failure> {
     let effect = match selector {
-        Selector::Events(_) => "the command continues, but no current event is affected",
+        CommandSelector::Events(_) => "the command continues, but no current event is affected",
         _ => "this filter matches nothing now",
     };
     let stores: Vec<_> = files(place)?.iter().map(Location::store).collect();

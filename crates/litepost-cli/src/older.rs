@@ -5,7 +5,7 @@ use std::path::Path;
 
 use litepost_relay::config::OnCopy;
 use litepost_relay::config::{Config, OutboxFile, Problem, Succession};
-use litepost_store::lanes::Start;
+use litepost_store::lanes::StartPosition;
 use litepost_store::routing::{older_events, would_continue};
 use serde::Serialize;
 
@@ -42,7 +42,9 @@ pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
         }
         let heirs = would_continue(&*state, &filters).unwrap_or_default();
         for sink in source.destinations.iter().filter(|sink| heirs.iter().any(|name| **name == *sink.name)) {
-            if sink.start == Start::Now || sink.factory.extra_settings().succession == Some(Succession::Unspecified) {
+            if sink.start == StartPosition::Now
+                || sink.factory.extra_settings().succession == Some(Succession::Unspecified)
+            {
                 all.entry(sink.name.to_string()).or_insert_with_key(|name| Older::none(name)).should_continue = true;
             }
         }

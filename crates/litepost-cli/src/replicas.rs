@@ -6,7 +6,7 @@ use litepost::connection::{self, Access};
 use litepost::incarnation::{self, Marked};
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores::Location;
-use litepost_store::status::Condition;
+use litepost_store::status::DestinationCondition;
 
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
@@ -31,7 +31,7 @@ pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
     if !replicas.is_empty()
         && let Ok(status) = store::status(database)
     {
-        let served = status.destinations.iter().filter(|found| found.condition != Condition::NoRelayRunning);
+        let served = status.destinations.iter().filter(|found| found.condition != DestinationCondition::NoRelayRunning);
         replicas.retain(|replica| served.clone().all(|found| found.destination != replica.destination));
     }
     replicas

@@ -10,10 +10,10 @@ use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, Progress, Summary};
 use litepost_relay::stores::Location;
 use litepost_store::breaker::BreakerState;
-use litepost_store::browse::{self, Position, Wait, Waiting};
-use litepost_store::health::{DEFAULT_FRESHNESS_MS, Finding, Problem};
-use litepost_store::operations::{Hold, Pause, oldest_hold};
-use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
+use litepost_store::browse::{self, WaitReason, WaitingEvent, WaitingListPosition};
+use litepost_store::health::{DEFAULT_FRESHNESS_MS, HealthFinding, HealthProblem};
+use litepost_store::operations::{HeldGroup, PauseRecord, oldest_hold};
+use litepost_store::status::{self, DestinationCondition, DestinationStatus, FileStatus};
 use serde::Serialize;
 
 use self::sources::SourceRow;
@@ -37,21 +37,21 @@ pub(crate) struct Row {
     pub(crate) blocked_error: Option<String>,
     /// The oldest topic that a rejected event without a key blocks, after [`find_holds`].
     #[serde(skip)]
-    pub(crate) blocked_topic: Option<Waiting>,
+    pub(crate) blocked_topic: Option<WaitingEvent>,
     pub(crate) held_keys: i64,
     /// The oldest of them, after [`find_holds`].
     #[serde(skip)]
-    pub(crate) hold: Option<Hold>,
+    pub(crate) hold: Option<HeldGroup>,
     pub(crate) scheduled: i64,
     pub(crate) state: String,
     /// The worst of its outbox files; `None` while none of them exists.
-    pub(crate) condition: Option<Condition>,
+    pub(crate) condition: Option<DestinationCondition>,
     /// Its problems in all outbox files.
     #[serde(skip)]
-    pub(crate) assessed: Vec<Problem>,
+    pub(crate) assessed: Vec<HealthProblem>,
     /// The same in words, with those of the configuration. Set by [`Row::describe`].
     #[serde(rename = "problems")]
-    pub(crate) findings: Vec<Finding>,
+    pub(crate) findings: Vec<HealthFinding>,
     pub(crate) error: Option<String>,
     /// When an unavailable destination is tried next, in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,7 +64,7 @@ pub(crate) struct Row {
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) in_sqloutbox: i64,
     /// What an operator has paused of it.
-    pub(crate) paused: Vec<Pause>,
+    pub(crate) paused: Vec<PauseRecord>,
     /// Whether the configuration names it; unknown for a bare database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) configured: Option<bool>,
@@ -89,16 +89,16 @@ pub(crate) struct Row {
 impl Row {
     /// The state as shown to people.
     pub(crate) fn label(&self) -> &'static str {
-        self.condition.map_or("-", Condition::label)
+        self.condition.map_or("-", DestinationCondition::label)
     }
 
     pub(crate) fn full_name(&self) -> String {
         if self.app.is_empty() { self.name.clone() } else { format!("{}.{}", self.app, self.name) }
     }
 
-    pub(crate) fn note(&mut self, problem: Problem) {
+    pub(crate) fn note(&mut self, problem: HealthProblem) {
         self.condition = self.condition.max(Some(problem.condition()));
-        if let Problem::Waiting { until, .. } = problem {
+        if let HealthProblem::Waiting { until, .. } = problem {
             self.next_attempt.get_or_insert(until);
         }
         problem.merge_into(&mut self.assessed);
@@ -148,7 +148,7 @@ pub(crate) struct OutboxRow {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) moved: bool,
     #[serde(flatten)]
-    pub(crate) growth: status::Growth,
+    pub(crate) growth: status::OutboxSize,
     pub(crate) lanes: Vec<status::LaneStatus>,
     /// The kinds of its problems that need attention. Only for the files of a pattern, whose totals do not name them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -160,9 +160,9 @@ pub(crate) struct OutboxRow {
 /// A destination's state in one file.
 #[derive(Debug, Default)]
 pub(crate) struct FileState {
-    pub(crate) condition: Condition,
+    pub(crate) condition: DestinationCondition,
     pub(crate) oldest_age_ms: Option<i64>,
-    pub(crate) problems: Vec<Problem>,
+    pub(crate) problems: Vec<HealthProblem>,
 }
 
 /// Looks at every outbox file of `place`.
@@ -243,7 +243,7 @@ impl Survey {
             let row = row(&mut self.rows, "sqloutbox", namespace, None);
             row.pending += waiting;
             if old.alone {
-                row.note(Problem::NoRelay { is_needed: *waiting > 0 });
+                row.note(HealthProblem::NoRelay { is_needed: *waiting > 0 });
             }
         }
         if old.alone {
@@ -302,7 +302,7 @@ fn configured(file: &ReadOnly, outbox: &OutboxFile, freshness_ms: i64, rows: &mu
         row.pending += waiting;
         row.in_sqloutbox += waiting;
         if old.alone {
-            row.note(Problem::NoRelay { is_needed: waiting > 0 });
+            row.note(HealthProblem::NoRelay { is_needed: waiting > 0 });
         }
     }
     if old.alone {
@@ -407,9 +407,10 @@ pub(crate) fn find_holds(rows: &mut [Row]) -> Result<(), Failure> {
             }
             if has("rejected") && row.blocked_topic.is_none() {
                 let oldest = store::read(location, |state| {
-                    browse::waiting(state, Wait::Blocked, Some(&name), &Position::default(), 100)
+                    browse::waiting(state, WaitReason::Blocked, Some(&name), &WaitingListPosition::default(), 100)
                 })?;
-                let is_topic = |key: &Waiting| key.blocks == "topic" && key.key.is_none() && key.state == "backoff";
+                let is_topic =
+                    |key: &WaitingEvent| key.blocks == "topic" && key.key.is_none() && key.state == "backoff";
                 row.blocked_topic = oldest.rows.into_iter().find(is_topic);
             }
         }

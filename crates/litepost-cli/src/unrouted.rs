@@ -2,8 +2,8 @@
 //!
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
-use litepost_store::aside::{self, Summary, UnroutedTopic};
-use litepost_store::lanes::Routing;
+use litepost_store::aside::{self, AsideSummary, UnroutedTopic};
+use litepost_store::lanes::DestinationFilter;
 use litepost_store::routing::FilterChange;
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
@@ -20,14 +20,14 @@ const TOPICS_MAX: usize = 10;
 pub(crate) struct SetAside {
     pub(crate) database: String,
     #[serde(flatten)]
-    pub(crate) summary: Summary,
+    pub(crate) summary: AsideSummary,
     /// See [`describe`].
     #[serde(skip)]
     pub(crate) unrouted: Vec<(String, &'static str)>,
 }
 
 /// The file's events that are set aside, unrouted or cancelled, if it has any.
-pub(crate) fn look(file: &ReadOnly, configured: &[Routing]) -> Result<Option<SetAside>, Failure> {
+pub(crate) fn look(file: &ReadOnly, configured: &[DestinationFilter]) -> Result<Option<SetAside>, Failure> {
     let read = file.read(|snapshot| {
         let summary = aside::summary(snapshot)?;
         let unrouted = describe(snapshot, &summary, configured)?;
@@ -43,8 +43,8 @@ pub(crate) fn look(file: &ReadOnly, configured: &[Routing]) -> Result<Option<Set
 /// Describes the unrouted events, each group with its next step. Those that `configured` will route come first.
 pub(crate) fn describe(
     snapshot: &dyn Snapshot,
-    summary: &Summary,
-    configured: &[Routing],
+    summary: &AsideSummary,
+    configured: &[DestinationFilter],
 ) -> Result<Vec<(String, &'static str)>, StoreError> {
     if summary.unrouted.is_empty() {
         return Ok(Vec::new());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use litepost_core::LaneAssignment;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::lease::cannot_start;
-use litepost_store::routing::{Configured, LanePosition, has_other_filter};
+use litepost_store::routing::{ConfiguredDestination, LanePosition, has_other_filter};
 use litepost_store::{StoreError, StoredState};
 
 use crate::destination::{DestinationConfig, split_of};
@@ -141,7 +141,7 @@ impl Assignment {
 /// Whether a relay with a working handler holds one of `lanes` under another filter than the configured one.
 pub(crate) fn is_served_with_other_filter(
     store: &dyn StoredState,
-    configured: &[Configured],
+    configured: &[ConfiguredDestination],
     lanes: &[LanePosition],
 ) -> Result<bool, StoreError> {
     let holders = lanes.iter().filter_map(|at| at.holder.as_deref());

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use litepost_core::pipeline::ExcludedEventKind;
 use litepost_core::{LaneAssignment, TopicFilter};
-use litepost_store::lanes::Routing;
+use litepost_store::lanes::DestinationFilter;
 
 use crate::destination::{DestinationConfig, split_of};
 use crate::lane::filters_of;
@@ -20,7 +20,7 @@ pub struct Coverage {
 #[derive(Default)]
 struct Known {
     takers: Vec<Taker>,
-    wanted: Vec<(Routing, LaneAssignment)>,
+    wanted: Vec<(DestinationFilter, LaneAssignment)>,
     /// The unrouted topics that have already been logged.
     told: Vec<ExcludedEventKind>,
 }
@@ -66,7 +66,7 @@ impl Coverage {
     }
 
     /// The filter and the lane assignment of each destination.
-    pub fn wanted(&self) -> Vec<(Routing, LaneAssignment)> {
+    pub fn wanted(&self) -> Vec<(DestinationFilter, LaneAssignment)> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).wanted.clone()
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{Lane, LaneAssignment, PipelineConfig};
-use litepost_store::lanes::Start;
+use litepost_store::lanes::StartPosition;
 
 use crate::extra::ExtraSettings;
 use crate::pace::Pace;
@@ -22,7 +22,7 @@ pub struct DestinationConfig {
     /// The number of lanes, including the lane for the pipeline's priority topics.
     pub lanes: u32,
     /// Where in the log a new destination starts.
-    pub start: Start,
+    pub start: StartPosition,
     /// How long one delivery may take.
     pub deadline: Duration,
     /// The lease duration in milliseconds: how long a dead relay keeps its lanes.

@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use litepost_core::{Lane, Millis};
 use litepost_store::lanes::{HolderInfo, LeaseClaim};
 use litepost_store::lease::holder_with_handover;
-use litepost_store::routing::{Configured, Differences};
+use litepost_store::routing::{ConfiguredDestination, ReceiverDifferences};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -86,7 +86,7 @@ pub struct Dispatcher<'a> {
     known: Vec<DestinationConfig>,
     renames: Renames,
     /// The filters of `destinations`, for the lanes.
-    configured: watch::Sender<Arc<[Configured]>>,
+    configured: watch::Sender<Arc<[ConfiguredDestination]>>,
 }
 
 impl<'a> Dispatcher<'a> {
@@ -293,7 +293,7 @@ impl<'a> Dispatcher<'a> {
             return Ok(());
         }
         let all = Arc::clone(&wanted);
-        let Differences { renames, mut changed } =
+        let ReceiverDifferences { renames, mut changed } =
             self.open.writer.handle().call(move |store| store.compare(&all)).await?;
         for rename in &renames {
             let Some(destination) = missing().find(|destination| *destination.name == *rename.to) else { continue };

@@ -10,9 +10,9 @@ use std::time::Duration;
 use litepost_core::Millis;
 use litepost_store::LaneWrite;
 use litepost_store::StoreError;
-use litepost_store::lanes::Retention;
-use litepost_store::receipts::{PruneBudget, PrunedBatches, Written};
-use litepost_store::routing::Removed;
+use litepost_store::lanes::RetentionPolicy;
+use litepost_store::receipts::{PruneBudget, PrunedBatches, ReceiptWriteReport};
+use litepost_store::routing::RemovedSinkReport;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
@@ -60,7 +60,7 @@ pub struct Unpruned {
 
 /// The housekeeping of one file.
 pub struct Housekeeping {
-    keep: Retention,
+    keep: RetentionPolicy,
     /// Names the outbox in messages.
     database: String,
     /// Without it, no destination counts as removed.
@@ -92,7 +92,7 @@ pub struct Housekeeping {
 impl Housekeeping {
     /// A round is due early once `cleanup_every` events are settled. With `until_idle`, the relay prunes all it can before it ends.
     #[must_use]
-    pub fn new(database: String, keep: Retention, cleanup_every: i64, until_idle: bool) -> Self {
+    pub fn new(database: String, keep: RetentionPolicy, cleanup_every: i64, until_idle: bool) -> Self {
         Self {
             keep,
             database,
@@ -231,7 +231,7 @@ impl Housekeeping {
         let more_removed = self.pass_removed(store);
         let more_aside = self.tend_aside(store);
         let before = store.data_version().ok();
-        let Written { more: unwritten, pruned } = self.write_receipts(store);
+        let ReceiptWriteReport { more: unwritten, pruned } = self.write_receipts(store);
         let PrunedBatches { rows, batches } = pruned.unwrap_or_else(|| self.prune(store));
         if store.data_version().ok() != before {
             self.shared_until = clock::mono().plus(SHARED_FOR_MS);
@@ -246,7 +246,7 @@ impl Housekeeping {
         let Some(coverage) = &self.coverage else { return false };
         let removed = store.pass_removed(&coverage.names()).unwrap_or_else(|error| {
             self.complain(&error, "cannot move the cursor of a removed sink");
-            Removed::default()
+            RemovedSinkReport::default()
         });
         removed.blocking.iter().for_each(|destination| warn_of_removed(&self.database, destination));
         let has_released = self.withdrawn.release_unused(store, &removed.unreleased).unwrap_or_else(|error| {
@@ -279,12 +279,12 @@ impl Housekeeping {
         self.behind = if batches == PRUNE_BATCHES && rows >= ROWS_BEHIND { self.behind.saturating_add(1) } else { 0 };
     }
 
-    fn write_receipts(&mut self, store: &mut dyn LaneWrite) -> Written {
-        let Some(keep_ms) = self.keep.retain_receipts_ms else { return Written::default() };
+    fn write_receipts(&mut self, store: &mut dyn LaneWrite) -> ReceiptWriteReport {
+        let Some(keep_ms) = self.keep.retain_receipts_ms else { return ReceiptWriteReport::default() };
         let budget = PruneBudget { keep: self.keep, batches: PRUNE_BATCHES };
         store.write_receipts_ahead(keep_ms, clock::wall(), RECEIPT_ROWS, budget).unwrap_or_else(|error| {
             self.complain(&error, "cannot write receipts; pruning is suspended");
-            Written::default()
+            ReceiptWriteReport::default()
         })
     }
 
@@ -347,7 +347,7 @@ mod tests {
 
     #[test]
     fn rests_become_short_only_when_pruning_is_behind_for_long_and_long_again_when_it_has_caught_up() {
-        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500, false);
+        let mut housekeeping = Housekeeping::new(String::new(), RetentionPolicy::default(), 500, false);
         housekeeping.shared_until = Millis(i64::MAX);
         let mut rests = |rounds: u32, rows, batches| {
             (0..rounds).for_each(|_| housekeeping.deleted(rows, batches));
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn pruning_that_is_behind_does_not_rest_for_programs_that_do_not_write() {
-        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500, false);
+        let mut housekeeping = Housekeeping::new(String::new(), RetentionPolicy::default(), 500, false);
         assert_eq!(housekeeping.rest(), REST);
         housekeeping.deleted(RECEIPT_ROWS, PRUNE_BATCHES);
         assert_eq!(housekeeping.rest(), REST_ALONE);

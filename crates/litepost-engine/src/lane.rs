@@ -29,7 +29,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{DeliveryStop, Lane, Millis, Pipeline, PipelineConfig};
 use litepost_store::lanes::{Lease, LeaseClaim};
-use litepost_store::routing::Configured;
+use litepost_store::routing::ConfiguredDestination;
 use tokio::sync::{Mutex, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -118,7 +118,7 @@ pub(crate) struct LaneTask {
     pub(crate) outbox: Arc<dyn Outbox>,
     pub(crate) destination: Arc<str>,
     /// All destinations of the outbox, as they are configured now.
-    pub(crate) configured: watch::Receiver<Arc<[Configured]>>,
+    pub(crate) configured: watch::Receiver<Arc<[ConfiguredDestination]>>,
     pub(crate) lane: Lane,
     pub(crate) config: PipelineConfig,
     pub(crate) factory: Arc<dyn SinkFactory>,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_store::lease::Silence;
+use litepost_store::lease::LeaseExpiryTimer;
 use litepost_store::routing::LanePosition;
 use litepost_store::{LaneWrite, StoreError};
 
@@ -17,7 +17,7 @@ pub(crate) struct LaneUsage {
     pub(crate) changes: u32,
     /// For how long no lane had been taken or renewed at the last observation; `None` while a lease may be valid.
     pub(crate) unused_for: Option<Duration>,
-    silence: Option<Silence>,
+    silence: Option<LeaseExpiryTimer>,
 }
 
 impl LaneUsage {
@@ -28,7 +28,7 @@ impl LaneUsage {
             self.changes += u32::from(self.silence.take().is_some());
         }
         let lease_ms = lanes.iter().filter(|at| at.is_held()).map(|at| at.lease_ms).max();
-        let silence = self.silence.get_or_insert_with(|| Silence::new(lease_ms.unwrap_or(0), now));
+        let silence = self.silence.get_or_insert_with(|| LeaseExpiryTimer::new(lease_ms.unwrap_or(0), now));
         self.unused_for = (lease_ms.is_none() || silence.has_expired(now)).then(|| now - silence.since());
         self.lanes = lanes;
         if lease_ms.is_some() && silence.needs_lock_test(now) {

@@ -1,13 +1,15 @@
 //! Acquires a lane's lease: at once if it is free, and within one lease time if its holder has died.
 //!
 //! Invariant: only this process's monotonic clock is used. A lease is taken over once this process has seen no heartbeat for the
-//! lease time (see [`Silence`]), or when the kernel reports that the holder has exited.
+//! lease time (see [`LeaseExpiryTimer`]), or when the kernel reports that the holder has exited.
 
 use std::time::{Duration, Instant};
 
 use litepost_store::StoreError;
-use litepost_store::lanes::{Acquire, Beat, HolderInfo, Lease, LeaseClaim, Wish, holder_is_gone};
-use litepost_store::lease::Silence;
+use litepost_store::lanes::{
+    HandoverRequest, HolderInfo, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, holder_is_gone,
+};
+use litepost_store::lease::LeaseExpiryTimer;
 
 use crate::clock;
 use crate::writer::{WriteError, WriterHandle};
@@ -20,10 +22,10 @@ pub(crate) const WISH_EVERY: Duration = Duration::from_millis(10);
 /// What a standby has seen of a holder's heartbeat.
 #[derive(Default)]
 pub(crate) struct Watch {
-    seen: Option<(Beat, Silence)>,
+    seen: Option<(LeaseHeartbeat, LeaseExpiryTimer)>,
     first_seen: Option<Instant>,
     /// The current handover request, and when it was first seen.
-    wish: Option<(Wish, Instant)>,
+    wish: Option<(HandoverRequest, Instant)>,
 }
 
 /// The result of trying to acquire a lane.
@@ -75,23 +77,23 @@ impl Watch {
             silence.lock_was_busy();
         }
         let beat = match acquired? {
-            Acquire::Granted(lease) => {
+            LeaseResponse::Granted(lease) => {
                 *self = Self::default();
                 return Ok(Asked::Granted(lease));
             }
-            Acquire::HeldBy(beat) => beat,
-            Acquire::WantedBy(wish) => {
+            LeaseResponse::HeldBy(beat) => beat,
+            LeaseResponse::WantedBy(wish) => {
                 if self.has_lapsed(&wish, now) {
                     writer.call(move |lanes| lanes.lapse(&wish)).await?;
                 }
                 return Ok(Asked::Wanted);
             }
-            Acquire::Paused => return Ok(Asked::Paused),
+            LeaseResponse::Paused => return Ok(Asked::Paused),
         };
         self.first_seen.get_or_insert(now);
         let silence = match self.seen.take() {
             Some((before, silence)) if before.is_same(&beat) => silence,
-            _ => Silence::new(beat.lease_ms, now),
+            _ => LeaseExpiryTimer::new(beat.lease_ms, now),
         };
         let by = beat.holder.clone().unwrap_or_else(|| beat.owner.clone());
         let (gone, since) = (is_dead(&beat, &silence, now), silence.since());
@@ -126,7 +128,7 @@ impl Watch {
     }
 
     /// Whether a handover request has timed out, or its requester has exited.
-    fn has_lapsed(&mut self, wish: &Wish, now: Instant) -> bool {
+    fn has_lapsed(&mut self, wish: &HandoverRequest, now: Instant) -> bool {
         let since = match &self.wish {
             Some((seen, since)) if seen == wish => *since,
             _ => {
@@ -139,6 +141,6 @@ impl Watch {
     }
 }
 
-fn is_dead(beat: &Beat, silence: &Silence, now: Instant) -> bool {
+fn is_dead(beat: &LeaseHeartbeat, silence: &LeaseExpiryTimer, now: Instant) -> bool {
     silence.has_expired(now) || beat.holder.as_deref().is_some_and(holder_is_gone)
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::pipeline::PipelineBackoff;
 use litepost_core::{LaneAssignment, Millis, Seq};
-use litepost_store::lanes::Routing;
+use litepost_store::lanes::DestinationFilter;
 use litepost_store::{LaneWrite, StoreError};
 use tokio::sync::Notify;
 
@@ -142,8 +142,8 @@ impl LaneMemory {
     pub fn without_standby(
         &self,
         store: &dyn LaneWrite,
-        mut wanted: Vec<(Routing, LaneAssignment)>,
-    ) -> Result<Vec<(Routing, LaneAssignment)>, StoreError> {
+        mut wanted: Vec<(DestinationFilter, LaneAssignment)>,
+    ) -> Result<Vec<(DestinationFilter, LaneAssignment)>, StoreError> {
         let is_standing_by = |name: &str| self.state().assignments.get(name).is_some_and(Assignment::is_standing_by);
         if !wanted.iter().any(|(routing, _)| is_standing_by(&routing.destination)) {
             return Ok(wanted);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use litepost_store::lanes::Start;
+use litepost_store::lanes::StartPosition;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock;
@@ -59,8 +59,8 @@ impl Orders {
     /// Keeps `start = "now"` from skipping what is written while the outbox waits for its turn.
     pub fn fix_start(&self, destinations: &mut [DestinationConfig]) {
         if self.is_intermittent() {
-            for destination in destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
-                destination.start = Start::At(clock::wall());
+            for destination in destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
+                destination.start = StartPosition::At(clock::wall());
             }
         }
     }
@@ -68,9 +68,9 @@ impl Orders {
     /// Replaces `destinations` with those of `order`.
     pub fn apply(&mut self, mut order: Order, destinations: &mut Vec<DestinationConfig>) {
         // A destination that is not registered yet keeps the start that it was given.
-        for destination in order.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
+        for destination in order.destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
             let known = destinations.iter().find(|known| known.name == destination.name);
-            destination.start = known.map_or(Start::Now, |known| known.start);
+            destination.start = known.map_or(StartPosition::Now, |known| known.start);
         }
         *destinations = order.destinations;
         self.fix_start(destinations);

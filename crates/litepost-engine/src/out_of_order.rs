@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::lanes::Lease;
-pub use litepost_store::out_of_order::{Applied, Record, Stamp};
+pub use litepost_store::out_of_order::{AppliedTransaction, LedgerStamp, OutOfOrderRecord};
 use litepost_store::{LaneWrite, StoreError};
 
 use crate::sink::SinkContext;
@@ -19,7 +19,7 @@ pub struct Unrecorded(Arc<Mutex<Pending>>);
 #[derive(Clone, Debug, Default)]
 struct Pending {
     /// Committed transactions.
-    applied: Vec<Applied>,
+    applied: Vec<AppliedTransaction>,
     left_out: Unwritten,
 }
 
@@ -31,7 +31,7 @@ impl Unrecorded {
     }
 
     /// Adds a transaction, which is recorded with the lane's next settlement.
-    pub fn push(&self, applied: Applied) {
+    pub fn push(&self, applied: AppliedTransaction) {
         self.lock().applied.push(applied);
     }
 
@@ -60,9 +60,9 @@ impl Unrecorded {
 }
 
 /// Brings the outbox's record up to date, and reads it.
-pub(crate) async fn read(context: &SinkContext) -> Result<Record, Unavailable> {
+pub(crate) async fn read(context: &SinkContext) -> Result<OutOfOrderRecord, Unavailable> {
     let (Some(writer), Some(lease)) = (&context.log.context.writer, context.log.context.lease.clone()) else {
-        return Ok(Record::default());
+        return Ok(OutOfOrderRecord::default());
     };
     let unrecorded = Unrecorded::of(context);
     let read = writer.call(move |store| {
@@ -77,11 +77,11 @@ pub(crate) async fn read(context: &SinkContext) -> Result<Record, Unavailable> {
     })
 }
 
-/// Records the transactions among `applied` that `record` lacks, and returns [`Record::due_stamp`].
+/// Records the transactions among `applied` that `record` lacks, and returns [`OutOfOrderRecord::due_stamp`].
 pub(crate) async fn catch_up(
     context: &SinkContext,
-    record: &Record,
-    mut applied: Vec<Applied>,
+    record: &OutOfOrderRecord,
+    mut applied: Vec<AppliedTransaction>,
 ) -> Result<Option<i64>, Unavailable> {
     applied.retain(|(stamp, _)| !record.has(stamp));
     if applied.is_empty() {

@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use litepost_core::{EventRef, LogChunk, Seq};
-use litepost_store::lanes::Wish;
+use litepost_store::lanes::HandoverRequest;
 use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
 
@@ -145,7 +145,7 @@ struct Worker {
     ahead: ReadAhead,
     /// [`LogRead::data_version`] at the last check. No parked lane has unread events that were committed before it.
     version: Option<i64>,
-    wishes: watch::Sender<Vec<Wish>>,
+    wishes: watch::Sender<Vec<HandoverRequest>>,
     /// [`LogRead::data_version`] when the handover requests were last read.
     wishes_version: Option<i64>,
     /// When the handover requests are next read, if no lane is parked.

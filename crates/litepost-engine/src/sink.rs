@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, Event, EventRef, Lane, Ordering, Outcome, Rejection, Seq, SeqRanges, Unavailable};
-use litepost_store::lanes::FormerSplit;
-use litepost_store::lineage::Lineage;
+use litepost_store::lanes::FormerAssignment;
+use litepost_store::lineage::OutboxLineage;
 
 pub(crate) use self::peek::ExtraContext;
 pub use self::peek::LogPeek;
@@ -356,7 +356,7 @@ pub struct SinkContext {
     /// The number of the destination's current lane assignment.
     pub generation: i64,
     /// The earlier lane assignments, whose lanes may have applied more than the outbox has recorded.
-    pub former: Arc<[FormerSplit]>,
+    pub former: Arc<[FormerAssignment]>,
     /// Like `acked`, but for all lanes of the destination.
     pub settled_by_all: i64,
     /// The connection within the lane.
@@ -421,13 +421,13 @@ impl SinkContext {
     /// The outbox's adoptions and failovers.
     #[doc(hidden)]
     #[must_use]
-    pub fn lineage(&self) -> &Lineage {
+    pub fn lineage(&self) -> &OutboxLineage {
         &self.log.context.lineage
     }
 
     /// For a command that asks a destination outside a relay.
     #[doc(hidden)]
-    pub fn set_lineage(&mut self, lineage: Lineage) {
+    pub fn set_lineage(&mut self, lineage: OutboxLineage) {
         self.log.context.lineage = lineage.into();
     }
 

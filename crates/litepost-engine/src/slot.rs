@@ -11,7 +11,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{Delivery, DeliveryId};
 use litepost_core::{AppliedEvents, EventRef, Millis, Outcome, Pipeline, Rejection, Seq, Unavailable, UnavailableKind};
-use litepost_store::failpoint::{self, Point};
+use litepost_store::failpoint::{self, Failpoint};
 use litepost_store::lanes::Lease;
 use litepost_store::loss::LossReport;
 use tokio_util::sync::CancellationToken;
@@ -214,8 +214,8 @@ async fn attempt(
         return withdrawn(None);
     }
     let batch = Batch { order, events, upcoming, begin_until: Some(clock::instant() + deadline / 2) };
-    if failpoint::hit(Point::DeliverBefore) {
-        let trouble = Unavailable::new(UnavailableKind::Connect, Point::DeliverBefore.name());
+    if failpoint::hit(Failpoint::DeliverBefore) {
+        let trouble = Unavailable::new(UnavailableKind::Connect, Failpoint::DeliverBefore.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
     let delivering = AssertUnwindSafe(async {
@@ -226,8 +226,8 @@ async fn attempt(
     .catch_unwind();
     let limits_time = call.map_or_else(|| factory.is_long_running(), |call| call.limits_time);
     let delivered = if limits_time { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
-    if failpoint::hit(Point::DeliverAfter) {
-        let trouble = Unavailable::new(UnavailableKind::Timeout, Point::DeliverAfter.name());
+    if failpoint::hit(Failpoint::DeliverAfter) {
+        let trouble = Unavailable::new(UnavailableKind::Timeout, Failpoint::DeliverAfter.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
     if let Ok(outcomes) = delivered {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use litepost_core::{EventRef, Seq};
-use litepost_store::left_out::Verdict;
+use litepost_store::left_out::WhereVerdict;
 use tokio::sync::Mutex;
 
 use crate::writer::{WriteError, WriterHandle};
@@ -41,8 +41,8 @@ impl Unwritten {
         groups.any(|group| self.groups.contains_key(&group))
     }
 
-    pub(crate) fn verdicts(&self) -> Vec<Verdict> {
-        self.is_left_out.iter().map(|(&seq, &is_left_out)| Verdict { seq, is_left_out }).collect()
+    pub(crate) fn verdicts(&self) -> Vec<WhereVerdict> {
+        self.is_left_out.iter().map(|(&seq, &is_left_out)| WhereVerdict { seq, is_left_out }).collect()
     }
 
     /// Removes what has not changed since the copy `written` was taken.

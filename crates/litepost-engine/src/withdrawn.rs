@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use litepost_store::lanes::{Acquire, Beat, HolderInfo, LeaseClaim};
+use litepost_store::lanes::{HolderInfo, LeaseClaim, LeaseHeartbeat, LeaseResponse};
 use litepost_store::routing::{LanePosition, withdraw_empty_change};
 use litepost_store::{LaneWrite, StoreError};
 
@@ -27,7 +27,7 @@ impl WithdrawnSinks {
         !self.watched().is_empty()
     }
 
-    /// Observes [`litepost_store::routing::Removed::unreleased`], and releases the sinks that nobody uses. True if there was one.
+    /// Observes [`litepost_store::routing::RemovedSinkReport::unreleased`], and releases the sinks that nobody uses. True if there was one.
     pub(crate) fn release_unused(
         &self,
         store: &mut dyn LaneWrite,
@@ -63,9 +63,10 @@ impl WithdrawnSinks {
 fn end_lease(store: &mut dyn LaneWrite, at: &LanePosition) -> Result<bool, StoreError> {
     let claim =
         LeaseClaim { owner: rng::identity(), holder_json: HolderInfo::current().to_json(), lease_ms: at.lease_ms };
-    let expired = Beat { token: at.token, beat: at.beat, lease_ms: at.lease_ms, owner: String::new(), holder: None };
+    let expired =
+        LeaseHeartbeat { token: at.token, beat: at.beat, lease_ms: at.lease_ms, owner: String::new(), holder: None };
     match store.acquire(&at.destination, at.lane, &claim, Some(&expired))? {
-        Acquire::Granted(lease) => {
+        LeaseResponse::Granted(lease) => {
             tracing::warn!(
                 destination = at.destination,
                 lane = at.lane,
@@ -75,7 +76,7 @@ fn end_lease(store: &mut dyn LaneWrite, at: &LanePosition) -> Result<bool, Store
             store.release(&lease)
         }
         // A requester that is alive asks again.
-        Acquire::WantedBy(request) => store.lapse(&request).map(|_| false),
-        Acquire::HeldBy(_) | Acquire::Paused => Ok(false),
+        LeaseResponse::WantedBy(request) => store.lapse(&request).map(|_| false),
+        LeaseResponse::HeldBy(_) | LeaseResponse::Paused => Ok(false),
     }
 }

@@ -12,9 +12,9 @@ use std::time::Duration;
 use litepost_core::Millis;
 use litepost_core::pipeline::Settlement;
 use litepost_store::breaker::BreakerState;
-use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Settled};
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, SettlementOutcome};
 use litepost_store::loss::LossReport;
-use litepost_store::{LaneWrite, Loaded, StoreError};
+use litepost_store::{LaneWrite, LoadedLane, StoreError};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -50,7 +50,7 @@ struct Pending {
     /// Written before the settlement.
     unrecorded: Unrecorded,
     settlement: Settlement,
-    reply: Reply<Settled>,
+    reply: Reply<SettlementOutcome>,
 }
 
 /// Sends requests to the writer. Cheap to clone.
@@ -91,7 +91,7 @@ impl WriterHandle {
         lease: Lease,
         unrecorded: Unrecorded,
         settlement: Settlement,
-    ) -> Result<Settled, WriteError> {
+    ) -> Result<SettlementOutcome, WriteError> {
         self.ask(|reply| Message::Settle(Box::new(Pending { lease, unrecorded, settlement, reply }))).await
     }
 
@@ -100,12 +100,12 @@ impl WriterHandle {
         destination: &str,
         lane: u32,
         claim: LeaseClaim,
-        observed: Option<Beat>,
-    ) -> Result<Acquire, WriteError> {
+        observed: Option<LeaseHeartbeat>,
+    ) -> Result<LeaseResponse, WriteError> {
         let destination = destination.to_owned();
         self.run(move |worker| {
             let acquired = worker.connection.lanes().acquire(&destination, lane, &claim, observed.as_ref())?;
-            if let Acquire::Granted(lease) = &acquired {
+            if let LeaseResponse::Granted(lease) = &acquired {
                 worker.heartbeats.add(lease);
             }
             Ok(acquired)
@@ -114,7 +114,7 @@ impl WriterHandle {
     }
 
     /// The saved state of a lane, without the scheduled events that are due after `horizon`.
-    pub(crate) async fn load(&self, destination: &str, lane: u32, horizon: Millis) -> Result<Loaded, WriteError> {
+    pub(crate) async fn load(&self, destination: &str, lane: u32, horizon: Millis) -> Result<LoadedLane, WriteError> {
         let destination = destination.to_owned();
         self.call(move |lanes| lanes.load_until(&destination, lane, Some(horizon))).await
     }

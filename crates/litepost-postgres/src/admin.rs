@@ -8,9 +8,9 @@ mod decisions;
 mod identity;
 
 use litepost_core::Seq;
-use litepost_store::admin::{Admin, AdminTx, Commit, LeaseAdmin, Selection};
+use litepost_store::admin::{AdminConnection, AdminTx, CommitOrder, LeaseAdmin, SelectedDeadLetters};
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::Who;
+use litepost_store::operations::AuditAttribution;
 use litepost_store::{Snapshot, StoreError, clock};
 use serde_json::Value as Json;
 
@@ -21,7 +21,7 @@ use crate::{PostgresStore, lock, schema};
 
 const TAKING: &str = "acquiring a destination's lanes";
 
-pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn Admin>, StoreError> {
+pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn AdminConnection>, StoreError> {
     let db = store.db()?;
     schema::require_known(&db)?;
     Ok(Box::new(PostgresAdmin(db)))
@@ -30,19 +30,19 @@ pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn Admin>, StoreError> 
 #[derive(Debug)]
 struct PostgresAdmin(Db);
 
-impl Admin for PostgresAdmin {
+impl AdminConnection for PostgresAdmin {
     fn snapshot(&self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
         Ok(Box::new(PostgresSnapshot::begin(&self.0)?))
     }
 
-    fn begin(&self, doing: &'static str, _: Commit) -> Result<Box<dyn AdminTx + '_>, StoreError> {
+    fn begin(&self, doing: &'static str, _: CommitOrder) -> Result<Box<dyn AdminTx + '_>, StoreError> {
         let tx = self.0.write(doing)?;
         lock::state(&tx)?;
         Ok(Box::new(PostgresSnapshot { tx }))
     }
 
     /// Keeps 16 bytes for each dead letter: a cursor that outlived its transaction would not work behind a pooler.
-    fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError> {
+    fn select_dead(&self, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError> {
         const DOING: &str = "listing the selected dead letters";
         let (selected, limit) = (Conditions::of_dead(filter), filter.limit);
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
@@ -77,7 +77,13 @@ impl PostgresSnapshot<'_> {
 }
 
 impl AdminTx for PostgresSnapshot<'_> {
-    fn audit(&self, who: &Who, action: &str, destination: Option<&str>, detail: &Json) -> Result<(), StoreError> {
+    fn audit(
+        &self,
+        who: &AuditAttribution,
+        action: &str,
+        destination: Option<&str>,
+        detail: &Json,
+    ) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_audit (at, actor, action, destination, reason, detail) VALUES ($1, $2, $3, $4, $5, $6)";
         let (actor, reason) = (clean(&who.actor), who.reason.as_deref().map(clean));
         let values: Params<'_> =

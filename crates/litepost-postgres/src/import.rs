@@ -6,7 +6,7 @@
 use litepost::contract::millis;
 use litepost_store::digest::RangeDigest;
 use litepost_store::transfer::{TABLES, TransferredRow};
-use litepost_store::{StoreError, Value};
+use litepost_store::{StoreError, StoredValue};
 use serde_json::Value as Json;
 
 use crate::db::{Columns as _, Db};
@@ -95,7 +95,7 @@ impl Import<'_> {
     /// Fails if [`Import::add`] would refuse the row.
     pub fn check(table: &str, row: &TransferredRow) -> Result<(), StoreError> {
         let unfit = row.iter().find(|(column, value)| !fits(column, value));
-        let (Some((column, _)), Some(Value::Integer(seq))) = (unfit, row.get("seq")) else { return Ok(()) };
+        let (Some((column, _)), Some(StoredValue::Integer(seq))) = (unfit, row.get("seq")) else { return Ok(()) };
         Err(StoreError::Refused {
             message: format!(
                 "PostgreSQL cannot store the {column} of event {seq} in litepost_{table}: it is too long, is not UTF-8 or has a NUL"
@@ -115,15 +115,17 @@ impl Import<'_> {
             self.flush()?;
             self.table = table;
         }
-        if let ("relay_cancelled", Some(&Value::Integer(seq))) = (table, row.get("seq")) {
-            row.insert("arrival".into(), Value::Integer(-seq));
+        if let ("relay_cancelled", Some(&StoredValue::Integer(seq))) = (table, row.get("seq")) {
+            row.insert("arrival".into(), StoredValue::Integer(-seq));
         }
-        self.is_normalized |= row.remove("is_normalized") == Some(Value::Integer(1));
+        self.is_normalized |= row.remove("is_normalized") == Some(StoredValue::Integer(1));
         for column in ["created_at", "deliver_after", "expires_at"] {
-            let Some(stored @ Value::Integer(_)) = row.get_mut(column) else { continue };
+            let Some(stored @ StoredValue::Integer(_)) = row.get_mut(column) else { continue };
             let time = match *stored {
-                Value::Integer(time) if time > 0 || column == "created_at" => Value::Integer(millis(time).0),
-                _ => Value::Null,
+                StoredValue::Integer(time) if time > 0 || column == "created_at" => {
+                    StoredValue::Integer(millis(time).0)
+                }
+                _ => StoredValue::Null,
             };
             self.is_normalized |= std::mem::replace(stored, time.clone()) != time;
         }
@@ -160,7 +162,7 @@ impl Import<'_> {
     fn advance_head(&mut self, events: &[TransferredRow]) -> Result<(), StoreError> {
         let mut totals = Vec::new();
         for event in events {
-            let Some(&Value::Integer(seq)) = event.get("seq") else {
+            let Some(&StoredValue::Integer(seq)) = event.get("seq") else {
                 return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
             };
             if self.head.is_none() {
@@ -187,20 +189,20 @@ impl Import<'_> {
     }
 }
 
-fn bytes(value: &Value) -> Option<&[u8]> {
+fn bytes(value: &StoredValue) -> Option<&[u8]> {
     match value {
-        Value::Text(text) => Some(text.as_bytes()),
-        Value::Blob(bytes) => Some(bytes),
+        StoredValue::Text(text) => Some(text.as_bytes()),
+        StoredValue::Blob(bytes) => Some(bytes),
         _ => None,
     }
 }
 
-fn size(value: &Value) -> usize {
+fn size(value: &StoredValue) -> usize {
     bytes(value).map_or(0, <[u8]>::len)
 }
 
 /// Whether an event can have this value, by the rules of the guard.
-fn fits(column: &str, value: &Value) -> bool {
+fn fits(column: &str, value: &StoredValue) -> bool {
     let bytes_max = match column {
         "payload" => return bytes(value).is_some(),
         _ if MESSAGES.contains(&column) => return true,
@@ -209,18 +211,18 @@ fn fits(column: &str, value: &Value) -> bool {
         _ => usize::MAX,
     };
     match value {
-        Value::Null | Value::Integer(_) => true,
-        Value::Text(text) => !text.contains('\0') && text.len() <= bytes_max,
-        Value::Real(_) | Value::Blob(_) => false,
+        StoredValue::Null | StoredValue::Integer(_) => true,
+        StoredValue::Text(text) => !text.contains('\0') && text.len() <= bytes_max,
+        StoredValue::Real(_) | StoredValue::Blob(_) => false,
     }
 }
 
 /// The row as `json_populate_recordset` reads it.
 fn object(row: &TransferredRow) -> Json {
-    let json = |column: &str, value: &Value| match (value, bytes(value)) {
+    let json = |column: &str, value: &StoredValue| match (value, bytes(value)) {
         (_, Some(bytes)) if column == "payload" => format!("\\x{}", hex::encode(bytes)).into(),
         (_, Some(bytes)) => lanes::clean(&String::from_utf8_lossy(bytes)).into(),
-        (Value::Integer(number), _) => (*number).into(),
+        (StoredValue::Integer(number), _) => (*number).into(),
         _ => Json::Null,
     };
     row.iter().map(|(column, value)| (column.clone(), json(column, value))).collect()

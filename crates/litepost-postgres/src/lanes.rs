@@ -22,10 +22,13 @@ use std::time::{Duration, Instant};
 use litepost_core::pipeline::Settlement;
 use litepost_core::{LaneAssignment, Millis, Seq};
 use litepost_store::StoredState;
-use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
-use litepost_store::lease::{Holding, Shown};
+use litepost_store::lanes::{
+    AsideCleanupReport, HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
+    RetentionPolicy, SettlementOutcome, StartPosition,
+};
+use litepost_store::lease::{LaneHolder, WrittenHeartbeats};
 use litepost_store::routing;
-use litepost_store::{LaneWrite, Loaded, Store as _, StoreError};
+use litepost_store::{LaneWrite, LoadedLane, Store as _, StoreError};
 use tokio_postgres::Row;
 
 pub(crate) use self::aside::restore;
@@ -45,11 +48,11 @@ struct Lanes {
     charset: Charset,
     /// The lane assignments that this process has registered.
     registered: HashMap<String, LaneAssignment>,
-    shown: Shown,
+    shown: WrittenHeartbeats,
     /// Where the inspection of set-aside events resumes.
     inspected_upto: i64,
     /// When, and with which settings, pruning last reached the events that retention keeps.
-    caught_up: Option<(Millis, Retention)>,
+    caught_up: Option<(Millis, RetentionPolicy)>,
     idle: Arc<Idle>,
     /// Leases that were read after this time show this handle's changes. `None` directly after a change.
     leases_written_by: Option<Instant>,
@@ -65,7 +68,7 @@ pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreErr
         name: store.id(),
         charset,
         registered: HashMap::new(),
-        shown: Shown::default(),
+        shown: WrittenHeartbeats::default(),
         inspected_upto: 0,
         caught_up: None,
         idle: Arc::clone(&store.idle),
@@ -117,7 +120,7 @@ impl LaneWrite for Lanes {
         &self.db
     }
 
-    fn register(&mut self, destination: &str, split: LaneAssignment, start: Start) -> Result<(), StoreError> {
+    fn register(&mut self, destination: &str, split: LaneAssignment, start: StartPosition) -> Result<(), StoreError> {
         litepost_store::lease::check_lanes(&split)?;
         self.registered.insert(destination.to_owned(), split.clone());
         self.leases_written_by = None;
@@ -137,12 +140,12 @@ impl LaneWrite for Lanes {
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        observed: Option<&Beat>,
-    ) -> Result<Acquire, StoreError> {
+        observed: Option<&LeaseHeartbeat>,
+    ) -> Result<LeaseResponse, StoreError> {
         lease::acquire(self, destination, lane, claim, observed)
     }
 
-    fn holdings(&mut self, destination: &str) -> Result<Vec<Holding>, StoreError> {
+    fn holdings(&mut self, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
         lease::holdings(self, destination)
     }
 
@@ -155,7 +158,7 @@ impl LaneWrite for Lanes {
         lease::ask_for_share(self, destination, lane, claim)
     }
 
-    fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {
+    fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError> {
         lease::lapse(&self.db, wish)
     }
 
@@ -168,7 +171,7 @@ impl LaneWrite for Lanes {
         lease::release(&self.db, lease)
     }
 
-    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError> {
+    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<LoadedLane, StoreError> {
         let _snapshot = self.db.read("loading a lane")?;
         load::load_until(&self.db, destination, lane, horizon)
     }
@@ -177,7 +180,11 @@ impl LaneWrite for Lanes {
         crate::cancelled::claim(&self.db, destination, seqs)
     }
 
-    fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
+    fn settle(
+        &mut self,
+        items: &[(&Lease, &Settlement)],
+        now_wall: Millis,
+    ) -> Result<Vec<SettlementOutcome>, StoreError> {
         settle::settle(&self.db, &mut self.shown, self.charset, items, now_wall)
     }
 
@@ -195,7 +202,7 @@ impl LaneWrite for Lanes {
         receipts::write(&self.db, keep_ms, now_wall, limit)
     }
 
-    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
+    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
         aside::tend(self, steps, now_wall)
     }
 
@@ -203,7 +210,7 @@ impl LaneWrite for Lanes {
         self.newest.get(&self.idle, Duration::from_secs(60), || Ok(self.db.newest_position()?.0))
     }
 
-    fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
+    fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
         prune::prune_some(self, keep, now_wall)
     }
 }

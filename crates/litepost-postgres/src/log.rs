@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use litepost_core::pipeline::{BlockedGroup, ScheduledRows};
 use litepost_core::{Event, EventRef, InlineStr, LogChunk, Millis, Seq};
-use litepost_store::lanes::Wish;
+use litepost_store::lanes::HandoverRequest;
 use litepost_store::meta;
 use litepost_store::{LogRead, Store as _, StoreError};
 
@@ -219,7 +219,7 @@ impl LogRead for Log {
         })
     }
 
-    fn wishes(&self) -> Result<Vec<Wish>, StoreError> {
+    fn wishes(&self) -> Result<Vec<HandoverRequest>, StoreError> {
         crate::lanes::wishes(&self.db)
     }
 

@@ -10,9 +10,9 @@ mod state;
 
 use litepost_store::StoredState as _;
 use litepost_store::meta;
-use litepost_store::snapshot::{Direction, Identity, Inspect};
-use litepost_store::status::Growth;
-use litepost_store::{Reader, Snapshot, StoreError, Value};
+use litepost_store::snapshot::{OutboxIdentity, ScanDirection, VerifiableSnapshot};
+use litepost_store::status::OutboxSize;
+use litepost_store::{Snapshot, StoreError, StoreReader, StoredValue};
 use tokio_postgres::Row;
 
 pub(crate) use self::conditions::Conditions;
@@ -27,20 +27,20 @@ pub(crate) const EVENTS: &str = "(SELECT * FROM \
     (SELECT *, true AS is_aside FROM litepost_aside UNION ALL SELECT *, false FROM litepost_log_data) stored \
     WHERE is_aside OR seq > (SELECT pruned FROM litepost_head WHERE one)) e";
 
-pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn Reader>, StoreError> {
+pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn StoreReader>, StoreError> {
     Ok(Box::new(PostgresReader(store.db()?)))
 }
 
 #[derive(Debug)]
 struct PostgresReader(Db);
 
-impl Reader for PostgresReader {
+impl StoreReader for PostgresReader {
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
         schema::require_known(&self.0)?;
         Ok(Box::new(PostgresSnapshot::begin(&self.0)?))
     }
 
-    fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError> {
+    fn inspect(&mut self) -> Result<Box<dyn VerifiableSnapshot + '_>, StoreError> {
         crate::visibility::require_all_rows(&self.0)?;
         match schema::require_known(&self.0) {
             Ok(()) => Ok(Box::new(PostgresSnapshot::begin(&self.0)?)),
@@ -92,9 +92,10 @@ impl<'a> PostgresSnapshot<'a> {
 }
 
 impl Snapshot for PostgresSnapshot<'_> {
-    fn identity(&self) -> Result<Identity, StoreError> {
+    fn identity(&self) -> Result<OutboxIdentity, StoreError> {
         let epoch = self.tx.setting(meta::EPOCH)?.and_then(|epoch| epoch.parse().ok());
-        let identity = self.tx.setting(meta::ORIGIN)?.zip(epoch).map(|(origin, epoch)| Identity { origin, epoch });
+        let identity =
+            self.tx.setting(meta::ORIGIN)?.zip(epoch).map(|(origin, epoch)| OutboxIdentity { origin, epoch });
         identity.ok_or(StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 
@@ -114,11 +115,11 @@ impl Snapshot for PostgresSnapshot<'_> {
         litepost_store::lineage::term(&*self.tx)
     }
 
-    fn disk_usage(&self) -> Result<Growth, StoreError> {
+    fn disk_usage(&self) -> Result<OutboxSize, StoreError> {
         let sql = "SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class \
             WHERE relkind = 'r' AND starts_with(relname, 'litepost_') \
             AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'litepost_head'::regclass)";
-        Ok(Growth { log_rows: 0, file_bytes: self.number(DOING, sql, &[])?, free_bytes: 0, wal_bytes: 0 })
+        Ok(OutboxSize { log_rows: 0, file_bytes: self.number(DOING, sql, &[])?, free_bytes: 0, wal_bytes: 0 })
     }
 
     fn max_pending(&self) -> Result<Option<i64>, StoreError> {
@@ -135,16 +136,16 @@ impl Snapshot for PostgresSnapshot<'_> {
 const PAYLOAD: &str = "substr(payload, 1, least($2, 2147483646)::int), is_binary, octet_length(payload)::bigint";
 
 /// The start of a payload, and its full size.
-fn payload(row: &Row, at: usize) -> Result<(Value, usize), StoreError> {
+fn payload(row: &Row, at: usize) -> Result<(StoredValue, usize), StoreError> {
     let start: Vec<u8> = row.column(at)?;
     let size = usize::try_from(row.column::<i64>(at + 2)?).unwrap_or(usize::MAX);
     let is_cut = start.len() < size;
-    Ok((if row.column(at + 1)? { Value::Blob(start) } else { Value::from_text(start, is_cut) }, size))
+    Ok((if row.column(at + 1)? { StoredValue::Blob(start) } else { StoredValue::from_text(start, is_cut) }, size))
 }
 
-fn order(direction: Direction) -> &'static str {
+fn order(direction: ScanDirection) -> &'static str {
     match direction {
-        Direction::Ascending => "ASC",
-        Direction::Descending => "DESC",
+        ScanDirection::Ascending => "ASC",
+        ScanDirection::Descending => "DESC",
     }
 }

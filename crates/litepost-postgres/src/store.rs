@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use litepost_store::StoredState;
-use litepost_store::admin::Admin;
-use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
+use litepost_store::admin::AdminConnection;
+use litepost_store::{LaneWrite, LogRead, Store, StoreError, StoreReader};
 
 use crate::db::{Access, Connect, Db, Purpose};
 use crate::idle::Idle;
@@ -54,11 +54,11 @@ impl Store for PostgresStore {
         self.id.clone()
     }
 
-    fn reader(&self) -> Result<Box<dyn Reader>, StoreError> {
+    fn reader(&self) -> Result<Box<dyn StoreReader>, StoreError> {
         crate::snapshot::open(self)
     }
 
-    fn admin(&self) -> Result<Box<dyn Admin>, StoreError> {
+    fn admin(&self) -> Result<Box<dyn AdminConnection>, StoreError> {
         crate::admin::open(self)
     }
 

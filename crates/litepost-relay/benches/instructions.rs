@@ -11,7 +11,7 @@
 use std::path::Path;
 
 use litepost::connection::{self, Access, Options};
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Start};
+use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
 use litepost::log::LogReader;
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{DeliveryCounters, LaneState, PipelineAction, Settlement};
@@ -81,7 +81,7 @@ fn prepare(folder: &Path, events: i64) {
         drop(connection);
         if name == "settle" {
             let mut store = LaneStore::open(&path).unwrap();
-            store.register(DESTINATION, 1, Start::Earliest).unwrap();
+            store.register(DESTINATION, 1, StartPosition::Earliest).unwrap();
         }
     }
 }
@@ -137,12 +137,12 @@ fn settle(folder: &Path, settlements: i64) {
     let mut store = LaneStore::open(folder.join("settle")).unwrap();
     let claim = LeaseClaim { owner: "bench".into(), holder_json: "{}".into(), lease_ms: 15_000 };
     let observed = match store.acquire(DESTINATION, 0, &claim, None).unwrap() {
-        Acquire::HeldBy(beat) => Some(beat),
-        Acquire::Granted(lease) => return settle_with(&mut store, &lease, settlements),
+        LeaseResponse::HeldBy(beat) => Some(beat),
+        LeaseResponse::Granted(lease) => return settle_with(&mut store, &lease, settlements),
         other => panic!("{other:?}"),
     };
     match store.acquire(DESTINATION, 0, &claim, observed.as_ref()).unwrap() {
-        Acquire::Granted(lease) => settle_with(&mut store, &lease, settlements),
+        LeaseResponse::Granted(lease) => settle_with(&mut store, &lease, settlements),
         other => panic!("{other:?}"),
     }
 }

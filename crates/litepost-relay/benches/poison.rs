@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost::connection::{Access, Options};
-use litepost::lanes::Retention;
+use litepost::lanes::RetentionPolicy;
 use litepost::schema;
 use litepost_core::{Outcome, PipelineConfig, Rejection, Unavailable};
-use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, Start};
+use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, StartPosition};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_testkit::measure::{Rounds, Targets, argument, figure, quick};
 use rusqlite::params;
@@ -108,14 +108,14 @@ fn healthy_rate(events: i64, poisoned: bool) -> f64 {
             durable_reads: true,
             max_pending: None,
             unlimited: false,
-            retention: Retention { retain_ms: Some(86_400_000), ..Retention::default() },
+            retention: RetentionPolicy { retain_ms: Some(86_400_000), ..RetentionPolicy::default() },
             cleanup_every: 500,
             destinations: vec![DestinationConfig {
                 name: "shop.healthy".into(),
                 factory: Arc::new(Factory(Arc::clone(&destination))),
                 pipeline: PipelineConfig::default(),
                 lanes: 1,
-                start: Start::Earliest,
+                start: StartPosition::Earliest,
                 deadline: Duration::from_secs(30),
                 lease_ms: 15_000,
                 pace: None,

@@ -8,8 +8,8 @@ mod calendar;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use litepost_core::{Millis, Seq};
-use litepost_store::admin::{Admin, Commit};
-use litepost_store::operations::Occurrence;
+use litepost_store::admin::{AdminConnection, CommitOrder};
+use litepost_store::operations::RecurringOccurrence;
 use litepost_store::{Snapshot, StoreError, locate, meta};
 use serde::{Deserialize, Serialize};
 
@@ -148,9 +148,14 @@ impl Recurring {
 
     /// Enqueues the latest occurrence that is due, if no relay has. `is_first` marks this relay's first attempt with this expression
     /// and zone; later ones leave another relay's expression alone.
-    pub(crate) fn enqueue(&self, admin: &dyn Admin, is_first: bool, now: Millis) -> Result<ScheduleState, StoreError> {
-        let tx = admin.begin("enqueueing a recurring event", Commit::VisibleFirst)?;
-        Occurrence::require_original(&*tx)?;
+    pub(crate) fn enqueue(
+        &self,
+        admin: &dyn AdminConnection,
+        is_first: bool,
+        now: Millis,
+    ) -> Result<ScheduleState, StoreError> {
+        let tx = admin.begin("enqueueing a recurring event", CommitOrder::VisibleFirst)?;
+        RecurringOccurrence::require_original(&*tx)?;
         let mut row = match self.read(&*tx)? {
             Some(row) if !is_first => row,
             stored => self.registered(stored, now),
@@ -201,13 +206,13 @@ impl Recurring {
     /// An occurrence outside the schedule; `None` if that is disabled. Its id is random, because an inbox would drop a scheduled
     /// occurrence with the same one.
     #[must_use]
-    pub fn extra_occurrence(&self, now: Millis) -> Option<Occurrence> {
+    pub fn extra_occurrence(&self, now: Millis) -> Option<RecurringOccurrence> {
         self.enabled.then(|| self.occurrence(&litepost_engine::rng::identity(), now))
     }
 
-    fn occurrence(&self, origin: &str, time: Millis) -> Occurrence {
+    fn occurrence(&self, origin: &str, time: Millis) -> RecurringOccurrence {
         let Self { name, topic, kind, payload, .. } = self.clone();
-        Occurrence { name, id: self.id(origin, time), topic, kind, payload, time: rfc_3339(time) }
+        RecurringOccurrence { name, id: self.id(origin, time), topic, kind, payload, time: rfc_3339(time) }
     }
 
     /// A UUID of version 7 whose random bits are a hash, so that an occurrence which a restore repeats keeps its id.

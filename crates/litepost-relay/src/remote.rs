@@ -3,21 +3,21 @@
 //! Invariants: nothing is written, here or there; a healthy outbox that is in use never fails. So each side is read after the one
 //! that is written later: what a destination has confirmed before its ledger, and the log and the leases after it.
 
-use litepost::operate::Lost;
-use litepost::{LedgerProblem, Problem, StoreError};
+use litepost::operate::DestinationLoss;
+use litepost::{LedgerProblem, StoreError, VerifyProblem};
 use litepost_core::{Seq, Unavailable};
 use litepost_engine::recovery::{self, Conflict, Ledger, Outbox, decide};
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::lineage::{self, Lineage};
-use litepost_store::out_of_order::Record;
-use litepost_store::snapshot::Identity;
+use litepost_store::lineage::{self, OutboxLineage};
+use litepost_store::out_of_order::OutOfOrderRecord;
+use litepost_store::snapshot::OutboxIdentity;
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerOf;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
-pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
+pub async fn compare(outbox: &OutboxFile) -> Result<Vec<VerifyProblem>, StoreError> {
     let (store, mut problems) = (outbox.location().store(), Vec::new());
     for (destination, _) in &outbox.routes {
         let before = store.read(|snapshot| Known::read(snapshot, destination))?;
@@ -30,7 +30,7 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
             Err(Unavailable { message: error, .. }) => vec![(0, LedgerProblem::Unreachable { error })],
         };
         let name = &before.who.destination;
-        problems.extend(found.into_iter().map(|(lane, found)| Problem::Ledger {
+        problems.extend(found.into_iter().map(|(lane, found)| VerifyProblem::Ledger {
             destination: name.clone(),
             lane,
             found,
@@ -69,8 +69,8 @@ pub enum Loss {
     Unreachable(String),
     /// Its ledger is older than anything that the file knows of its lanes.
     TooOld,
-    /// What it lacks; [empty](Lost::is_empty) when it has everything.
-    Of(Lost),
+    /// What it lacks; [empty](DestinationLoss::is_empty) when it has everything.
+    Of(DestinationLoss),
 }
 
 /// Asks a destination of `outbox` what it has lost.
@@ -89,23 +89,23 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
 /// What the outbox knows about a destination at one moment.
 struct Known {
     who: LedgerOf,
-    lineage: Lineage,
+    lineage: OutboxLineage,
     history: LaneHistory,
-    record: Record,
+    record: OutOfOrderRecord,
     /// The lowest settled position, and its lane. A destination without lanes has settled nothing.
     slowest: (Seq, u32),
 }
 
 impl Known {
     fn read(snapshot: &dyn Snapshot, destination: &Destination) -> Result<Self, StoreError> {
-        let (Identity { origin, epoch }, name) = (snapshot.identity()?, &*destination.name);
+        let (OutboxIdentity { origin, epoch }, name) = (snapshot.identity()?, &*destination.name);
         let lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == name);
         let settled = lanes.map(|lane| Ok((lineage::settled(snapshot, &lane)?, lane.lane)));
         Ok(Self {
             who: LedgerOf { origin, epoch, destination: name.to_owned() },
-            lineage: Lineage::read(snapshot.stored(), name)?,
+            lineage: OutboxLineage::read(snapshot.stored(), name)?,
             history: LaneHistory::read(snapshot, name)?,
-            record: Record::read(snapshot.stored(), name)?,
+            record: OutOfOrderRecord::read(snapshot.stored(), name)?,
             slowest: settled.collect::<Result<Vec<_>, StoreError>>()?.into_iter().min().unwrap_or_default(),
         })
     }

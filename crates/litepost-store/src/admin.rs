@@ -11,13 +11,13 @@ use std::ops::RangeInclusive;
 use litepost_core::{LaneAssignment, Millis, Seq};
 use serde_json::Value as Json;
 
-pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
+pub use self::read::{BlockedGroupInLane, KeyFilter, KeyTotals, SelectorField, StateRead};
 use crate::dead::DeadFilter;
-use crate::lanes::FormerSplit;
-use crate::ledger::CarriedOver;
-use crate::operations::{NewBody, Pause, Who};
+use crate::lanes::FormerAssignment;
+use crate::ledger::EpochCarryover;
+use crate::operations::{AuditAttribution, NewBody, PauseRecord};
 use crate::routing::SettledByLanes;
-use crate::routing::undelivered::{self, Undelivered};
+use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
 
@@ -25,11 +25,11 @@ use crate::{Cancellation, StoreError};
 pub const RENAMING: &str = "renaming a destination";
 
 /// The ids and positions of selected dead letters.
-pub type Selection = Box<dyn Iterator<Item = Result<(i64, Seq), StoreError>>>;
+pub type SelectedDeadLetters = Box<dyn Iterator<Item = Result<(i64, Seq), StoreError>>>;
 
 /// The order in which a commit takes effect. Either way it survives a power failure once [`AdminTx::commit`] has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Commit {
+pub enum CommitOrder {
     /// It is synced before other connections see it.
     DurableFirst,
     /// The store may release its locks before it syncs, so that producers do not wait for the disk.
@@ -39,7 +39,7 @@ pub enum Commit {
 /// An event that a relay writes itself.
 #[derive(Clone, Copy, Debug)]
 #[expect(missing_docs, reason = "the fields are columns of the log")]
-pub struct OwnEvent<'a> {
+pub struct RelayEvent<'a> {
     pub id: &'a str,
     pub topic: &'a str,
     pub key: &'a str,
@@ -49,15 +49,15 @@ pub struct OwnEvent<'a> {
 }
 
 /// An operator's connection. It has one snapshot or transaction at a time.
-pub trait Admin: Any + Debug + Send {
+pub trait AdminConnection: Any + Debug + Send {
     /// Begins a read transaction, which blocks no writer.
     fn snapshot(&self) -> Result<Box<dyn Snapshot + '_>, StoreError>;
 
     /// Begins a write transaction, which is rolled back when dropped. `doing` names it in errors.
-    fn begin(&self, doing: &'static str, commit: Commit) -> Result<Box<dyn AdminTx + '_>, StoreError>;
+    fn begin(&self, doing: &'static str, commit: CommitOrder) -> Result<Box<dyn AdminTx + '_>, StoreError>;
 
     /// Lists the dead letters that `filter` selects now, and counts them. Takes linear time, constant memory and no lock.
-    fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError>;
+    fn select_dead(&self, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError>;
 
     /// See [`crate::lineage::disputed_epoch`].
     fn disputed_epoch(&self) -> Result<i64, StoreError>;
@@ -69,7 +69,13 @@ pub trait Admin: Any + Debug + Send {
 /// A write transaction. Its reads see its writes.
 pub trait AdminTx: Snapshot + LeaseAdmin + CursorAdmin + DeadAdmin + DecisionAdmin + IdentityAdmin {
     /// Adds an entry to the audit trail.
-    fn audit(&self, who: &Who, action: &str, destination: Option<&str>, detail: &Json) -> Result<(), StoreError>;
+    fn audit(
+        &self,
+        who: &AuditAttribution,
+        action: &str,
+        destination: Option<&str>,
+        detail: &Json,
+    ) -> Result<(), StoreError>;
 
     /// Commits.
     fn commit(self: Box<Self>) -> Result<(), StoreError>;
@@ -77,7 +83,7 @@ pub trait AdminTx: Snapshot + LeaseAdmin + CursorAdmin + DeadAdmin + DecisionAdm
 
 /// Takes lanes from relays. A `destination` of `None` means all.
 pub trait LeaseAdmin {
-    /// Requests each lane that is not requested yet, see [`crate::lanes::Wish`].
+    /// Requests each lane that is not requested yet, see [`crate::lanes::HandoverRequest`].
     fn request_lanes(
         &self,
         destination: Option<&str>,
@@ -108,7 +114,7 @@ pub trait CursorAdmin: StateRead {
     ) -> Result<(), StoreError>;
 
     /// Inserts or replaces a blocked key.
-    fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError>;
+    fn save_key(&self, destination: &str, key: &BlockedGroupInLane) -> Result<(), StoreError>;
 
     /// Deletes blocked keys.
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError>;
@@ -120,7 +126,7 @@ pub trait CursorAdmin: StateRead {
     fn expedite_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError>;
 
     /// Inserts a former lane assignment that ends now, or updates its `counts` and `reached`.
-    fn save_split(&self, destination: &str, former: &FormerSplit) -> Result<(), StoreError>;
+    fn save_split(&self, destination: &str, former: &FormerAssignment) -> Result<(), StoreError>;
 
     /// Keeps a later destination with this name from taking over the routes, or the former lane assignments as a rewind.
     fn disown(&self, destination: &str) -> Result<(), StoreError>;
@@ -138,15 +144,15 @@ pub trait CursorAdmin: StateRead {
     fn record_undelivered(
         &self,
         destination: &str,
-        why: Undelivered,
+        why: UndeliveredReason,
         events: RangeInclusive<Seq>,
     ) -> Result<(), StoreError> {
         undelivered::record(self.stored(), &self.state_name(destination)?, why, events)
     }
 
-    /// See [`CarriedOver::save`].
-    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError> {
-        CarriedOver::save(self.stored(), &self.state_name(destination)?, record)
+    /// See [`EpochCarryover::save`].
+    fn save_carried_over(&self, destination: &str, record: Option<&EpochCarryover>) -> Result<(), StoreError> {
+        EpochCarryover::save(self.stored(), &self.state_name(destination)?, record)
     }
 
     /// See [`crate::loss::clear`].
@@ -174,7 +180,7 @@ pub trait DeadAdmin {
     fn append_copy(&self, destination: &str, seq: Seq) -> Result<Option<Seq>, StoreError>;
 
     /// Appends a new event to the log. Returns as [`DeadAdmin::append_replay`] does.
-    fn append_event(&self, event: OwnEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError>;
+    fn append_event(&self, event: RelayEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError>;
 
     /// Marks the dead letter as replayed at its own position, and lowers its topic's counts of dead and purged letters. Its
     /// event is set aside again if it was pruned and the store can do that.
@@ -194,7 +200,7 @@ pub trait DeadAdmin {
 /// Records what a relay loads as [`litepost_core::pipeline::OperatorDecisions`].
 pub trait DecisionAdmin {
     /// Inserts or replaces a pause.
-    fn save_pause(&self, pause: &Pause) -> Result<(), StoreError>;
+    fn save_pause(&self, pause: &PauseRecord) -> Result<(), StoreError>;
 
     /// Deletes a pause.
     fn delete_pause(&self, destination: &str, kind: &str, name: &str) -> Result<(), StoreError>;
@@ -212,7 +218,7 @@ pub trait DecisionAdmin {
     fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError>;
 
     /// Accepts a gap in the log, or extends the accepted gap that starts at `first`.
-    fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError>;
+    fn accept_gap(&self, first: Seq, last: Seq, who: &AuditAttribution, now: Millis) -> Result<(), StoreError>;
 }
 
 /// Changes the names of destinations and the identity of the outbox.

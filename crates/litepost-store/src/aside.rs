@@ -8,7 +8,7 @@ use crate::{Snapshot, StoreError};
 /// What an outbox keeps outside normal delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Summary {
+pub struct AsideSummary {
     /// Events stored outside the log, for any reason.
     pub events: i64,
     /// Events that no destination takes, by topic. They may still be in the log.
@@ -31,7 +31,7 @@ pub struct UnroutedTopic {
     pub expires_at: Option<Millis>,
 }
 
-impl Summary {
+impl AsideSummary {
     /// Whether there is nothing to report.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -46,7 +46,7 @@ impl Summary {
 }
 
 /// Reads the summary.
-pub fn summary(snapshot: &dyn Snapshot) -> Result<Summary, StoreError> {
+pub fn summary(snapshot: &dyn Snapshot) -> Result<AsideSummary, StoreError> {
     let (events, keep_ms) = (snapshot.count_aside()?, snapshot.unrouted_retention()?);
     let unrouted = snapshot.unrouted_topics()?.into_iter().map(|found| UnroutedTopic {
         topic: found.topic,
@@ -54,7 +54,7 @@ pub fn summary(snapshot: &dyn Snapshot) -> Result<Summary, StoreError> {
         expires_at: found.since.and_then(|since| expiry(since, keep_ms)),
     });
     let cancelled = snapshot.count_cancelled()?;
-    Ok(Summary {
+    Ok(AsideSummary {
         events: events.unwrap_or(0),
         unrouted: unrouted.collect(),
         cancelled,

@@ -7,5 +7,5 @@ mod preview;
 mod waiting;
 
 pub use dead::{DeadGroup, DeadGroups, DeadSelection};
-pub use preview::Preview;
-pub use waiting::{Page, Position, Unrouted, Wait, Waiting, unrouted, waiting};
+pub use preview::EventPreview;
+pub use waiting::{ListPage, UnroutedListEntry, WaitReason, WaitingEvent, WaitingListPosition, unrouted, waiting};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use litepost_core::{Millis, Seq, split_traceback};
 use serde::Serialize;
 
-use crate::{Snapshot, StoreError, Value};
+use crate::{Snapshot, StoreError, StoredValue};
 
 /// A dead letter without its body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -49,7 +49,7 @@ pub struct DeadEvent {
     /// Everything but the body.
     pub summary: DeadSummary,
     /// The payload as it was stored in the log.
-    pub payload: Value,
+    pub payload: StoredValue,
     /// A JSON object as text.
     pub headers: Option<String>,
     /// The aggregate's version.

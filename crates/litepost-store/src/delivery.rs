@@ -8,18 +8,23 @@ use std::sync::Arc;
 use litepost_core::pipeline::{BlockedGroup, LaneState, ScheduledRows, Settlement};
 use litepost_core::{AppliedEvents, EventRef, LaneAssignment, LogChunk, Millis, Seq};
 
-use crate::horizon::Horizon;
-use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
-use crate::lease::Holding;
-use crate::lineage::Lineage;
+use crate::horizon::LaneHorizon;
+use crate::lanes::{
+    AsideCleanupReport, CursorRow, HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
+    RetentionPolicy, SettlementOutcome, StartPosition,
+};
+use crate::lease::LaneHolder;
+use crate::lineage::OutboxLineage;
 use crate::loss::LossReport;
-use crate::receipts::{PruneBudget, Written};
-use crate::routing::{Configured, Differences, LanePosition, Removed, Routed};
+use crate::receipts::{PruneBudget, ReceiptWriteReport};
+use crate::routing::{
+    ConfiguredDestination, FilterChangeOutcome, LanePosition, ReceiverDifferences, RemovedSinkReport,
+};
 use crate::{StoreError, StoredState, left_out, lineage, loss, out_of_order, retention, routing};
 
-/// The answer to [`LaneWrite::load_until`].
+/// The result of [`LaneWrite::load_until`].
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedLane {
     /// What the pipeline starts from.
     pub state: LaneState,
     /// The lane's cursor.
@@ -28,7 +33,7 @@ pub struct Loaded {
     pub first_blocked: Option<Seq>,
 }
 
-impl Loaded {
+impl LoadedLane {
     /// The position up to which the lane has settled every event.
     #[must_use]
     pub fn settled(&self) -> Seq {
@@ -69,7 +74,7 @@ pub trait LogRead: Send {
     fn data_version(&self) -> Result<i64, StoreError>;
 
     /// The open requests for lanes.
-    fn wishes(&self) -> Result<Vec<Wish>, StoreError>;
+    fn wishes(&self) -> Result<Vec<HandoverRequest>, StoreError>;
 
     /// Makes the events up to `seq` survive a power failure. True if that took a sync.
     fn make_durable_upto(&mut self, seq: Seq) -> Result<bool, StoreError>;
@@ -91,7 +96,7 @@ pub trait LaneWrite: Send {
     fn stored(&self) -> &dyn StoredState;
 
     /// Creates the lanes of a new destination. Fails if it exists with another split.
-    fn register(&mut self, destination: &str, split: LaneAssignment, start: Start) -> Result<(), StoreError>;
+    fn register(&mut self, destination: &str, split: LaneAssignment, start: StartPosition) -> Result<(), StoreError>;
 
     /// Every lane, sorted by destination and lane.
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
@@ -100,7 +105,7 @@ pub trait LaneWrite: Send {
 
     /// Stores the configured profiles of the registered destinations, and returns what else differs. Takes the write lock only
     /// if a profile has changed.
-    fn compare(&mut self, configured: &[Configured]) -> Result<Differences, StoreError> {
+    fn compare(&mut self, configured: &[ConfiguredDestination]) -> Result<ReceiverDifferences, StoreError> {
         routing::compare(self.stored(), configured)
     }
 
@@ -116,11 +121,11 @@ pub trait LaneWrite: Send {
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        observed: Option<&Beat>,
-    ) -> Result<Acquire, StoreError>;
+        observed: Option<&LeaseHeartbeat>,
+    ) -> Result<LeaseResponse, StoreError>;
 
     /// Who has each lane of the destination. The answer may be slightly out of date.
-    fn holdings(&mut self, destination: &str) -> Result<Vec<Holding>, StoreError>;
+    fn holdings(&mut self, destination: &str) -> Result<Vec<LaneHolder>, StoreError>;
 
     /// Replaces the description of a lease's holder, unless the lease is lost.
     fn describe_holder(&mut self, lease: &Lease, holder_json: &str) -> Result<(), StoreError>;
@@ -134,7 +139,7 @@ pub trait LaneWrite: Send {
     }
 
     /// Removes an abandoned request. True if it was still there.
-    fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError>;
+    fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError>;
 
     /// Renews leases; false for each one that is lost.
     fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError>;
@@ -148,7 +153,7 @@ pub trait LaneWrite: Send {
     }
 
     /// As [`LaneWrite::load`], without the scheduled events that are due after `horizon`. Their number does not slow it down.
-    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError>;
+    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<LoadedLane, StoreError>;
 
     /// The destination's name before any rename, under which it keeps its own state.
     fn state_name(&self, destination: &str) -> Result<String, StoreError> {
@@ -170,21 +175,21 @@ pub trait LaneWrite: Send {
         lineage::record_dispute(self.stored(), epoch)
     }
 
-    /// See [`Lineage::read`].
-    fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
-        Lineage::read(self.stored(), destination)
+    /// See [`OutboxLineage::read`].
+    fn lineage(&self, destination: &str) -> Result<OutboxLineage, StoreError> {
+        OutboxLineage::read(self.stored(), destination)
     }
 
     /// Puts the lane's filter in `configured` into effect, or says what that waits for. The lane must not deliver before the
-    /// answer is [`Routed::Applied`]. `ledger_is_read` says whether [`Routed::NeedsLedger`] was answered under this lease.
+    /// answer is [`FilterChangeOutcome::Applied`]. `ledger_is_read` says whether [`FilterChangeOutcome::NeedsLedger`] was answered under this lease.
     /// The lane of a destination that is not configured keeps its filter.
     fn set_routing(
         &mut self,
         lease: &Lease,
-        configured: &[Configured],
+        configured: &[ConfiguredDestination],
         ledger_is_read: bool,
         now_wall: Millis,
-    ) -> Result<Routed, StoreError> {
+    ) -> Result<FilterChangeOutcome, StoreError> {
         routing::set_routing(self.stored(), lease, configured, ledger_is_read, now_wall)
     }
 
@@ -199,7 +204,11 @@ pub trait LaneWrite: Send {
     fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError>;
 
     /// Saves the progress of several lanes in one transaction.
-    fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError>;
+    fn settle(
+        &mut self,
+        items: &[(&Lease, &Settlement)],
+        now_wall: Millis,
+    ) -> Result<Vec<SettlementOutcome>, StoreError>;
 
     /// Records the state of the lane's circuit breaker. False if the lease is lost.
     fn set_health(
@@ -216,17 +225,21 @@ pub trait LaneWrite: Send {
     }
 
     /// Reads which events the destination has applied out of log order.
-    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::Record, StoreError> {
-        out_of_order::Record::read(self.stored(), destination)
+    fn out_of_order(&mut self, destination: &str) -> Result<out_of_order::OutOfOrderRecord, StoreError> {
+        out_of_order::OutOfOrderRecord::read(self.stored(), destination)
     }
 
     /// Adds transactions to that record, unless the lease is lost. Those of one lane are ascending.
-    fn record_out_of_order(&mut self, lease: &Lease, applied: &[out_of_order::Applied]) -> Result<(), StoreError> {
+    fn record_out_of_order(
+        &mut self,
+        lease: &Lease,
+        applied: &[out_of_order::AppliedTransaction],
+    ) -> Result<(), StoreError> {
         out_of_order::record(self.stored(), lease, applied)
     }
 
     /// See [`crate::left_out::record`].
-    fn record_left_out(&mut self, lease: &Lease, verdicts: &[left_out::Verdict]) -> Result<(), StoreError> {
+    fn record_left_out(&mut self, lease: &Lease, verdicts: &[left_out::WhereVerdict]) -> Result<(), StoreError> {
         left_out::record(self.stored(), lease, verdicts)
     }
 
@@ -235,13 +248,13 @@ pub trait LaneWrite: Send {
         left_out::among(self.stored(), state_name, events)
     }
 
-    /// See [`Horizon::read`].
-    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<Horizon>, StoreError> {
-        Horizon::read(self.stored(), destination, lane)
+    /// See [`LaneHorizon::read`].
+    fn horizon(&self, destination: &str, lane: u32) -> Result<Option<LaneHorizon>, StoreError> {
+        LaneHorizon::read(self.stored(), destination, lane)
     }
 
-    /// See [`Horizon::save`].
-    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &Horizon) -> Result<(), StoreError> {
+    /// See [`LaneHorizon::save`].
+    fn save_horizon(&mut self, destination: &str, lane: u32, horizon: &LaneHorizon) -> Result<(), StoreError> {
         horizon.save(self.stored(), destination, lane)
     }
 
@@ -255,26 +268,26 @@ pub trait LaneWrite: Send {
         now_wall: Millis,
         limit: u32,
         _budget: PruneBudget,
-    ) -> Result<Written, StoreError> {
-        self.write_receipts(keep_ms, now_wall, limit).map(|more| Written { more, pruned: None })
+    ) -> Result<ReceiptWriteReport, StoreError> {
+        self.write_receipts(keep_ms, now_wall, limit).map(|more| ReceiptWriteReport { more, pruned: None })
     }
 
     /// See [`crate::routing::pass_removed`].
-    fn pass_removed(&mut self, configured: &[String]) -> Result<Removed, StoreError> {
+    fn pass_removed(&mut self, configured: &[String]) -> Result<RemovedSinkReport, StoreError> {
         routing::pass_removed(self.stored(), configured)
     }
 
     /// Takes up to `steps` steps of classifying, expiring and deleting events that are set aside.
-    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError>;
+    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError>;
 
     /// A number that changes when another program commits, and not by receipts or pruning.
     fn data_version(&mut self) -> Result<i64, StoreError>;
 
     /// See [`crate::retention::track`]. [`LaneWrite::prune_some`] does this too.
-    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
+    fn track_retention(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<Seq, StoreError> {
         retention::track(self.stored(), keep.retain_ms, now_wall)
     }
 
     /// Deletes some of the oldest events that nothing needs, without delaying producers for long.
-    fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError>;
+    fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError>;
 }

@@ -6,7 +6,7 @@
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{OrderingGroup, Seq};
 
-use crate::admin::{Blocked, KeyFilter};
+use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::{Snapshot, StoreError};
 
 /// For each of a lane's rejected `events`: whether an earlier event of another ordering group is blocked or held, or another
@@ -26,14 +26,16 @@ pub fn may_wait(
 
     let filter = KeyFilter { last: events.iter().map(|(seq, _)| *seq).max(), ..KeyFilter::of(destination) };
     let mut keys = snapshot.keys(&filter, u32::MAX)?;
-    keys.retain(|Blocked { row, .. }| {
+    keys.retain(|BlockedGroupInLane { row, .. }| {
         let counting = row.state == BlockedState::Backoff && row.attempts > 0 && row.waiting <= 1;
         let (code, message) = (row.error_code.as_deref().unwrap_or_default(), row.error.as_deref().unwrap_or_default());
         row.state != BlockedState::Scheduled && !(counting && same_error(code, message))
     });
 
     // A key that is held by a dead letter begins after that letter.
-    let first = |key: &Blocked| if key.row.state == BlockedState::Held { key.row.first.prev() } else { key.row.first };
+    let first = |key: &BlockedGroupInLane| {
+        if key.row.state == BlockedState::Held { key.row.first.prev() } else { key.row.first }
+    };
     let waits = |(seq, line): &(Seq, OrderingGroup)| {
         slowest.is_some_and(|acked| acked < seq.prev()) || keys.iter().any(|key| first(key) < *seq && key.line != *line)
     };

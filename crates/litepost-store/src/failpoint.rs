@@ -1,19 +1,19 @@
 //! Places where a test may end the process, have something fail, or wait: one at each commit and each effect outside.
 //!
-//! Called wherever a [`Point`] is named; armed by the environment variable `LITEPOST_FAILPOINT`, and only in a build with
+//! Called wherever a [`Failpoint`] is named; armed by the environment variable `LITEPOST_FAILPOINT`, and only in a build with
 //! the feature `failpoints`. Invariant: without the feature [`hit`] is `false`, known when compiling; each point has a
-//! run in the crash tests of `litepost-cli`, which list [`Point::ALL`].
+//! run in the crash tests of `litepost-cli`, which list [`Failpoint::ALL`].
 
 macro_rules! points {
     ($($(#[doc = $text:literal])+ $variant:ident = $name:literal,)+) => {
         /// A place that a test can arm.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[non_exhaustive]
-        pub enum Point {
+        pub enum Failpoint {
             $($(#[doc = $text])+ $variant,)+
         }
 
-        impl Point {
+        impl Failpoint {
             /// Every point.
             pub const ALL: &'static [Self] = &[$(Self::$variant,)+];
 
@@ -96,7 +96,7 @@ points! {
 
 /// Whether the caller shall fail here as if what it does had failed. Ends the process or waits when armed so.
 #[cfg(not(feature = "failpoints"))]
-pub const fn hit(_: Point) -> bool {
+pub const fn hit(_: Failpoint) -> bool {
     false
 }
 
@@ -111,6 +111,10 @@ pub const fn clock_ms() -> i64 {
 
 #[cfg(feature = "failpoints")]
 pub use armed::clock_ms;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::Failpoint as Point;
 
 /// The length of a timer that tests wait for. With failpoints, `LITEPOST_SHORT_TIMERS` shortens it to a tenth.
 pub fn timer_ms(usual: u32) -> u32 {
@@ -131,7 +135,7 @@ pub fn delay_probe() {
 }
 
 /// Fails with an I/O error when armed so.
-pub fn pass(point: Point, doing: &'static str) -> Result<(), crate::StoreError> {
+pub fn pass(point: Failpoint, doing: &'static str) -> Result<(), crate::StoreError> {
     // SQLITE_IOERR, which a full or failing disk gives, and which may pass.
     if hit(point) { Err(crate::StoreError::Io { doing, code: 10 }) } else { Ok(()) }
 }
@@ -142,13 +146,13 @@ mod armed {
     use std::sync::atomic::{AtomicU64, Ordering};
     use std::time::Duration;
 
-    use super::Point;
+    use super::Failpoint;
 
     /// How long `delay` waits.
     const DELAY: Duration = Duration::from_millis(300);
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub(super) enum Deed {
+    pub(super) enum FailpointAction {
         Abort,
         Error,
         Errors,
@@ -156,17 +160,17 @@ mod armed {
     }
 
     #[derive(Debug)]
-    pub(super) struct Armed {
-        pub(super) point: Point,
+    pub(super) struct ArmedFailpoint {
+        pub(super) point: Failpoint,
         pub(super) nth: u64,
-        pub(super) deed: Deed,
+        pub(super) deed: FailpointAction,
         seen: AtomicU64,
     }
 
-    static ARMED: OnceLock<Vec<Armed>> = OnceLock::new();
+    static ARMED: OnceLock<Vec<ArmedFailpoint>> = OnceLock::new();
 
     /// Whether the caller shall fail here as if what it does had failed. Ends the process or waits when armed so.
-    pub fn hit(point: Point) -> bool {
+    pub fn hit(point: Failpoint) -> bool {
         let armed = ARMED.get_or_init(|| {
             let text = std::env::var("LITEPOST_FAILPOINT").unwrap_or_default();
             // A point that does not exist would never fire, and its test would pass for nothing.
@@ -183,56 +187,62 @@ mod armed {
         std::fs::read_to_string(file).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
     }
 
-    impl Armed {
+    impl ArmedFailpoint {
         fn fires(&self) -> bool {
             let seen = self.seen.fetch_add(1, Ordering::Relaxed) + 1;
-            if seen < self.nth || (seen > self.nth && self.deed != Deed::Errors) {
+            if seen < self.nth || (seen > self.nth && self.deed != FailpointAction::Errors) {
                 return false;
             }
             match self.deed {
-                Deed::Abort => std::process::abort(),
-                Deed::Delay => std::thread::sleep(DELAY),
-                Deed::Error | Deed::Errors => {}
+                FailpointAction::Abort => std::process::abort(),
+                FailpointAction::Delay => std::thread::sleep(DELAY),
+                FailpointAction::Error | FailpointAction::Errors => {}
             }
-            self.deed != Deed::Delay
+            self.deed != FailpointAction::Delay
         }
     }
 
     /// Reads `name[:nth]=abort|error|errors|delay`, several with `;` between them. `error` fails once, `errors` from
     /// then on.
-    pub(super) fn parse(text: &str) -> Result<Vec<Armed>, String> {
+    pub(super) fn parse(text: &str) -> Result<Vec<ArmedFailpoint>, String> {
         text.split(';').map(str::trim).filter(|part| !part.is_empty()).map(parse_one).collect()
     }
 
-    fn parse_one(part: &str) -> Result<Armed, String> {
+    fn parse_one(part: &str) -> Result<ArmedFailpoint, String> {
         let (place, deed) = part.split_once('=').ok_or_else(|| format!("{part:?} is not name[:nth]=action"))?;
         let (name, nth) = match place.split_once(':') {
             Some((name, nth)) => (name, nth.parse().map_err(|_| format!("{nth:?} is not a number"))?),
             None => (place, 1),
         };
-        let point = Point::ALL.iter().find(|point| point.name() == name);
+        let point = Failpoint::ALL.iter().find(|point| point.name() == name);
         let point = *point.ok_or_else(|| format!("unknown failpoint {name:?}"))?;
         let deed = match deed {
-            "abort" => Deed::Abort,
-            "error" => Deed::Error,
-            "errors" => Deed::Errors,
-            "delay" => Deed::Delay,
+            "abort" => FailpointAction::Abort,
+            "error" => FailpointAction::Error,
+            "errors" => FailpointAction::Errors,
+            "delay" => FailpointAction::Delay,
             other => return Err(format!("unknown action {other:?}; expected abort, error, errors or delay")),
         };
-        Ok(Armed { point, nth, deed, seen: AtomicU64::new(0) })
+        Ok(ArmedFailpoint { point, nth, deed, seen: AtomicU64::new(0) })
     }
 }
 
 #[cfg(all(test, feature = "failpoints"))]
 mod tests {
-    use super::armed::{Deed, parse};
+    use super::armed::{FailpointAction, parse};
     use super::*;
 
     #[test]
     fn what_is_armed_is_what_was_written() {
         let armed = parse("settle.before-commit:3=abort; prune.after-commit=delay").unwrap();
         let read: Vec<_> = armed.iter().map(|a| (a.point, a.nth, a.deed)).collect();
-        assert_eq!(read, [(Point::SettleBeforeCommit, 3, Deed::Abort), (Point::PruneAfterCommit, 1, Deed::Delay)]);
+        assert_eq!(
+            read,
+            [
+                (Failpoint::SettleBeforeCommit, 3, FailpointAction::Abort),
+                (Failpoint::PruneAfterCommit, 1, FailpointAction::Delay)
+            ]
+        );
         for wrong in ["settle=abort", "prune.after-commit", "prune.after-commit:x=abort", "prune.after-commit=boom"] {
             parse(wrong).unwrap_err();
         }

@@ -1,17 +1,17 @@
 //! The one assessment of a destination's health, which every command, route, metric and page renders.
 //!
-//! Invariant: a destination's [`Condition`] is the worst that its [`Problem`]s imply. Scheduled events cause no problem.
+//! Invariant: a destination's [`DestinationCondition`] is the worst that its [`HealthProblem`]s imply. Scheduled events cause no problem.
 
 mod assess;
 mod finding;
 
 use serde::Serialize;
 
-pub use self::assess::Holders;
-pub(crate) use self::assess::{Evidence, Moment, problems};
-pub use self::finding::Finding;
-use crate::operations::Pause;
-use crate::status::Condition;
+pub use self::assess::ProcessLivenessCache;
+pub(crate) use self::assess::{HealthAssessor, HealthEvidence, problems};
+pub use self::finding::HealthFinding;
+use crate::operations::PauseRecord;
+use crate::status::DestinationCondition;
 
 /// How long an event may be pending, unless the configuration says otherwise.
 pub const DEFAULT_FRESHNESS_MS: i64 = 300_000;
@@ -34,7 +34,7 @@ pub enum Severity {
 /// Something that holds up delivery to a destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Problem {
+pub enum HealthProblem {
     /// The outbox is a copy of the one that was delivered from.
     Copied,
     /// The log has a gap, or the destination's records contradict the outbox.
@@ -50,7 +50,7 @@ pub enum Problem {
         pid: u32,
     },
     /// An operator has paused the destination, topics or keys.
-    Paused(Vec<Pause>),
+    Paused(Vec<PauseRecord>),
     /// No live relay has the destination.
     NoRelay {
         /// Whether an event is waiting for one.
@@ -106,26 +106,28 @@ pub enum Problem {
     },
 }
 
-impl Problem {
+impl HealthProblem {
     /// The condition that it implies.
-    pub fn condition(&self) -> Condition {
+    pub fn condition(&self) -> DestinationCondition {
         match self {
-            Self::Copied | Self::Stopped { .. } => Condition::Stopped,
-            Self::Paused(pauses) if pauses.iter().any(|pause| pause.kind == "destination") => Condition::Paused,
-            Self::NoRelay { .. } => Condition::NoRelayRunning,
-            Self::DiskFull | Self::SilentRelay { .. } | Self::Unavailable { .. } => Condition::Unavailable,
-            Self::Rejected { .. } => Condition::Retrying,
-            Self::Paused(_) => Condition::PartlyPaused,
+            Self::Copied | Self::Stopped { .. } => DestinationCondition::Stopped,
+            Self::Paused(pauses) if pauses.iter().any(|pause| pause.kind == "destination") => {
+                DestinationCondition::Paused
+            }
+            Self::NoRelay { .. } => DestinationCondition::NoRelayRunning,
+            Self::DiskFull | Self::SilentRelay { .. } | Self::Unavailable { .. } => DestinationCondition::Unavailable,
+            Self::Rejected { .. } => DestinationCondition::Retrying,
+            Self::Paused(_) => DestinationCondition::PartlyPaused,
             Self::Held { .. }
             | Self::DeadLetters { .. }
             | Self::Overdue { .. }
             | Self::CatchingUp { .. }
             | Self::Waiting { .. }
-            | Self::Asleep { .. } => Condition::Delivering,
+            | Self::Asleep { .. } => DestinationCondition::Delivering,
         }
     }
 
-    /// How urgent it is. A problem that may pass by itself becomes an error through [`Problem::Overdue`].
+    /// How urgent it is. A problem that may pass by itself becomes an error through [`HealthProblem::Overdue`].
     pub const fn severity(&self) -> Severity {
         match self {
             Self::Copied | Self::Stopped { .. } | Self::DiskFull | Self::Overdue { .. } => Severity::Error,

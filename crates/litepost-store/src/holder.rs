@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-use crate::platform::{Process, boot_id, host_name, pid_namespace, process};
+use crate::platform::{ProcessState, boot_id, host_name, pid_namespace, process};
 
 /// Where a process runs, as precisely as the kernel tells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,8 +47,8 @@ impl HolderInfo {
             boot: boot_id(),
             pid_ns: pid_namespace(),
             start: match process(pid) {
-                Process::Runs { start } => Some(start),
-                Process::Gone | Process::Unknown => None,
+                ProcessState::Runs { start } => Some(start),
+                ProcessState::Gone | ProcessState::Unknown => None,
             },
             version: Some(env!("CARGO_PKG_VERSION").into()),
         }
@@ -66,7 +66,7 @@ impl HolderInfo {
         let here = |theirs: &Option<String>, ours: Option<String>| theirs.is_some() && *theirs == ours;
         here(&self.boot, boot_id())
             && here(&self.pid_ns, pid_namespace())
-            && matches!((process(self.pid), self.start), (Process::Runs { start }, Some(theirs)) if start == theirs)
+            && matches!((process(self.pid), self.start), (ProcessState::Runs { start }, Some(theirs)) if start == theirs)
     }
 
     /// The text that goes into `litepost_cursor.holder`.
@@ -97,9 +97,9 @@ pub fn holder_is_gone(holder_json: &str) -> bool {
         return false;
     }
     match (process(holder.pid), holder.start) {
-        (Process::Gone, _) => true,
-        (Process::Runs { start }, Some(theirs)) => start != theirs,
-        (Process::Runs { .. }, None) | (Process::Unknown, _) => false,
+        (ProcessState::Gone, _) => true,
+        (ProcessState::Runs { start }, Some(theirs)) => start != theirs,
+        (ProcessState::Runs { .. }, None) | (ProcessState::Unknown, _) => false,
     }
 }
 
@@ -130,11 +130,11 @@ mod tests {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let mut holder = HolderInfo::current();
         holder.pid = child.id();
-        let Process::Runs { start } = process(child.id()) else { panic!("the child does not run") };
+        let ProcessState::Runs { start } = process(child.id()) else { panic!("the child does not run") };
         holder.start = Some(start);
         assert!(!holder_is_gone(&holder.to_json()));
         child.kill().unwrap();
-        while !matches!(process(child.id()), Process::Gone) {
+        while !matches!(process(child.id()), ProcessState::Gone) {
             std::thread::yield_now();
         }
         assert!(holder_is_gone(&holder.to_json()), "a zombie counts as gone");

@@ -12,7 +12,7 @@ use crate::meta;
 
 /// The positions up to which every event is settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settled {
+pub struct SettledPositions {
     /// In the lane.
     pub lane: i64,
     /// In all lanes of the destination.
@@ -21,24 +21,24 @@ pub struct Settled {
 
 /// The horizon of one lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Horizon {
+pub struct LaneHorizon {
     /// The epoch and the lane assignment of the ledger's row.
     pub row: (i64, i64),
     /// What may be forgotten.
-    pub forgettable: Settled,
+    pub forgettable: SettledPositions,
     /// What may be forgotten one period after `sampled_at`.
-    pub sample: Settled,
+    pub sample: SettledPositions,
     /// In milliseconds.
     pub sampled_at: i64,
 }
 
-impl Horizon {
+impl LaneHorizon {
     /// The horizon at the time `now`. A period of zero forgets what is `settled` at once.
     #[must_use]
-    pub fn advance(self, settled: Settled, now: i64, period_ms: i64) -> Self {
+    pub fn advance(self, settled: SettledPositions, now: i64, period_ms: i64) -> Self {
         let due = match period_ms {
             0 => return Self { forgettable: highest(self.forgettable, settled), ..self },
-            _ if now < self.sampled_at => Settled::default(),
+            _ if now < self.sampled_at => SettledPositions::default(),
             _ if now - self.sampled_at < period_ms => return self,
             _ => self.sample,
         };
@@ -62,6 +62,6 @@ fn setting(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Stri
     Ok(meta::ledger_horizon(&state_name(store, destination)?, lane))
 }
 
-fn highest(one: Settled, other: Settled) -> Settled {
-    Settled { lane: one.lane.max(other.lane), all: one.all.max(other.all) }
+fn highest(one: SettledPositions, other: SettledPositions) -> SettledPositions {
+    SettledPositions { lane: one.lane.max(other.lane), all: one.all.max(other.all) }
 }

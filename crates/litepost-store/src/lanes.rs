@@ -8,9 +8,17 @@ use litepost_core::{Event, HeaderFilter, Lane, LaneAssignment, Millis, Seq, Topi
 
 pub use crate::holder::{HolderInfo, describe_holder, holder_is_gone};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AsideCleanupReport as Tended, DestinationFilter as Routing, FormerAssignment as FormerSplit,
+    HandoverRequest as Wish, LaneDemand as Demand, LeaseHeartbeat as Beat, LeaseResponse as Acquire,
+    PruneReport as Pruned, RetentionPolicy as Retention, SettlementOutcome as Settled, StartPosition as Start,
+};
+
 /// Where a new destination begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum StartPosition {
     /// With the oldest event that is still in the log.
     Earliest,
     /// With the next event that is written.
@@ -19,9 +27,9 @@ pub enum Start {
     At(Millis),
 }
 
-/// A split that a ledger may still have to be asked about.
+/// An earlier lane assignment, whose ledger rows may still be needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormerSplit {
+pub struct FormerAssignment {
     /// Its number.
     pub generation: i64,
     /// How events were assigned.
@@ -43,9 +51,9 @@ pub struct LeaseClaim {
     pub lease_ms: i64,
 }
 
-/// The pulse of a lease as an observer sees it: any change means that the holder lives.
+/// A lease's heartbeat as an observer reads it. Any change means that the holder is alive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Beat {
+pub struct LeaseHeartbeat {
     /// Fencing token.
     pub token: i64,
     /// Grows with each renewal.
@@ -58,7 +66,7 @@ pub struct Beat {
     pub holder: Option<String>,
 }
 
-impl Beat {
+impl LeaseHeartbeat {
     /// Whether `self` and `other` are the same pulse: nothing has happened in between.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
@@ -66,22 +74,22 @@ impl Beat {
     }
 }
 
-/// The answer to [`crate::LaneWrite::acquire`].
+/// The result of [`crate::LaneWrite::acquire`].
 #[derive(Clone, Debug)]
-pub enum Acquire {
+pub enum LeaseResponse {
     /// The lane is ours, under a token that is higher than any before.
     Granted(Lease),
     /// Another process has it. Watch it for its `lease_ms` on the monotonic clock and ask again with what was seen.
-    HeldBy(Beat),
+    HeldBy(LeaseHeartbeat),
     /// An operator, or another relay, asks for it. Watch the wish for its `patience_ms` on the monotonic clock; see [`crate::LaneWrite::lapse`].
-    WantedBy(Wish),
+    WantedBy(HandoverRequest),
     /// An operator has paused the destination.
     Paused,
 }
 
-/// An operator asks for a lane, or a relay that has fewer than others.
+/// A request for a lane, from an operator or from a relay that has fewer lanes than others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct HandoverRequest {
     /// The destination.
     pub destination: Arc<str>,
     /// The lane.
@@ -119,7 +127,7 @@ pub struct CursorRow {
     /// Which split into lanes this is.
     pub generation: i64,
     /// The splits before it, when the destination keeps a ledger.
-    pub former: Arc<[FormerSplit]>,
+    pub former: Arc<[FormerAssignment]>,
     /// Up to here no lane of the destination has anything left to do.
     pub settled_by_all: Seq,
     /// Delivery began behind this position.
@@ -129,7 +137,7 @@ pub struct CursorRow {
     /// The highest position that the destination has confirmed in order.
     pub reached: Seq,
     /// Who has the lane, if anybody.
-    pub held_by: Option<Beat>,
+    pub held_by: Option<LeaseHeartbeat>,
     /// `closed`, `open`, `half_open`, `stalled`.
     pub state: String,
     /// Why.
@@ -140,9 +148,9 @@ pub struct CursorRow {
     pub updated_at: Millis,
 }
 
-/// What became of one item.
+/// The result of writing one settlement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Settled {
+pub enum SettlementOutcome {
     /// It is written.
     Committed,
     /// Another process has the lane: nothing of it is written.
@@ -152,9 +160,9 @@ pub enum Settled {
     Unsynced,
 }
 
-/// What is kept although every destination has settled it. An event stays while either says so.
+/// Which events are kept after every destination has settled them. An event stays while either limit keeps it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Retention {
+pub struct RetentionPolicy {
     /// Events that the last destination settled less than this many milliseconds ago; `None`: none for their age.
     pub retain_ms: Option<i64>,
     /// The newest so many; `None`: none for their number (the very newest stays always).
@@ -164,9 +172,9 @@ pub struct Retention {
     pub retain_receipts_ms: Option<i64>,
 }
 
-/// What one transaction of pruning came to.
+/// The result of one pruning transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
+pub struct PruneReport {
     /// Events that are gone; none when there was nothing to do.
     pub rows: u32,
     /// How long the write lock was held.
@@ -175,7 +183,7 @@ pub struct Pruned {
 
 /// The result of one [`crate::LaneWrite::tend_aside`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tended {
+pub struct AsideCleanupReport {
     /// Unrouted events whose retention ended before any destination took them.
     pub dropped: usize,
     /// Events that were deleted because nothing needs them any more.
@@ -184,9 +192,9 @@ pub struct Tended {
     pub more: bool,
 }
 
-/// What the lanes of some destinations have to do. Paused and stalled lanes have nothing.
+/// The pending work of some destinations' lanes. Paused and stalled lanes have none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Demand {
+pub struct LaneDemand {
     /// A lane has work, or a destination is not registered yet. That includes another relay's lane: it may have died.
     pub ready: bool,
     /// A lane has work, but its destination is unavailable.
@@ -197,9 +205,9 @@ pub struct Demand {
     pub progress: i64,
 }
 
-/// What a destination takes: known from the configuration.
+/// The events that a destination is configured to take.
 #[derive(Clone, Debug)]
-pub struct Routing {
+pub struct DestinationFilter {
     /// Its full name, `app.name`.
     pub destination: String,
     /// Its topics.
@@ -210,7 +218,7 @@ pub struct Routing {
     pub statements_only: bool,
 }
 
-impl Routing {
+impl DestinationFilter {
     /// Whether the destination takes `event`.
     #[must_use]
     pub fn takes(&self, event: &Event) -> bool {

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use litepost_core::LaneAssignment;
 
 use crate::StoreError;
-use crate::lanes::{Acquire, Beat, HolderInfo, Lease, Wish};
+use crate::lanes::{HandoverRequest, HolderInfo, Lease, LeaseHeartbeat, LeaseResponse};
 
-/// What this process has written last of the pulses of its lanes: the token, and the beat. Two beats when a commit failed and
-/// may have been made all the same.
+/// The token and heartbeat that this process last wrote for each lane. There are two heartbeats after a failed commit,
+/// which may still have taken effect.
 #[derive(Clone, Debug, Default)]
-pub struct Shown(HashMap<(Arc<str>, u32), (i64, i64, i64)>);
+pub struct WrittenHeartbeats(HashMap<(Arc<str>, u32), (i64, i64, i64)>);
 
-impl Shown {
+impl WrittenHeartbeats {
     /// The beats that the row of a lease may have.
     pub fn of(&self, lease: &Lease) -> (i64, i64) {
         match self.0.get(&(Arc::clone(&lease.destination), lease.lane)) {
@@ -55,26 +55,26 @@ pub struct LeaseRow {
     pub split: LaneAssignment,
 }
 
-/// Who asks for a lane.
+/// The relay that requests a lane.
 #[derive(Clone, Copy, Debug)]
-pub struct Asks<'a> {
+pub struct LeaseRequester<'a> {
     /// The identity of the process.
     pub owner: &'a str,
     /// The lane assignment that it has registered.
     pub known: Option<&'a LaneAssignment>,
     /// A heartbeat that it has seen stop.
-    pub observed: Option<&'a Beat>,
+    pub observed: Option<&'a LeaseHeartbeat>,
 }
 
-impl Asks<'_> {
+impl LeaseRequester<'_> {
     /// Why the lane cannot be granted now; `None` if it can. `wish` is the open request for it.
     pub fn refusal(
         &self,
         destination: &str,
         row: &LeaseRow,
-        wish: Option<Wish>,
+        wish: Option<HandoverRequest>,
         paused: bool,
-    ) -> Result<Option<Acquire>, StoreError> {
+    ) -> Result<Option<LeaseResponse>, StoreError> {
         // Another relay has changed the lane assignment, so this lane number now covers other events.
         if let Some(asked) = self.known {
             must_be(destination, &row.split, asked)?;
@@ -83,11 +83,11 @@ impl Asks<'_> {
         let is_dead = self.observed.is_some_and(|seen| seen.token == row.token && seen.beat == row.beat);
         if let Some(owner) = row.owner.as_ref().filter(|owner| *owner != self.owner && !is_dead) {
             let (owner, holder) = (owner.clone(), row.holder.clone());
-            let beat = Beat { token: row.token, beat: row.beat, lease_ms: row.lease_ms, owner, holder };
-            return Ok(Some(Acquire::HeldBy(beat)));
+            let beat = LeaseHeartbeat { token: row.token, beat: row.beat, lease_ms: row.lease_ms, owner, holder };
+            return Ok(Some(LeaseResponse::HeldBy(beat)));
         }
-        let wanted = wish.filter(|wish| wish.nonce != self.owner).map(Acquire::WantedBy);
-        Ok(wanted.or(paused.then_some(Acquire::Paused)))
+        let wanted = wish.filter(|wish| wish.nonce != self.owner).map(LeaseResponse::WantedBy);
+        Ok(wanted.or(paused.then_some(LeaseResponse::Paused)))
     }
 }
 
@@ -96,13 +96,13 @@ impl Asks<'_> {
 /// A holder that cannot get the write lock is silent too. So its lease expires only if it stays silent for a third of the lease
 /// time after the observer has found the lock free.
 #[derive(Clone, Copy, Debug)]
-pub struct Silence {
+pub struct LeaseExpiryTimer {
     lease: Duration,
     since: Instant,
     lock_was_free: Option<Instant>,
 }
 
-impl Silence {
+impl LeaseExpiryTimer {
     /// The heartbeat was first seen at `now`.
     #[must_use]
     pub fn new(lease_ms: i64, now: Instant) -> Self {
@@ -115,7 +115,7 @@ impl Silence {
         self.since
     }
 
-    /// Whether the observer should take and release the write lock, and call [`Silence::lock_was_granted`].
+    /// Whether the observer should take and release the write lock, and call [`LeaseExpiryTimer::lock_was_granted`].
     #[must_use]
     pub fn needs_lock_test(&self, now: Instant) -> bool {
         self.lock_was_free.is_none() && now.duration_since(self.since) >= self.lease / 2
@@ -171,9 +171,9 @@ pub fn cannot_start(holder_json: &str) -> bool {
     serde_json::from_str::<serde_json::Value>(holder_json).is_ok_and(|holder| holder[CANNOT_START] == true)
 }
 
-/// Who has a lane.
+/// The relay that holds a lane's lease.
 #[derive(Clone, Debug)]
-pub struct Holding {
+pub struct LaneHolder {
     /// The holder's identity; `None` if the lane is free.
     pub owner: Option<String>,
     /// The holder's description.
@@ -182,8 +182,8 @@ pub struct Holding {
 
 /// Whether `me` may request `lane`, given all lanes of the destination: its holder has too many, or cannot start its handler.
 #[must_use]
-pub fn may_request(lanes: &[Holding], me: &str, lane: u32) -> bool {
-    let is_unserved = lanes.get(lane as usize).is_some_and(|Holding { owner, holder }| {
+pub fn may_request(lanes: &[LaneHolder], me: &str, lane: u32) -> bool {
+    let is_unserved = lanes.get(lane as usize).is_some_and(|LaneHolder { owner, holder }| {
         owner.as_ref().is_some_and(|owner| owner != me) && holder.as_deref().is_some_and(cannot_start)
     });
     is_unserved || is_due(&lanes.iter().map(|lane| lane.owner.clone()).collect::<Vec<_>>(), me, lane)
@@ -235,7 +235,7 @@ mod tests {
     fn a_lease_expires_only_after_the_write_lock_was_free() {
         let start = crate::clock::instant();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut silence = Silence::new(15_000, start);
+        let mut silence = LeaseExpiryTimer::new(15_000, start);
         assert!(!silence.needs_lock_test(at(7_499)) && silence.needs_lock_test(at(7_500)));
 
         let mut unlocked = silence;

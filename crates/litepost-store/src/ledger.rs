@@ -4,7 +4,7 @@ use litepost_core::Seq;
 use serde::{Deserialize, Serialize};
 
 use crate::StoredState;
-use crate::lanes::FormerSplit;
+use crate::lanes::FormerAssignment;
 use crate::meta;
 use crate::snapshot::Cursor;
 use crate::{Snapshot, StoreError};
@@ -12,7 +12,7 @@ use crate::{Snapshot, StoreError};
 /// What a destination had confirmed when an epoch ended. Its ledger must still show that when the next epoch first connects.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct CarriedOver {
+pub struct EpochCarryover {
     /// The last epoch in which it confirmed anything.
     pub epoch: i64,
     /// Whether it was stopped for lost data, so that an empty ledger is not that of a new database.
@@ -20,7 +20,7 @@ pub struct CarriedOver {
     lanes: Vec<(u32, i64, i64)>,
 }
 
-impl CarriedOver {
+impl EpochCarryover {
     /// What a restored ledger has in the epochs up to `epoch`: its watermarks, by generation and lane.
     pub(crate) fn restored(epoch: i64, marks: &[(i64, u32, Seq)]) -> Self {
         Self {
@@ -61,8 +61,8 @@ impl CarriedOver {
 #[derive(Clone, Debug)]
 pub struct LaneHistory {
     cursors: Vec<Cursor>,
-    former: Vec<FormerSplit>,
-    carried_over: Option<CarriedOver>,
+    former: Vec<FormerAssignment>,
+    carried_over: Option<EpochCarryover>,
 }
 
 impl LaneHistory {
@@ -78,18 +78,18 @@ impl LaneHistory {
     }
 
     /// What it confirmed in an earlier epoch, unless it has confirmed something in this one.
-    pub fn carried_over(&self) -> Option<&CarriedOver> {
+    pub fn carried_over(&self) -> Option<&EpochCarryover> {
         self.carried_over.as_ref().filter(|_| self.confirmed().is_empty())
     }
 
     /// What to carry over when `epoch` ends.
-    pub(crate) fn carry_over(&self, epoch: i64, was_stopped: bool) -> Option<CarriedOver> {
+    pub(crate) fn carry_over(&self, epoch: i64, was_stopped: bool) -> Option<EpochCarryover> {
         if let Some(earlier) = self.carried_over() {
-            return Some(CarriedOver { was_stopped: was_stopped || earlier.was_stopped, ..earlier.clone() });
+            return Some(EpochCarryover { was_stopped: was_stopped || earlier.was_stopped, ..earlier.clone() });
         }
         let lanes: Vec<_> =
             self.confirmed().into_iter().map(|(lane, generation, seq)| (lane, generation, seq.0)).collect();
-        (!lanes.is_empty()).then_some(CarriedOver { epoch, was_stopped, lanes })
+        (!lanes.is_empty()).then_some(EpochCarryover { epoch, was_stopped, lanes })
     }
 
     /// The lane, fencing token and generation of each present lane.

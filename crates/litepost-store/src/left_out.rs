@@ -20,19 +20,19 @@ const DAMAGED: StoreError = StoreError::BadSetting { setting: "the record of lef
 
 /// What `where` has decided about an event.
 #[derive(Clone, Copy, Debug)]
-pub struct Verdict {
+pub struct WhereVerdict {
     /// The event.
     pub seq: Seq,
     /// False if it is sent.
     pub is_left_out: bool,
 }
 
-struct Bitmap<'a> {
+struct LeftOutBitmap<'a> {
     store: &'a dyn StoredState,
     state_name: &'a str,
 }
 
-impl Bitmap<'_> {
+impl LeftOutBitmap<'_> {
     fn setting(&self, page: i64) -> String {
         meta::left_out(self.state_name, page)
     }
@@ -57,10 +57,10 @@ impl Bitmap<'_> {
     }
 
     /// The pages that `verdicts` change, with their new digits, and by how much the number of left-out events changes.
-    fn changes(&self, verdicts: &[Verdict]) -> Result<(BTreeMap<i64, Vec<u32>>, i64), StoreError> {
+    fn changes(&self, verdicts: &[WhereVerdict]) -> Result<(BTreeMap<i64, Vec<u32>>, i64), StoreError> {
         let stored = self.pages(verdicts.iter().map(|verdict| verdict.seq))?;
         let (mut pages, mut added) = (stored.clone(), 0);
-        for &Verdict { seq, is_left_out } in verdicts {
+        for &WhereVerdict { seq, is_left_out } in verdicts {
             let (digits, (digit, bit)) = (pages.entry(page_of(seq)).or_default(), place_of(seq));
             if is_set(digits, seq) != is_left_out {
                 digits.resize(digits.len().max(digit + 1), 0);
@@ -102,8 +102,8 @@ fn is_set(digits: &[u32], seq: Seq) -> bool {
 }
 
 /// Stores each event's last verdict, unless the lease is lost.
-pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[Verdict]) -> Result<(), StoreError> {
-    let bitmap = Bitmap { store, state_name: &state_name(store, &lease.destination)? };
+pub fn record(store: &dyn StoredState, lease: &Lease, verdicts: &[WhereVerdict]) -> Result<(), StoreError> {
+    let bitmap = LeftOutBitmap { store, state_name: &state_name(store, &lease.destination)? };
     if bitmap.changes(verdicts)?.0.is_empty() {
         return Ok(());
     }
@@ -137,7 +137,7 @@ pub(crate) fn forget_total(store: &dyn StoredState, state_name: &str) -> Result<
 
 /// Those of `events` that are recorded; `None` if the destination has never left one out.
 pub fn among(store: &dyn StoredState, state_name: &str, events: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
-    let bitmap = Bitmap { store, state_name };
+    let bitmap = LeftOutBitmap { store, state_name };
     let pages = bitmap.pages(events.iter().copied())?;
     let recorded = events.iter().copied().filter(|seq| is_set(&pages[&page_of(*seq)], *seq));
     Ok(bitmap.first_page()?.map(|_| recorded.collect()))
@@ -145,7 +145,7 @@ pub fn among(store: &dyn StoredState, state_name: &str, events: &[Seq]) -> Resul
 
 /// Whether the settled event at `seq` was left out; `None` if that is no longer known.
 pub(crate) fn contains(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Option<bool>, StoreError> {
-    let bitmap = Bitmap { store, state_name };
+    let bitmap = LeftOutBitmap { store, state_name };
     let Some(first_page) = bitmap.first_page()? else { return Ok(Some(false)) };
     let is_set = is_set(&bitmap.read(page_of(seq))?, seq);
     Ok((is_set || page_of(seq) >= first_page).then_some(is_set))
@@ -153,7 +153,7 @@ pub(crate) fn contains(store: &dyn StoredState, state_name: &str, seq: Seq) -> R
 
 /// Deletes the record from `first` on, because those events will be read again.
 pub(crate) fn clear(store: &dyn StoredState, state_name: &str, first: Seq) -> Result<(), StoreError> {
-    let (bitmap, page, (digit, bit)) = (Bitmap { store, state_name }, page_of(first), place_of(first));
+    let (bitmap, page, (digit, bit)) = (LeftOutBitmap { store, state_name }, page_of(first), place_of(first));
     let mut digits = bitmap.read(page)?;
     bitmap.delete(page..page_of(Seq(i64::MAX)))?;
     if first <= Seq(1) {

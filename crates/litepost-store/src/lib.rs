@@ -54,9 +54,9 @@ mod value;
 pub mod verify;
 
 pub use cancellation::Cancellation;
-pub use delivery::{LaneWrite, Loaded, LogRead};
+pub use delivery::{LaneWrite, LoadedLane, LogRead};
 pub use error::StoreError;
-pub use snapshot::{Reader, Snapshot};
+pub use snapshot::{Snapshot, StoreReader};
 pub use state::StoredState;
 pub use store::Store;
-pub use value::Value;
+pub use value::StoredValue;

@@ -13,12 +13,12 @@ use litepost_core::{DeliveryStop, Millis, Seq};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::names::{FormerName, Takeover, Watermark};
+pub use self::names::{FormerName, LedgerWatermark, NameTakeover};
 pub(crate) use self::names::{forget_names, record_rename, was_name_of_other};
-pub use self::signature::{Signature, UnknownEpochs};
+pub use self::signature::{AdoptionSignature, UnknownEpochs};
 use crate::StoredState;
 use crate::admin::KeyFilter;
-use crate::ledger::CarriedOver;
+use crate::ledger::EpochCarryover;
 use crate::meta;
 use crate::routing;
 use crate::snapshot::{Cursor, Snapshot};
@@ -40,7 +40,7 @@ pub const fn term_of(token: i64) -> i64 {
 
 /// The end of a term. Its server may have had further events, whose positions are used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fork {
+pub struct TermFork {
     /// The epoch at that time.
     pub epoch: i64,
     /// The term that ended.
@@ -55,7 +55,7 @@ pub struct Fork {
 
 /// The state when an epoch ended.
 #[derive(Debug, Serialize, Deserialize)]
-struct Adoption {
+struct AdoptionRecord {
     epoch: i64,
     head: i64,
     at: i64,
@@ -99,7 +99,7 @@ pub struct EpochEnd {
 
 /// A repair after which the outbox does not know all of its ledger rows: it has lost its origin or its earlier lane assignments.
 #[derive(Clone, Copy, Debug)]
-pub struct Repair {
+pub struct RepairRecord {
     /// Where the log ended.
     pub head: i64,
     /// When that was.
@@ -110,7 +110,7 @@ pub struct Repair {
 
 /// The history of an outbox, as far as one destination is concerned.
 #[derive(Clone, Debug, Default)]
-pub struct Lineage {
+pub struct OutboxLineage {
     /// The destination's lane assignment and the end of the log when the epoch began; `None` if it was not registered then.
     pub adopted: Option<(i64, Seq)>,
     /// Oldest first.
@@ -118,23 +118,23 @@ pub struct Lineage {
     /// The position of its first dead letter among the events of earlier epochs.
     pub first_dead: Option<Seq>,
     /// Oldest first.
-    pub forks: Vec<Fork>,
+    pub forks: Vec<TermFork>,
     /// Where the log ended when the destination's filter last changed. An older copy of the outbox may owe the destination
     /// events up to here that the present filter skips.
     pub filter_changed_at: Seq,
     /// What the destination confirmed in an earlier epoch.
-    pub carried_over: Option<CarriedOver>,
+    pub carried_over: Option<EpochCarryover>,
     /// From the end of the last lease of an earlier version to the first lease of this one, in milliseconds. No relay of this
     /// outbox delivered then, so a ledger that moved in that time knows a history which the outbox has lost.
     pub idle_before_upgrade: Range<i64>,
     /// The last repair that lost track of ledger rows.
-    pub repair: Option<Repair>,
+    pub repair: Option<RepairRecord>,
     /// When an operator recovered or accepted a loss of the destination's data, in milliseconds, oldest first.
     pub recoveries: Vec<i64>,
     /// The destination's earlier names, newest first.
     pub former_names: Vec<FormerName>,
     /// Set if it was renamed to a name that was in use before.
-    pub takeover: Option<Takeover>,
+    pub takeover: Option<NameTakeover>,
     /// The origin that the outbox had before it derived one from its first event, and the state then. If it is a backup from before
     /// its first relay, a release up to 0.1.2 may have delivered those events under that origin.
     pub first_origin: Option<(String, EpochEnd)>,
@@ -142,20 +142,20 @@ pub struct Lineage {
     pub is_local: bool,
 }
 
-impl Lineage {
+impl OutboxLineage {
     /// Reads it for `destination`.
     pub fn read(store: &dyn StoredState, destination: &str) -> Result<Self, StoreError> {
         let name = state_name(store, destination)?;
-        let end = |Adoption { epoch, head, at, branch, mut destinations }| {
+        let end = |AdoptionRecord { epoch, head, at, branch, mut destinations }| {
             let (generation, lanes) = destinations.remove(&name).unzip();
             EpochEnd { epoch, head, at: Millis(at), branch, generation, lanes: lanes.unwrap_or_default() }
         };
-        let repair = |(head, at, cursors): (i64, i64, BTreeMap<String, i64>)| Repair {
+        let repair = |(head, at, cursors): (i64, i64, BTreeMap<String, i64>)| RepairRecord {
             head,
             at: Millis(at),
             cursor: cursors.get(destination).copied().unwrap_or(0),
         };
-        let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, meta::ADOPTIONS)?.into_iter().map(end).collect();
+        let ends: Vec<EpochEnd> = read::<Vec<AdoptionRecord>>(store, meta::ADOPTIONS)?.into_iter().map(end).collect();
         let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
         Ok(Self {
             adopted: ends.last().and_then(|end| Some((end.generation?, Seq(end.head)))),
@@ -163,10 +163,10 @@ impl Lineage {
             ends,
             forks: read(store, meta::FORKS)?,
             filter_changed_at: routing::last_change(store, destination)?,
-            carried_over: CarriedOver::read(store, &name)?,
+            carried_over: EpochCarryover::read(store, &name)?,
             idle_before_upgrade: read(store, meta::IDLE_BEFORE_UPGRADE).map(|(from, to)| from..to)?,
             recoveries: read(store, &meta::recoveries(&name))?,
-            takeover: Takeover::read(store, destination)?,
+            takeover: NameTakeover::read(store, destination)?,
             first_origin: read::<Option<_>>(store, meta::FIRST_ORIGIN)?.map(|(origin, head, at)| {
                 (origin, EpochEnd { epoch: 0, head, at: Millis(at), branch: 0, generation: Some(0), lanes: Vec::new() })
             }),
@@ -196,14 +196,15 @@ impl Lineage {
 
     /// The end of that term.
     #[must_use]
-    pub fn fork(&self, epoch: i64, term: i64) -> Option<&Fork> {
+    pub fn fork(&self, epoch: i64, term: i64) -> Option<&TermFork> {
         self.forks.iter().find(|fork| (fork.epoch, fork.term) == (epoch, term))
     }
 }
 
 /// Whether the server was restarted or replaced since the epoch began.
 pub fn has_failed_over(store: &dyn StoredState) -> Result<bool, StoreError> {
-    Ok(Lineage { forks: read(store, meta::FORKS)?, ..Lineage::default() }.failed_over_in(read(store, meta::EPOCH)?))
+    Ok(OutboxLineage { forks: read(store, meta::FORKS)?, ..OutboxLineage::default() }
+        .failed_over_in(read(store, meta::EPOCH)?))
 }
 
 /// The present term.
@@ -249,10 +250,10 @@ pub fn record_adoption(store: &dyn StoredState, state: &dyn Snapshot, was_copy: 
         });
     }
     let (epoch, head) = (read::<i64>(store, meta::EPOCH)? - 1, store.newest_position()?.0);
-    let mut adoptions: Vec<Adoption> = read(store, meta::ADOPTIONS)?;
+    let mut adoptions: Vec<AdoptionRecord> = read(store, meta::ADOPTIONS)?;
     let at = clock::wall().0;
     let branch = if was_copy { at } else { adoptions.last().map_or(epoch, |last| last.branch) };
-    adoptions.push(Adoption { epoch, head, at, branch, destinations });
+    adoptions.push(AdoptionRecord { epoch, head, at, branch, destinations });
     save(store, meta::ADOPTIONS, &adoptions)
 }
 
@@ -269,9 +270,9 @@ pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
 pub fn end_term(store: &dyn StoredState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
     let lanes = store.lane_positions()?;
     let term = lanes.iter().map(|at| term_of(at.token)).fold(term(store)?, i64::max);
-    let mut forks: Vec<Fork> = read(store, meta::FORKS)?;
+    let mut forks: Vec<TermFork> = read(store, meta::FORKS)?;
     let with_intake = store.newest_position()?.0;
-    forks.push(Fork { epoch: read(store, meta::EPOCH)?, term, head: head.0, with_intake, is_failover });
+    forks.push(TermFork { epoch: read(store, meta::EPOCH)?, term, head: head.0, with_intake, is_failover });
     save(store, meta::FORKS, &forks[forks.len().saturating_sub(FORKS_MAX)..])?;
     let first_token = (term + 1).max(clock::wall().0 / 1_000) * TOKENS_PER_TERM;
     save(store, meta::FIRST_TOKEN, &first_token).map(|()| first_token)
@@ -281,7 +282,7 @@ pub(crate) fn state_name(store: &dyn StoredState, destination: &str) -> Result<S
     Ok(store.setting(&meta::state_name(destination))?.unwrap_or_else(|| destination.to_owned()))
 }
 
-/// Adds the present time to [`Lineage::recoveries`].
+/// Adds the present time to [`OutboxLineage::recoveries`].
 pub(crate) fn record_recovery(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
     let setting = meta::recoveries(&state_name(store, destination)?);
     let mut times: Vec<i64> = read(store, &setting)?;

@@ -6,16 +6,20 @@ use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, S
 use serde::Serialize;
 
 use crate::dead::DeadSummary;
-use crate::lanes::Routing;
-use crate::routing::undelivered::{self, Undelivered};
+use crate::lanes::DestinationFilter;
+use crate::routing::undelivered::{self, UndeliveredReason};
 use crate::routing::{FilterChange, has_taken};
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{DeliveryState as State, EventStatus as Life, LookupMethod as Found, StatusAtDestination as Fate};
+
 /// How the event was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Found {
+pub enum LookupMethod {
     /// By the time in its id.
     ByTime,
     /// By scanning the log.
@@ -30,11 +34,11 @@ pub enum Found {
 
 /// An event and its state at each destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Life {
+pub struct EventStatus {
     /// Its id.
     pub id: String,
     /// How it was found.
-    pub found: Found,
+    pub found: LookupMethod,
     /// The number of rows read to find it.
     pub rows_read: i64,
     /// Its position.
@@ -49,24 +53,24 @@ pub struct Life {
     /// When it was written, milliseconds since the Unix epoch.
     pub created_at: Option<Millis>,
     /// Its state at each destination.
-    pub destinations: Vec<Fate>,
+    pub destinations: Vec<StatusAtDestination>,
 }
 
 /// The state of an event at one destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Fate {
+pub struct StatusAtDestination {
     /// The destination.
     pub destination: String,
     /// The state.
     #[serde(flatten)]
-    pub state: State,
+    pub state: DeliveryState,
 }
 
 /// The delivery state of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum State {
+pub enum DeliveryState {
     /// The destination does not take it.
     NotForIt,
     /// The destination started after it (`start`).
@@ -117,7 +121,7 @@ pub enum State {
         /// The position of the replay.
         replayed_as: Option<Seq>,
         /// The state of the replay.
-        replay: Option<Box<State>>,
+        replay: Option<Box<DeliveryState>>,
         /// When an operator discarded it.
         discarded_at: Option<Millis>,
     },
@@ -155,31 +159,45 @@ pub struct Receipt {
 pub fn locate(
     snapshot: &dyn Snapshot,
     id: &str,
-    routing: &[Routing],
+    routing: &[DestinationFilter],
     mut progress: impl FnMut(i64, i64),
-) -> Result<Life, StoreError> {
+) -> Result<EventStatus, StoreError> {
     let (seq, found, rows_read) = find::find(snapshot, id, &mut progress)?;
     let seq = seq.map(|seq| find::after_rescheduling(snapshot, id, seq)).transpose()?;
     if let Some(seq) = seq {
         let life = locate_at(snapshot, seq, routing)?.ok_or(StoreError::EventMissing { seq })?;
-        return Ok(Life { found, rows_read, ..life });
+        return Ok(EventStatus { found, rows_read, ..life });
     }
     if let Some(dead_id) = snapshot.newest_dead_of(id)?
         && let Some(life) = among_dead(snapshot, dead_id, routing)?
     {
-        return Ok(Life { rows_read, ..life });
+        return Ok(EventStatus { rows_read, ..life });
     }
     let (id, destinations) = (id.to_owned(), Vec::new());
-    Ok(Life { id, found, rows_read, seq: None, topic: None, key: None, kind: None, created_at: None, destinations })
+    Ok(EventStatus {
+        id,
+        found,
+        rows_read,
+        seq: None,
+        topic: None,
+        key: None,
+        kind: None,
+        created_at: None,
+        destinations,
+    })
 }
 
 /// The event at `seq`, if it is stored or a dead letter. `rows_read` is 0.
-pub fn locate_at(snapshot: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<Option<Life>, StoreError> {
+pub fn locate_at(
+    snapshot: &dyn Snapshot,
+    seq: Seq,
+    routing: &[DestinationFilter],
+) -> Result<Option<EventStatus>, StoreError> {
     if let Some(event) = event_from(snapshot, seq)?.filter(|event| event.seq == seq) {
-        return Ok(Some(Life {
+        return Ok(Some(EventStatus {
             destinations: fates(snapshot, &event.id, seq, true, routing)?,
             id: event.id,
-            found: Found::ByScan,
+            found: LookupMethod::ByScan,
             rows_read: 0,
             seq: Some(seq),
             topic: Some(event.topic),
@@ -201,18 +219,22 @@ pub fn is_pending(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq
     Ok(snapshot.cursors()?.iter().any(|lane| lane.destination == destination)
         && matches!(
             state_at(snapshot, destination, id, seq, true, None)?,
-            State::Pending { .. } | State::Blocked { .. }
+            DeliveryState::Pending { .. } | DeliveryState::Blocked { .. }
         ))
 }
 
 /// A pruned event that is kept as this dead letter.
-fn among_dead(snapshot: &dyn Snapshot, dead_id: i64, routing: &[Routing]) -> Result<Option<Life>, StoreError> {
+fn among_dead(
+    snapshot: &dyn Snapshot,
+    dead_id: i64,
+    routing: &[DestinationFilter],
+) -> Result<Option<EventStatus>, StoreError> {
     let Some((letter, _)) = snapshot.dead_letter(dead_id, 0)? else { return Ok(None) };
     let DeadSummary { id, seq, topic, key, kind, .. } = letter.summary;
-    Ok(Some(Life {
+    Ok(Some(EventStatus {
         destinations: fates(snapshot, &id, seq, false, routing)?,
         id,
-        found: Found::AmongDead,
+        found: LookupMethod::AmongDead,
         rows_read: 0,
         seq: Some(seq),
         topic: Some(topic),
@@ -228,29 +250,29 @@ fn fates(
     id: &str,
     seq: Seq,
     stored: bool,
-    routing: &[Routing],
-) -> Result<Vec<Fate>, StoreError> {
+    routing: &[DestinationFilter],
+) -> Result<Vec<StatusAtDestination>, StoreError> {
     let mut registered: Vec<String> = snapshot.cursors()?.into_iter().map(|cursor| cursor.destination).collect();
     registered.dedup();
     let mut fates = Vec::new();
     for destination in registered {
         let rules = routing.iter().find(|rules| rules.destination == destination);
         let state = state_at(snapshot, &destination, id, seq, stored, rules)?;
-        fates.push(Fate { destination, state });
+        fates.push(StatusAtDestination { destination, state });
     }
     for rules in routing {
         if fates.iter().all(|fate| fate.destination != rules.destination) {
             let state = if stored && snapshot.envelope(seq)?.is_some_and(|event| !rules.takes(&event)) {
-                State::NotForIt
+                DeliveryState::NotForIt
             } else {
-                State::Pending { before_it: seq.0 - 1, error: Some("no relay has served it yet".into()) }
+                DeliveryState::Pending { before_it: seq.0 - 1, error: Some("no relay has served it yet".into()) }
             };
-            fates.push(Fate { destination: rules.destination.clone(), state });
+            fates.push(StatusAtDestination { destination: rules.destination.clone(), state });
         }
     }
     if let Some(cancelled_at) = snapshot.cancelled_at(seq)? {
-        for fate in fates.iter_mut().filter(|fate| !matches!(fate.state, State::Dead { .. })) {
-            fate.state = State::Cancelled { cancelled_at };
+        for fate in fates.iter_mut().filter(|fate| !matches!(fate.state, DeliveryState::Dead { .. })) {
+            fate.state = DeliveryState::Cancelled { cancelled_at };
         }
     }
     Ok(fates)
@@ -263,8 +285,8 @@ fn state_at(
     id: &str,
     seq: Seq,
     stored: bool,
-    rules: Option<&Routing>,
-) -> Result<State, StoreError> {
+    rules: Option<&DestinationFilter>,
+) -> Result<DeliveryState, StoreError> {
     let newest = snapshot.dead_letters_at(destination, seq)?.into_iter().rfind(|letter| letter.id == id);
     // After a replay in order, it is an ordinary event again.
     let Some(letter) = newest.filter(|letter| letter.replayed_as != Some(seq)) else {
@@ -279,7 +301,17 @@ fn state_at(
         Some(replay) => Some(Box::new(state_at(snapshot, destination, id, replay, true, rules)?)),
         None => None,
     };
-    Ok(State::Dead { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, replay, discarded_at })
+    Ok(DeliveryState::Dead {
+        dead_id,
+        reason,
+        attempts,
+        error,
+        dead_at,
+        replayed_at,
+        replayed_as,
+        replay,
+        discarded_at,
+    })
 }
 
 /// The position of the event that the destination gets instead of the one at `seq`, if it is stored or a dead letter.
@@ -304,19 +336,19 @@ fn lane_state(
     destination: &str,
     seq: Seq,
     stored: bool,
-    rules: Option<&Routing>,
-) -> Result<State, StoreError> {
+    rules: Option<&DestinationFilter>,
+) -> Result<DeliveryState, StoreError> {
     let event = if stored { snapshot.event(seq)? } else { None };
     let event = event.as_deref();
     let split = snapshot.split(destination)?;
     let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
-    let if_wanted = |state| Ok(if is_wanted == Some(false) { State::NotForIt } else { state });
+    let if_wanted = |state| Ok(if is_wanted == Some(false) { DeliveryState::NotForIt } else { state });
     // A pruned event may have been in any lane.
     for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
         let (state, row) = snapshot.load(destination, lane)?;
         if seq > state.acked && !state.acked_above.contains(seq) {
             let error = crate::breaker::message(row.state_error.as_deref());
-            return if_wanted(State::Pending { before_it: seq.0 - state.acked.0 - 1, error });
+            return if_wanted(DeliveryState::Pending { before_it: seq.0 - state.acked.0 - 1, error });
         }
         // From the back, because an event's own row takes precedence.
         let blocked = state
@@ -325,7 +357,7 @@ fn lane_state(
             .rfind(|(line, waits)| waits.first <= seq && contains(line, seq, event, split.ordering));
         let is_settled = state.decisions.buried.contains(&seq) || state.decisions.replayed.contains(&seq);
         if let Some((line, waits)) = blocked.filter(|_| !is_settled) {
-            return if_wanted(State::Blocked {
+            return if_wanted(DeliveryState::Blocked {
                 line: line.to_string(),
                 why: waits.state.as_str().into(),
                 first: waits.first,
@@ -344,16 +376,16 @@ pub(crate) fn passed_state(
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
-    rules: Option<&Routing>,
-) -> Result<State, StoreError> {
-    let has_lost = snapshot.has_lost_data(destination)?.then_some(Undelivered::PossiblyLost);
+    rules: Option<&DestinationFilter>,
+) -> Result<DeliveryState, StoreError> {
+    let has_lost = snapshot.has_lost_data(destination)?.then_some(UndeliveredReason::PossiblyLost);
     let undelivered = undelivered::find(snapshot.stored(), &snapshot.state_name(destination)?, seq)?.or(has_lost);
-    if undelivered == Some(Undelivered::Purged) {
-        return Ok(State::Purged);
+    if undelivered == Some(UndeliveredReason::Purged) {
+        return Ok(DeliveryState::Purged);
     }
     let is_left_out = crate::left_out::contains(snapshot.stored(), &snapshot.state_name(destination)?, seq)?;
     if is_left_out == Some(true) {
-        return Ok(State::LeftOut);
+        return Ok(DeliveryState::LeftOut);
     }
     // The configuration decides about a pending event, and the filter of that time about a settled one.
     let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
@@ -373,15 +405,15 @@ pub(crate) fn passed_state(
         && snapshot.filter_change(destination, rules)? == Some(FilterChange::MayGain)
     {
         let error = Some("a relay has yet to apply the destination's filter, and may then queue this event".into());
-        return Ok(State::Pending { before_it: 0, error });
+        return Ok(DeliveryState::Pending { before_it: 0, error });
     }
     Ok(match is_taken.or(is_wanted) {
-        _ if before_start && is_wanted != Some(false) => State::BeforeStart,
-        Some(false) => State::NotForIt,
-        _ if undelivered == Some(Undelivered::PossiblyLost) => State::PossiblyLost,
-        _ if undelivered.is_some() => State::FastForwarded,
-        _ if is_left_out.is_none() => State::Settled,
-        known => State::Delivered { routed: known.is_some(), receipt },
+        _ if before_start && is_wanted != Some(false) => DeliveryState::BeforeStart,
+        Some(false) => DeliveryState::NotForIt,
+        _ if undelivered == Some(UndeliveredReason::PossiblyLost) => DeliveryState::PossiblyLost,
+        _ if undelivered.is_some() => DeliveryState::FastForwarded,
+        _ if is_left_out.is_none() => DeliveryState::Settled,
+        known => DeliveryState::Delivered { routed: known.is_some(), receipt },
     })
 }
 

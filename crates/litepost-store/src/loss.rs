@@ -11,7 +11,7 @@ use crate::StoredState;
 use crate::lanes::Lease;
 use crate::lineage::state_name;
 use crate::meta;
-use crate::routing::undelivered::{self, Undelivered};
+use crate::routing::undelivered::{self, UndeliveredReason};
 
 /// What a lane has found at its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum LossReport {
 }
 
 /// The generation and the number of each stopped lane.
-type Stops = BTreeSet<(i64, u32)>;
+type StoppedLanes = BTreeSet<(i64, u32)>;
 
 /// Whether a lane of the destination with this state name is stopped for lost data.
 pub fn is_stopped(store: &dyn StoredState, state_name: &str) -> Result<bool, StoreError> {
@@ -44,12 +44,12 @@ pub fn clear(store: &dyn StoredState, state_name: &str) -> Result<(), StoreError
 pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
     let (name, own) = (state_name(store, &lease.destination)?, (generation, lease.lane));
     let changed = || {
-        let stored = store.setting(&meta::lost_data(&name))?.map(|json| serde_json::from_str::<Stops>(&json));
+        let stored = store.setting(&meta::lost_data(&name))?.map(|json| serde_json::from_str::<StoppedLanes>(&json));
         let bad = |_| StoreError::BadState { table: "litepost_meta", column: "value" };
         let before = stored.transpose().map_err(bad)?.unwrap_or_default();
         // Every lane also checks what the lanes of earlier generations confirmed.
         let others = before.iter().copied().filter(|stop| stop.0 == generation && *stop != own);
-        let after: Stops = others.chain((report == LossReport::Stopped).then_some(own)).collect();
+        let after: StoppedLanes = others.chain((report == LossReport::Stopped).then_some(own)).collect();
         Ok::<_, StoreError>((after != before).then_some(after))
     };
     if matches!(report, LossReport::Connected | LossReport::Stopped) && changed()?.is_none() {
@@ -66,7 +66,7 @@ pub fn report(store: &dyn StoredState, lease: &Lease, generation: i64, report: L
         LossReport::Connected | LossReport::Stopped => None,
     };
     if let Some(last) = lost {
-        undelivered::record(store, &name, Undelivered::PossiblyLost, Seq(1)..=last)?;
+        undelivered::record(store, &name, UndeliveredReason::PossiblyLost, Seq(1)..=last)?;
     } else if lanes.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
         match changed()? {
             Some(stops) if stops.is_empty() => clear(store, &name)?,

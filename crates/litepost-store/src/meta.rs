@@ -5,7 +5,7 @@
 
 /// What one row describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum MetaRowScope {
     /// The whole file or schema.
     Outbox,
     /// One destination. A row under its `state_name` needs no change when the destination is renamed.
@@ -16,7 +16,7 @@ pub enum Scope {
 
 /// What happens to a row when its outbox is moved from SQLite to PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnMove {
+pub enum MetaMovePolicy {
     /// It is copied.
     Moves,
     /// It describes only the file.
@@ -26,16 +26,16 @@ pub enum OnMove {
 /// The rows with one form of name.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the types describe the fields")]
-pub struct Family {
+pub struct MetaRowFamily {
     /// Its variable parts are in braces, as in a format string.
     pub name: &'static str,
-    pub scope: Scope,
-    pub on_move: OnMove,
+    pub scope: MetaRowScope,
+    pub on_move: MetaMovePolicy,
     /// The meaning and encoding of the value.
     pub value: &'static str,
 }
 
-impl Family {
+impl MetaRowFamily {
     /// A GLOB pattern that matches the names of its rows.
     #[must_use]
     pub fn pattern(&self) -> String {
@@ -53,9 +53,9 @@ macro_rules! families {
         $(#[doc = $holds] #[must_use] pub fn $function($($part: $kind),+) -> String { format!($form, $($part = $part),+) })+
 
         /// All families.
-        pub const FAMILIES: &[Family] = &[
-            $(Family { name: $name, scope: Scope::$scope, on_move: OnMove::$on_move, value: $value },)+
-            $(Family { name: $form, scope: Scope::$of, on_move: OnMove::$moves, value: $holds },)+
+        pub const FAMILIES: &[MetaRowFamily] = &[
+            $(MetaRowFamily { name: $name, scope: MetaRowScope::$scope, on_move: MetaMovePolicy::$on_move, value: $value },)+
+            $(MetaRowFamily { name: $form, scope: MetaRowScope::$of, on_move: MetaMovePolicy::$moves, value: $holds },)+
         ];
     };
 }

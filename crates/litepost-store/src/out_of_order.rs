@@ -28,7 +28,7 @@ const BAD_RECORD: StoreError = StoreError::BadState { table: "litepost_meta", co
 
 /// A ledger row, and one of its transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct LedgerStamp {
     /// The outbox's epoch.
     pub epoch: i64,
     /// The lane assignment.
@@ -39,8 +39,8 @@ pub struct Stamp {
     pub at: i64,
 }
 
-impl Stamp {
-    /// The `at` that [`Record::compare`] gives a lane that has lost nothing.
+impl LedgerStamp {
+    /// The `at` that [`OutOfOrderRecord::compare`] gives a lane that has lost nothing.
     pub const COMPLETE: i64 = i64::MAX;
 
     /// The `at` of a row that version 0.1.1 has moved, and that has no stamp.
@@ -54,12 +54,12 @@ impl Stamp {
 }
 
 /// The events that one transaction has applied. If there are none, it stands for earlier ones whose events are unknown.
-pub type Applied = (Stamp, SeqRanges);
+pub type AppliedTransaction = (LedgerStamp, SeqRanges);
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Lane {
+struct LaneStamps {
     /// Its newest transaction.
-    stamp: Stamp,
+    stamp: LedgerStamp,
     /// Its newest transaction that was dropped.
     pruned_at: i64,
     /// Its newest transaction that stands for unknown events.
@@ -70,9 +70,9 @@ struct Lane {
 
 /// A transaction: the index of its lane, its stamp, and its positions.
 #[derive(Debug, Serialize, Deserialize)]
-struct Entry(usize, i64, String);
+struct StampedPositions(usize, i64, String);
 
-impl Entry {
+impl StampedPositions {
     fn events(&self) -> Result<SeqRanges, StoreError> {
         SeqRanges::parse(&self.2).ok_or(BAD_RECORD)
     }
@@ -85,33 +85,34 @@ impl Entry {
 /// A recovery that applies in order what the ledger had passed or retried. A backup made between its starting point and the recovery
 /// belongs to a history that has ended, and the record says nothing about it.
 #[derive(Debug, Serialize, Deserialize)]
-struct Fork {
+struct RecoveryFork {
     /// The stamp of the empty transaction that begins the new history.
     at: i64,
     /// The restored ledger's watermarks.
     marks: Vec<(i64, u32, i64)>,
     /// Its stamps.
-    stamps: Vec<Stamp>,
+    stamps: Vec<LedgerStamp>,
 }
 
-impl Fork {
+impl RecoveryFork {
     /// Whether a ledger is no further than the restored one.
-    fn contains(&self, marks: &[Watermark], stamps: &[Stamp]) -> bool {
-        let has_mark = |&(generation, lane, seq): &Watermark| {
+    fn contains(&self, marks: &[LaneWatermark], stamps: &[LedgerStamp]) -> bool {
+        let has_mark = |&(generation, lane, seq): &LaneWatermark| {
             self.marks.iter().any(|own| (own.0, own.1) == (generation, lane) && seq.0 <= own.2)
         };
-        let has_stamp =
-            |stamp: &Stamp| stamp.at <= 0 || self.stamps.iter().any(|own| own.is_of_lane(stamp) && stamp.at <= own.at);
+        let has_stamp = |stamp: &LedgerStamp| {
+            stamp.at <= 0 || self.stamps.iter().any(|own| own.is_of_lane(stamp) && stamp.at <= own.at)
+        };
         marks.iter().all(has_mark) && stamps.iter().all(has_stamp)
     }
 }
 
 /// A ledger row's lane assignment, lane and position.
-type Watermark = (i64, u32, Seq);
+type LaneWatermark = (i64, u32, Seq);
 
 /// The recorded events, divided by what a ledger still has.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Comparison {
+pub struct OutOfOrderComparison {
     /// Whether it lacks any transaction, even an empty one.
     pub is_behind: bool,
     /// Those that it has.
@@ -126,14 +127,14 @@ pub struct Comparison {
 
 /// The record of one destination.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Record {
+pub struct OutOfOrderRecord {
     #[serde(skip)]
     state_name: String,
-    lanes: Vec<Lane>,
-    forks: Vec<Fork>,
+    lanes: Vec<LaneStamps>,
+    forks: Vec<RecoveryFork>,
     /// The numbers of the settings with the older transactions.
     pages: Range<u64>,
-    newest: Vec<Entry>,
+    newest: Vec<StampedPositions>,
 }
 
 fn load<T: DeserializeOwned + Default>(store: &dyn StoredState, setting: &str) -> Result<T, StoreError> {
@@ -144,7 +145,7 @@ fn save(store: &dyn StoredState, setting: &str, value: &impl Serialize) -> Resul
     store.save_setting(setting, &serde_json::json!(value).to_string())
 }
 
-impl Record {
+impl OutOfOrderRecord {
     /// Reads the record, without its older transactions.
     pub fn read(store: &dyn StoredState, destination: &str) -> Result<Self, StoreError> {
         let empty = Self { state_name: state_name(store, destination)?, ..Self::default() };
@@ -174,7 +175,7 @@ impl Record {
 
     /// Whether the transaction is recorded, or was.
     #[must_use]
-    pub fn has(&self, stamp: &Stamp) -> bool {
+    pub fn has(&self, stamp: &LedgerStamp) -> bool {
         self.lanes.iter().any(|lane| lane.stamp.is_of_lane(stamp) && lane.stamp.at >= stamp.at)
     }
 
@@ -184,25 +185,25 @@ impl Record {
         self.forks.last().map(|fork| fork.at).filter(|at| self.lanes.iter().all(|lane| lane.stamp.at < *at))
     }
 
-    /// The stamp up to which a ledger with the stamps `found` has each lane's transactions, or [`Stamp::COMPLETE`]. `epoch` is the
+    /// The stamp up to which a ledger with the stamps `found` has each lane's transactions, or [`LedgerStamp::COMPLETE`]. `epoch` is the
     /// outbox's. A ledger that began after an earlier epoch is that of a new database, to which a copy of the outbox may deliver.
     #[must_use]
-    pub fn compare(&self, epoch: i64, found: &[Stamp]) -> Vec<Stamp> {
+    pub fn compare(&self, epoch: i64, found: &[LedgerStamp]) -> Vec<LedgerStamp> {
         let first_epoch = found.iter().map(|stamp| stamp.epoch).fold(epoch, i64::min);
-        let kept = |Lane { stamp, .. }: &Lane| {
+        let kept = |LaneStamps { stamp, .. }: &LaneStamps| {
             let at = found.iter().find(|found| found.is_of_lane(stamp)).map_or(0, |found| found.at.max(0));
-            Stamp { at: if at < stamp.at { at } else { Stamp::COMPLETE }, ..*stamp }
+            LedgerStamp { at: if at < stamp.at { at } else { LedgerStamp::COMPLETE }, ..*stamp }
         };
         self.lanes.iter().filter(|lane| lane.was_stopped || lane.stamp.epoch >= first_epoch).map(kept).collect()
     }
 
-    /// The lanes that have lost events, according to [`Record::compare`].
-    pub fn behind(&self, epoch: i64, found: &[Stamp]) -> impl Iterator<Item = Stamp> + use<> {
-        self.compare(epoch, found).into_iter().filter(|kept| kept.at != Stamp::COMPLETE)
+    /// The lanes that have lost events, according to [`OutOfOrderRecord::compare`].
+    pub fn behind(&self, epoch: i64, found: &[LedgerStamp]) -> impl Iterator<Item = LedgerStamp> + use<> {
+        self.compare(epoch, found).into_iter().filter(|kept| kept.at != LedgerStamp::COMPLETE)
     }
 
     /// For each lane, its stamp among `kept`.
-    fn limits(&self, kept: &[Stamp]) -> Vec<Option<i64>> {
+    fn limits(&self, kept: &[LedgerStamp]) -> Vec<Option<i64>> {
         self.lanes
             .iter()
             .map(|lane| kept.iter().find(|kept| kept.is_of_lane(&lane.stamp)).map(|kept| kept.at))
@@ -210,32 +211,35 @@ impl Record {
     }
 
     /// Whether the ledger belongs to a history that a recovery has ended.
-    fn is_superseded(&self, marks: &[Watermark], kept: &[Stamp]) -> bool {
-        let stamp = |(lane, at): (&Lane, Option<i64>)| Some(Stamp { at: at?.min(lane.stamp.at), ..lane.stamp });
-        let stamps: Vec<Stamp> = self.lanes.iter().zip(self.limits(kept)).filter_map(stamp).collect();
-        let ends_it = |fork: &Fork| stamps.iter().all(|stamp| stamp.at < fork.at) && !fork.contains(marks, &stamps);
+    fn is_superseded(&self, marks: &[LaneWatermark], kept: &[LedgerStamp]) -> bool {
+        let stamp =
+            |(lane, at): (&LaneStamps, Option<i64>)| Some(LedgerStamp { at: at?.min(lane.stamp.at), ..lane.stamp });
+        let stamps: Vec<LedgerStamp> = self.lanes.iter().zip(self.limits(kept)).filter_map(stamp).collect();
+        let ends_it =
+            |fork: &RecoveryFork| stamps.iter().all(|stamp| stamp.at < fork.at) && !fork.contains(marks, &stamps);
         self.forks.iter().any(ends_it)
     }
 
-    /// Divides the recorded events by a ledger's watermarks and the result of [`Record::compare`].
+    /// Divides the recorded events by a ledger's watermarks and the result of [`OutOfOrderRecord::compare`].
     pub(crate) fn divide(
         &self,
         store: &dyn StoredState,
-        marks: &[Watermark],
-        kept: &[Stamp],
-    ) -> Result<Comparison, StoreError> {
+        marks: &[LaneWatermark],
+        kept: &[LedgerStamp],
+    ) -> Result<OutOfOrderComparison, StoreError> {
         let limits = self.limits(kept);
-        let lacks =
-            |of: fn(&Lane) -> i64| self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < of(lane)));
-        let mut found = Comparison {
+        let lacks = |of: fn(&LaneStamps) -> i64| {
+            self.lanes.iter().zip(&limits).any(|(lane, at)| at.is_some_and(|at| at < of(lane)))
+        };
+        let mut found = OutOfOrderComparison {
             is_behind: lacks(|lane| lane.stamp.at),
             has_pruned_loss: lacks(|lane| lane.pruned_at),
             has_unknown_loss: lacks(|lane| lane.unknown_at)
-                || kept.iter().any(|kept| kept.at == Stamp::UNSTAMPED)
+                || kept.iter().any(|kept| kept.at == LedgerStamp::UNSTAMPED)
                 || self.is_superseded(marks, kept),
-            ..Comparison::default()
+            ..OutOfOrderComparison::default()
         };
-        let mut add = |entry: &Entry| {
+        let mut add = |entry: &StampedPositions| {
             let Some(limit) = limits.get(entry.0).ok_or(BAD_RECORD)? else { return Ok(()) };
             let set = if entry.1 <= *limit { &mut found.kept } else { &mut found.lost };
             for &(first, last) in entry.events()?.as_slice() {
@@ -244,29 +248,30 @@ impl Record {
             Ok::<_, StoreError>(())
         };
         for number in self.pages.clone() {
-            load::<Vec<Entry>>(store, &self.page(number))?.iter().try_for_each(&mut add)?;
+            load::<Vec<StampedPositions>>(store, &self.page(number))?.iter().try_for_each(&mut add)?;
         }
         self.newest.iter().try_for_each(add)?;
         Ok(found)
     }
 
     /// Drops the transactions after `kept`, so that the ledger is no longer expected to have them. If there are any, or the recovery
-    /// `unblocks` keys, it is a [`Fork`].
+    /// `unblocks` keys, it is a [`RecoveryFork`].
     pub(crate) fn truncate(
         mut self,
         store: &dyn StoredState,
-        (marks, kept): (&[Watermark], &[Stamp]),
+        (marks, kept): (&[LaneWatermark], &[LedgerStamp]),
         unblocks: bool,
     ) -> Result<(), StoreError> {
         let used = self.lanes.iter().map(|lane| lane.stamp.at).chain(self.forks.iter().map(|fork| fork.at));
         let at = used.map(|at| at + 1).fold(crate::clock::wall().0, i64::max);
         let limits = self.limits(kept);
-        let is_kept = |entry: &Entry| limits.get(entry.0).copied().flatten().is_none_or(|limit| entry.1 <= limit);
-        if !unblocks && limits.iter().flatten().all(|limit| *limit == Stamp::COMPLETE) {
+        let is_kept =
+            |entry: &StampedPositions| limits.get(entry.0).copied().flatten().is_none_or(|limit| entry.1 <= limit);
+        if !unblocks && limits.iter().flatten().all(|limit| *limit == LedgerStamp::COMPLETE) {
             return Ok(());
         }
         for setting in self.pages.clone().map(|number| self.page(number)) {
-            let entries: Vec<Entry> = load(store, &setting)?;
+            let entries: Vec<StampedPositions> = load(store, &setting)?;
             if !entries.iter().all(is_kept) {
                 save(store, &setting, &entries.into_iter().filter(is_kept).collect::<Vec<_>>())?;
             }
@@ -278,7 +283,7 @@ impl Record {
             }
         }
         let marks = marks.iter().map(|&(generation, lane, seq)| (generation, lane, seq.0)).collect();
-        self.forks.push(Fork { at, marks, stamps: self.lanes.iter().map(|lane| lane.stamp).collect() });
+        self.forks.push(RecoveryFork { at, marks, stamps: self.lanes.iter().map(|lane| lane.stamp).collect() });
         save(store, &self.setting(), &self)
     }
 
@@ -294,14 +299,14 @@ impl Record {
         store.delete_setting(&self.setting())
     }
 
-    fn push(&mut self, store: &dyn StoredState, (stamp, events): &Applied) -> Result<(), StoreError> {
+    fn push(&mut self, store: &dyn StoredState, (stamp, events): &AppliedTransaction) -> Result<(), StoreError> {
         let index = self.lanes.iter().position(|lane| lane.stamp.is_of_lane(stamp)).unwrap_or(self.lanes.len());
         if index == self.lanes.len() {
-            self.lanes.push(Lane { stamp: *stamp, pruned_at: 0, unknown_at: 0, was_stopped: false });
+            self.lanes.push(LaneStamps { stamp: *stamp, pruned_at: 0, unknown_at: 0, was_stopped: false });
         }
         self.lanes[index].stamp = *stamp;
         if !events.is_empty() {
-            self.newest.push(Entry(index, stamp.at, events.to_text(usize::MAX)));
+            self.newest.push(StampedPositions(index, stamp.at, events.to_text(usize::MAX)));
         } else if self.forks.iter().all(|fork| fork.at != stamp.at) {
             self.lanes[index].unknown_at = stamp.at;
         }
@@ -316,9 +321,9 @@ impl Record {
     /// Drops transactions whose events all precede the log.
     fn prune(&mut self, store: &dyn StoredState) -> Result<(), StoreError> {
         let oldest = store.oldest_position()?.unwrap_or_default();
-        let mut pruned: Vec<Entry> = self.newest.extract_if(.., |entry| entry.is_pruned(oldest)).collect();
+        let mut pruned: Vec<StampedPositions> = self.newest.extract_if(.., |entry| entry.is_pruned(oldest)).collect();
         for number in self.pages.clone().take(PAGES_PER_WRITE) {
-            let entries: Vec<Entry> = load(store, &self.page(number))?;
+            let entries: Vec<StampedPositions> = load(store, &self.page(number))?;
             if !entries.iter().all(|entry| entry.is_pruned(oldest)) {
                 break;
             }
@@ -326,7 +331,7 @@ impl Record {
             self.pages.start += 1;
             pruned.extend(entries);
         }
-        for Entry(index, at, _) in pruned {
+        for StampedPositions(index, at, _) in pruned {
             let lane = self.lanes.get_mut(index).ok_or(BAD_RECORD)?;
             lane.pruned_at = lane.pruned_at.max(at);
         }
@@ -335,13 +340,13 @@ impl Record {
 }
 
 /// See [`crate::LaneWrite::record_out_of_order`].
-pub fn record(store: &dyn StoredState, lease: &Lease, applied: &[Applied]) -> Result<(), StoreError> {
+pub fn record(store: &dyn StoredState, lease: &Lease, applied: &[AppliedTransaction]) -> Result<(), StoreError> {
     let tx = store.begin_write("recording events that were applied out of order")?;
     let held = (&*lease.destination, lease.lane, lease.token);
     if !store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
         return Ok(());
     }
-    let mut record = Record::read(store, &lease.destination)?;
+    let mut record = OutOfOrderRecord::read(store, &lease.destination)?;
     for transaction in applied {
         if !record.has(&transaction.0) {
             record.push(store, transaction)?;

@@ -2,7 +2,7 @@
 
 use crate::StoreError;
 use crate::digest::RangeDigest;
-use crate::lanes::Retention;
+use crate::lanes::RetentionPolicy;
 
 /// A range that has this many events is full.
 const RANGE_EVENTS: i64 = 10_000;
@@ -14,7 +14,7 @@ pub type ReadHashes<'a> = &'a dyn Fn(i64, i64, &mut dyn FnMut(i64, u128)) -> Res
 
 /// A row of `litepost_receipt`.
 #[derive(Clone, Copy, Debug)]
-pub struct Range {
+pub struct ReceiptRow {
     /// Its first position.
     pub first_seq: i64,
     /// Its last position.
@@ -43,18 +43,18 @@ pub struct LaneReceipts {
     /// Its count of delivered events.
     pub delivered: i64,
     /// Its last receipt.
-    pub last: Option<Range>,
+    pub last: Option<ReceiptRow>,
 }
 
 /// A receipt to write.
 #[derive(Clone, Debug)]
-pub struct Change {
+pub struct ReceiptWrite {
     /// The destination.
     pub destination: String,
     /// The lane.
     pub lane: i64,
     /// The new row.
-    pub range: Range,
+    pub range: ReceiptRow,
     /// If it replaces the lane's last receipt, where that must still end. Otherwise it is inserted, unless another relay has
     /// written a receipt that reaches it.
     pub extends: Option<i64>,
@@ -64,14 +64,14 @@ pub struct Change {
 #[derive(Clone, Copy, Debug)]
 pub struct PruneBudget {
     /// What must stay.
-    pub keep: Retention,
+    pub keep: RetentionPolicy,
     /// The most transactions.
     pub batches: u32,
 }
 
 /// The result of [`crate::LaneWrite::write_receipts_ahead`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Written {
+pub struct ReceiptWriteReport {
     /// How many lanes have more receipts to write.
     pub more: usize,
     /// What was pruned meanwhile. `None` if the round's pruning is left to the caller.
@@ -112,23 +112,29 @@ impl LaneReceipts {
     }
 
     /// Lets the last range grow to `upto`, or begins a new one.
-    fn change(self, upto: i64, added: RangeDigest, now: i64) -> Change {
+    fn change(self, upto: i64, added: RangeDigest, now: i64) -> ReceiptWrite {
         let (after, delivered_total) = (self.after(), self.delivered);
         let delivered = (delivered_total - self.last.map_or(0, |last| last.delivered_total)).max(0);
         let open = self.last.filter(|last| {
             upto == after
                 || last.digest.events < RANGE_EVENTS && (0..RANGE_AGE_MS).contains(&now.saturating_sub(last.first_at))
         });
-        let new =
-            Range { first_seq: after + 1, last_seq: upto, digest: added, delivered, delivered_total, first_at: now };
-        let range = open.map_or(new, |last| Range {
+        let new = ReceiptRow {
+            first_seq: after + 1,
+            last_seq: upto,
+            digest: added,
+            delivered,
+            delivered_total,
+            first_at: now,
+        };
+        let range = open.map_or(new, |last| ReceiptRow {
             first_seq: last.first_seq,
             digest: last.digest.plus(added),
             delivered: last.delivered + delivered,
             first_at: last.first_at,
             ..new
         });
-        Change { destination: self.destination, lane: self.lane, range, extends: open.map(|_| after) }
+        ReceiptWrite { destination: self.destination, lane: self.lane, range, extends: open.map(|_| after) }
     }
 }
 
@@ -138,11 +144,11 @@ pub fn plan(
     limit: u32,
     now: i64,
     read: ReadHashes<'_>,
-) -> Result<(Vec<Change>, usize), StoreError> {
+) -> Result<(Vec<ReceiptWrite>, usize), StoreError> {
     lanes.retain(LaneReceipts::is_behind);
     // In order of position, so that rows several lanes need are hashed once.
     lanes.sort_by_key(LaneReceipts::after);
-    let (mut hashed, mut changes, mut more) = (Hashed::default(), Vec::new(), 0);
+    let (mut hashed, mut changes, mut more) = (RowHashCache::default(), Vec::new(), 0);
     for lane in lanes {
         // After a range that is full a new one begins.
         let room = lane.last.map_or(0, |last| RANGE_EVENTS - last.digest.events);
@@ -154,15 +160,15 @@ pub fn plan(
     Ok((changes, more))
 }
 
-/// Hashes of rows that follow one another: lanes that stand close together share them.
+/// Hashes of consecutive rows, shared by lanes whose cursors are close together.
 #[derive(Debug, Default)]
-struct Hashed {
+struct RowHashCache {
     first: i64,
     /// One per position from `first` on; `None` where a row is missing.
     rows: Vec<Option<u128>>,
 }
 
-impl Hashed {
+impl RowHashCache {
     fn range(&mut self, read: ReadHashes<'_>, first: i64, last: i64) -> Result<RangeDigest, StoreError> {
         let end = self.first + i64::try_from(self.rows.len()).unwrap_or(i64::MAX);
         let read_from = if self.rows.is_empty() || first < self.first || first > end {

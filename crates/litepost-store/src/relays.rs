@@ -5,7 +5,7 @@
 use litepost_core::Millis;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Commit;
+use crate::admin::CommitOrder;
 use crate::holder::{HolderInfo, holder_is_gone};
 use crate::meta;
 use crate::{Snapshot, Store, StoreError, clock};
@@ -16,7 +16,7 @@ const REGISTRATIONS_MAX: usize = 64;
 /// A relay that was configured for this outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Registration {
+pub struct RelayRegistration {
     /// The relay's process.
     #[serde(flatten)]
     pub process: HolderInfo,
@@ -24,20 +24,20 @@ pub struct Registration {
     pub outbox: String,
     /// Set while the relay has disconnected from an idle outbox.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sleep: Option<Sleep>,
+    pub sleep: Option<SleepAnnouncement>,
 }
 
 /// A relay's announcement that it releases its lanes for a while.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Sleep {
+pub struct SleepAnnouncement {
     /// When it returns at the latest, in milliseconds since the Unix epoch.
     pub until: i64,
     /// The destinations that it delivers to.
     pub destinations: Vec<String>,
 }
 
-impl Sleep {
+impl SleepAnnouncement {
     /// A sleep that ends at `until`.
     pub const fn new(until: Millis, destinations: Vec<String>) -> Self {
         Self { until: until.0, destinations }
@@ -45,12 +45,13 @@ impl Sleep {
 }
 
 /// Records that this process sleeps, or that it no longer does. Does nothing if it is not registered.
-pub fn set_sleep(store: &dyn Store, sleep: Option<&Sleep>) -> Result<(), StoreError> {
+pub fn set_sleep(store: &dyn Store, sleep: Option<&SleepAnnouncement>) -> Result<(), StoreError> {
     let (admin, process) = (store.admin()?, HolderInfo::current());
-    let tx = admin.begin("recording the relay's sleep", Commit::VisibleFirst)?;
+    let tx = admin.begin("recording the relay's sleep", CommitOrder::VisibleFirst)?;
     for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
-        if let Some(own) = serde_json::from_str(&json).ok().filter(|relay: &Registration| relay.process == process) {
-            let registration = Registration { sleep: sleep.cloned(), ..own };
+        if let Some(own) = serde_json::from_str(&json).ok().filter(|relay: &RelayRegistration| relay.process == process)
+        {
+            let registration = RelayRegistration { sleep: sleep.cloned(), ..own };
             tx.stored().save_setting(&meta::relay(&key), &serde_json::json!(registration).to_string())?;
         }
     }
@@ -58,7 +59,7 @@ pub fn set_sleep(store: &dyn Store, sleep: Option<&Sleep>) -> Result<(), StoreEr
 }
 
 /// The registrations, oldest first.
-pub fn registered(snapshot: &dyn Snapshot) -> Result<Vec<Registration>, StoreError> {
+pub fn registered(snapshot: &dyn Snapshot) -> Result<Vec<RelayRegistration>, StoreError> {
     Ok(snapshot
         .stored()
         .settings_under(&meta::relay(""))?
@@ -70,7 +71,7 @@ pub fn registered(snapshot: &dyn Snapshot) -> Result<Vec<Registration>, StoreErr
 /// Registers `process` for the outbox, or removes its registration if `outbox` is `None`. Also removes those of exited processes.
 pub fn set_registration(store: &dyn Store, process: &HolderInfo, outbox: Option<&str>) -> Result<(), StoreError> {
     let admin = store.admin()?;
-    let tx = admin.begin("registering the relay", Commit::VisibleFirst)?;
+    let tx = admin.begin("registering the relay", CommitOrder::VisibleFirst)?;
     let mut unobservable = Vec::new();
     for (key, json) in tx.stored().settings_under(&meta::relay(""))? {
         let holder = HolderInfo::of(&json);
@@ -86,7 +87,7 @@ pub fn set_registration(store: &dyn Store, process: &HolderInfo, outbox: Option<
     if let Some(outbox) = outbox {
         // Keys sort by age.
         let key = format!("{:015}{}", clock::wall().0, admin.random_id());
-        let registration = Registration { process: process.clone(), outbox: outbox.to_owned(), sleep: None };
+        let registration = RelayRegistration { process: process.clone(), outbox: outbox.to_owned(), sleep: None };
         tx.stored().save_setting(&meta::relay(&key), &serde_json::json!(registration).to_string())?;
     }
     tx.commit()

@@ -21,7 +21,7 @@ const RESOLUTION: i64 = 100;
 const DELETE_STEPS: u32 = 10;
 
 /// Pairs of a position and the time by which every lane had passed it, oldest first.
-type Marks = Vec<(i64, i64)>;
+type RetentionMarks = Vec<(i64, i64)>;
 
 /// Brings the records up to date, and returns the last position that `retain_ms` lets pruning reach. `None` ignores retention
 /// for one run, and leaves recording on for the relay.
@@ -62,10 +62,13 @@ pub fn generations(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
 }
 
 /// Takes the write lock only if `change` changes something.
-fn update_marks(store: &dyn StoredState, change: impl Fn(&mut Marks, i64)) -> Result<Marks, StoreError> {
-    let changed = || -> Result<(Marks, bool), StoreError> {
+fn update_marks(
+    store: &dyn StoredState,
+    change: impl Fn(&mut RetentionMarks, i64),
+) -> Result<RetentionMarks, StoreError> {
+    let changed = || -> Result<(RetentionMarks, bool), StoreError> {
         // Unreadable marks are replaced, which keeps events longer.
-        let stored: Marks =
+        let stored: RetentionMarks =
             store.setting(meta::RETAIN_CURSORS)?.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
         let mut marks = stored.clone();
         change(&mut marks, store.passed_by_all()?.0);
@@ -82,14 +85,14 @@ fn update_marks(store: &dyn StoredState, change: impl Fn(&mut Marks, i64)) -> Re
     Ok(marks)
 }
 
-fn lower(marks: &mut Marks, settled: i64) {
+fn lower(marks: &mut RetentionMarks, settled: i64) {
     for (position, _) in marks.iter_mut() {
         *position = settled.min(*position);
     }
     marks.dedup_by_key(|(position, _)| *position);
 }
 
-fn advance(marks: &mut Marks, settled: i64, retain_ms: i64, now: i64) {
+fn advance(marks: &mut RetentionMarks, settled: i64, retain_ms: i64, now: i64) {
     lower(marks, settled);
     for (_, at) in marks.iter_mut().filter(|(_, at)| is_from_wrong_clock(*at, retain_ms, now)) {
         *at = now;
@@ -160,7 +163,7 @@ mod tests {
     #[test]
     fn a_busy_outbox_has_few_marks_and_each_event_expires_shortly_after_its_retention() {
         const RETAIN_MS: i64 = 10_000;
-        let mut marks = Marks::new();
+        let mut marks = RetentionMarks::new();
         // The event at position `now` is settled at the time `now`.
         for now in 1..4 * RETAIN_MS {
             advance(&mut marks, now, RETAIN_MS, now);

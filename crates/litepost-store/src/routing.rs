@@ -47,31 +47,36 @@ use std::ops::ControlFlow;
 use litepost_core::{Event, Seq};
 
 pub use self::change::{
-    FilterChange, Routed, check_routing, filter_change, lanes_to_change, needs_ledger, set_routing, unfinished,
+    FilterChange, FilterChangeOutcome, check_routing, filter_change, lanes_to_change, needs_ledger, set_routing,
+    unfinished,
 };
 pub use self::ending::{
-    FinalState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted,
+    FinalLaneState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted,
     queue_lost, rename, restarts, with_new_lanes,
 };
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
-pub use self::moved::{Predecessor, is_taking_over, predecessors};
+pub use self::moved::{PredecessorDestination, is_taking_over, predecessors};
 pub use self::older::{OlderEvents, older_events, would_continue};
 pub(crate) use self::ranges::{common, settled_in_lane, span, top};
 pub(crate) use self::receivers::note_rename;
-pub use self::receivers::{Differences, Profile, Rename, compare, renames};
-pub use self::removed::{Removed, pass_removed, withdraw_empty_change};
+pub use self::receivers::{DestinationProfile, ReceiverDifferences, SinkRename, compare, renames};
+pub use self::removed::{RemovedSinkReport, pass_removed, withdraw_empty_change};
 pub use self::replicas::{effective_retention, has_event_destination};
-pub use self::routes::{Era, filter, first_era, has_other_filter, has_taken, routes_version};
+pub use self::routes::{LedgerEra, filter, first_era, has_other_filter, has_taken, routes_version};
 pub(crate) use self::routes::{holds_keys, last_change};
-pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
-pub use self::unsettled::Unsettled;
+pub use self::unrouted::{UnroutedCheckpoint, check_upto, count_in_log, retention, set_retention, tend};
+pub use self::unsettled::UnsettledLedgerRows;
 pub use self::writers::check_ledger_change;
 use crate::StoreError;
-use crate::lanes::{Routing, Start};
+use crate::lanes::{DestinationFilter, StartPosition};
 use crate::meta;
 use crate::state::StoredState;
-pub use crate::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, Transaction};
+pub use crate::state::{DistinctEventKinds, EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::PredecessorDestination as Predecessor;
 
 /// How long unrouted events are kept unless configured otherwise, in milliseconds.
 pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
@@ -80,24 +85,24 @@ const BAD_SETTING: StoreError = StoreError::BadState { table: "litepost_meta", c
 
 /// A destination of the configuration.
 #[derive(Clone, Debug)]
-pub struct Configured {
+pub struct ConfiguredDestination {
     /// Its filter.
-    pub routing: Routing,
+    pub routing: DestinationFilter,
     /// Where it starts.
-    pub start: Start,
+    pub start: StartPosition,
     /// `start = "continue"`: every sink without a ledger that gives it a topic counts as having its receiver.
     pub continues: bool,
     /// Whether the outbox is a file of a `db_dir`. There, a destination that gains a table is registered like a new one, and the
     /// relay itself guards a move between a ledger and a `writer_class`.
     pub is_table_file: bool,
     /// What is stored beside its filter.
-    pub profile: Profile,
+    pub profile: DestinationProfile,
 }
 
-impl Configured {
+impl ConfiguredDestination {
     /// `routing` and the other destinations of `configured`, all with the same `start`. Any of them may hold keys.
     #[must_use]
-    pub fn list(routing: &Routing, start: Start, configured: &[Routing]) -> Vec<Self> {
+    pub fn list(routing: &DestinationFilter, start: StartPosition, configured: &[DestinationFilter]) -> Vec<Self> {
         let others = configured.iter().filter(|other| other.destination != routing.destination);
         [routing]
             .into_iter()
@@ -107,7 +112,7 @@ impl Configured {
                 start,
                 continues: false,
                 is_table_file: false,
-                profile: Profile { receiver: None, holds: true },
+                profile: DestinationProfile { receiver: None, holds: true },
             })
             .collect()
     }
@@ -123,7 +128,7 @@ pub fn aside_upto(store: &dyn StoredState) -> Result<Seq, StoreError> {
 }
 
 /// The events up to here belong to the original of a detached copy, so `routing` gains none of them. A replica needs no event.
-fn detached_at(store: &dyn StoredState, routing: &Routing) -> Result<Seq, StoreError> {
+fn detached_at(store: &dyn StoredState, routing: &DestinationFilter) -> Result<Seq, StoreError> {
     if routing.topics.is_internal() { Ok(Seq::ZERO) } else { number(store, meta::DETACHED_AT).map(Seq) }
 }
 
@@ -157,7 +162,7 @@ fn each_event(
     store: &dyn StoredState,
     after: Seq,
     last: Seq,
-    mut visit: impl FnMut(&dyn Envelope) -> Result<ControlFlow<()>, StoreError>,
+    mut visit: impl FnMut(&dyn EventEnvelope) -> Result<ControlFlow<()>, StoreError>,
 ) -> Result<(), StoreError> {
     store.each_stored(after, last, &mut visit)
 }

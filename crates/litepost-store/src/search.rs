@@ -10,12 +10,16 @@ use litepost_core::{Millis, Seq, TopicFilter};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::snapshot::Direction;
-use crate::{Snapshot, StoreError, Value};
+use crate::snapshot::ScanDirection;
+use crate::{Snapshot, StoreError, StoredValue};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{SearchHit as Found, SearchQuery as Search, SearchResults as Results};
 
 /// The conditions of a search; all that are given must match.
 #[derive(Clone, Debug, Default)]
-pub struct Search {
+pub struct SearchQuery {
     /// The event's id.
     pub id: Option<String>,
     /// Its key.
@@ -38,7 +42,7 @@ pub struct Search {
 
 /// An event without its body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Found {
+pub struct SearchHit {
     /// Its position.
     pub seq: Seq,
     /// Its id.
@@ -58,20 +62,20 @@ pub struct Found {
 
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Results {
+pub struct SearchResults {
     /// The matching events, newest first.
-    pub events: Vec<Found>,
+    pub events: Vec<SearchHit>,
     /// The `before` that continues the search; `None` if it reached the oldest event.
     pub next_before: Option<Seq>,
 }
 
 /// An event with its body.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Body {
+pub struct EventWithBody {
     /// Everything but the body.
-    pub event: Found,
+    pub event: SearchHit,
     /// The payload as it is stored.
-    pub payload: Value,
+    pub payload: StoredValue,
     /// A JSON object as text.
     pub headers: Option<String>,
     /// The aggregate's version.
@@ -85,14 +89,14 @@ pub struct Body {
 }
 
 /// Reads the stored events backwards from `search.before`, or from the newest one.
-pub fn search(snapshot: &dyn Snapshot, search: &Search) -> Result<Results, StoreError> {
-    let mut results = Results { events: Vec::new(), next_before: None };
+pub fn search(snapshot: &dyn Snapshot, search: &SearchQuery) -> Result<SearchResults, StoreError> {
+    let mut results = SearchResults { events: Vec::new(), next_before: None };
     if search.rows_max == 0 {
         return Ok(results);
     }
     let last = Seq(search.before.map_or(i64::MAX, |before| before.0.saturating_sub(1)));
     let mut read = 0;
-    snapshot.each_event(Seq::ZERO..=last, Direction::Descending, &mut |mut event| {
+    snapshot.each_event(Seq::ZERO..=last, ScanDirection::Descending, &mut |mut event| {
         read += 1;
         event.key.take_if(|key| key.is_empty());
         let (seq, matches) = (event.seq, search.matches(&event));
@@ -109,7 +113,7 @@ pub fn search(snapshot: &dyn Snapshot, search: &Search) -> Result<Results, Store
 }
 
 /// The event at `seq`, with at most the first `bytes_max` bytes of its payload; `None` if it is not stored.
-pub fn body(snapshot: &dyn Snapshot, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
+pub fn body(snapshot: &dyn Snapshot, seq: Seq, bytes_max: usize) -> Result<Option<EventWithBody>, StoreError> {
     let Some(mut body) = snapshot.event_body(seq, bytes_max)? else { return Ok(None) };
     for text in [&mut body.event.key, &mut body.headers, &mut body.source] {
         text.take_if(|text| text.is_empty());
@@ -130,13 +134,13 @@ pub fn with_headers(document: &serde_json::Value, headers: Option<&str>) -> BTre
     fields
 }
 
-impl Search {
+impl SearchQuery {
     /// Finds the newest `count` events.
     pub fn newest(count: usize) -> Self {
         Self { limit: count, rows_max: i64::MAX, ..Self::default() }
     }
 
-    fn matches(&self, event: &Found) -> bool {
+    fn matches(&self, event: &SearchHit) -> bool {
         self.id.as_ref().is_none_or(|id| *id == event.id)
             && self.key.as_ref().is_none_or(|key| Some(key) == event.key.as_ref())
             && self.topics.as_ref().is_none_or(|topics| topics.matches(&event.topic))

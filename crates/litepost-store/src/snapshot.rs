@@ -12,34 +12,36 @@ use std::ops::{ControlFlow, RangeInclusive};
 use litepost_core::pipeline::LaneState;
 use litepost_core::{Event, EventRef, LaneAssignment, Millis, Seq};
 
-pub use self::inspect::{Inspect, StoredReceipt, Tally, VersionedEvent};
-pub use self::rows::{BlockedKey, BlockedTotals, Cursor, DeadError, Direction, Identity, TopicCount, UnroutedEvent};
+pub use self::inspect::{StoredReceipt, TopicCounters, VerifiableSnapshot, VersionedEvent};
+pub use self::rows::{
+    BlockedKey, BlockedTotals, Cursor, DeadError, OutboxIdentity, ScanDirection, TopicCount, UnroutedEvent,
+};
 use crate::StoreError;
 use crate::admin::StateRead;
-use crate::browse::{Position, Wait};
+use crate::browse::{WaitReason, WaitingListPosition};
 use crate::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
-use crate::lanes::{CursorRow, FormerSplit};
+use crate::lanes::{CursorRow, FormerAssignment};
 use crate::locate::Receipt;
-use crate::operations::Pause;
-use crate::search::{Body, Found};
-use crate::status::Growth;
+use crate::operations::PauseRecord;
+use crate::search::{EventWithBody, SearchHit};
+use crate::status::OutboxSize;
 
 /// Receives rows one at a time until it breaks. It must not use the snapshot.
-pub type Visitor<'a, Row> = &'a mut dyn FnMut(Row) -> ControlFlow<()>;
+pub type RowVisitor<'a, Row> = &'a mut dyn FnMut(Row) -> ControlFlow<()>;
 
 /// A read-only connection to an outbox. It can be kept and reused, for one snapshot at a time.
-pub trait Reader: Debug + Send {
+pub trait StoreReader: Debug + Send {
     /// Begins a read transaction, which ends when the snapshot is dropped. Fails unless the schema is complete and supported.
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError>;
 
     /// Begins a read transaction for verification, whatever the state of the schema.
-    fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError>;
+    fn inspect(&mut self) -> Result<Box<dyn VerifiableSnapshot + '_>, StoreError>;
 }
 
 /// One consistent view of an outbox.
 pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + CancelledRead + StateRead {
     /// Which outbox this is.
-    fn identity(&self) -> Result<Identity, StoreError>;
+    fn identity(&self) -> Result<OutboxIdentity, StoreError>;
 
     /// Whether this is a copy of the outbox that was delivered from; false if that cannot be determined.
     fn is_copy(&self) -> bool;
@@ -58,7 +60,7 @@ pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + CancelledRea
     }
 
     /// The sizes on disk. `log_rows` is left at 0.
-    fn disk_usage(&self) -> Result<Growth, StoreError>;
+    fn disk_usage(&self) -> Result<OutboxSize, StoreError>;
 
     /// The bytes that are free on the outbox's disk; `None` if that is unknown.
     fn free_disk_bytes(&self) -> Option<u64> {
@@ -81,8 +83,8 @@ pub trait EventRead {
     fn each_event(
         &self,
         range: RangeInclusive<Seq>,
-        direction: Direction,
-        visit: Visitor<'_, Found>,
+        direction: ScanDirection,
+        visit: RowVisitor<'_, SearchHit>,
     ) -> Result<(), StoreError>;
 
     /// The first position in `range` whose stored event has this id.
@@ -95,7 +97,7 @@ pub trait EventRead {
     fn envelope(&self, seq: Seq) -> Result<Option<Event>, StoreError>;
 
     /// A stored event with at most the first `bytes_max` bytes of its payload. An empty key is returned as it is stored.
-    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError>;
+    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<EventWithBody>, StoreError>;
 
     /// Counts the log's events up to `last` by topic, with the earliest creation time of each topic.
     fn log_topics(&self, last: Seq) -> Result<Vec<TopicCount>, StoreError>;
@@ -118,10 +120,10 @@ pub trait CursorRead {
     fn split(&self, destination: &str) -> Result<LaneAssignment, StoreError>;
 
     /// The destination's earlier lane assignments, oldest first.
-    fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError>;
+    fn former_splits(&self, destination: &str) -> Result<Vec<FormerAssignment>, StoreError>;
 
     /// Every pause, sorted by destination, kind and name.
-    fn pauses(&self) -> Result<Vec<Pause>, StoreError>;
+    fn pauses(&self) -> Result<Vec<PauseRecord>, StoreError>;
 
     /// The lane's receipt that covers `seq`.
     fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError>;
@@ -133,14 +135,14 @@ pub trait CursorRead {
     fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError>;
 
     /// Counts the blocked keys of one kind, of one destination or of all.
-    fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError>;
+    fn count_blocked(&self, wait: WaitReason, destination: Option<&str>) -> Result<i64, StoreError>;
 
-    /// The first `limit` of those keys after `after`, in the order of [`Position`].
+    /// The first `limit` of those keys after `after`, in the order of [`WaitingListPosition`].
     fn blocked_after(
         &self,
-        wait: Wait,
+        wait: WaitReason,
         destination: Option<&str>,
-        after: &Position,
+        after: &WaitingListPosition,
         limit: i64,
     ) -> Result<Vec<BlockedKey>, StoreError>;
 }
@@ -158,7 +160,7 @@ pub trait DeadRead {
         &self,
         filter: &DeadFilter,
         before: i64,
-        direction: Direction,
+        direction: ScanDirection,
         visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError>;
 
@@ -214,9 +216,9 @@ pub trait CancelledRead {
 }
 
 /// The first stored event at or after `seq`, without its body.
-pub(crate) fn event_from(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<Found>, StoreError> {
+pub(crate) fn event_from(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<SearchHit>, StoreError> {
     let mut first = None;
-    snapshot.each_event(seq..=Seq(i64::MAX), Direction::Ascending, &mut |event| {
+    snapshot.each_event(seq..=Seq(i64::MAX), ScanDirection::Ascending, &mut |event| {
         first = Some(event);
         ControlFlow::Break(())
     })?;

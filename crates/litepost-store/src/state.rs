@@ -9,16 +9,16 @@ use serde_json::Value as Json;
 
 use crate::StoreError;
 use crate::lanes::{CursorRow, holder_is_gone};
-use crate::operations::Who;
+use crate::operations::AuditAttribution;
 
 /// An open transaction of a [`StoredState`], which is rolled back when dropped.
-pub trait Transaction {
+pub trait StateTransaction {
     /// Commits.
     fn commit(self: Box<Self>) -> Result<(), StoreError>;
 }
 
 /// A stored event without its id and payload. A store may decode its columns on request.
-pub trait Envelope {
+pub trait EventEnvelope {
     /// Its position.
     fn seq(&self) -> Seq;
 
@@ -33,7 +33,7 @@ pub trait Envelope {
 }
 
 /// Receives events until it breaks or fails. It may use the store.
-pub type EnvelopeVisitor<'a> = &'a mut dyn FnMut(&dyn Envelope) -> Result<ControlFlow<()>, StoreError>;
+pub type EnvelopeVisitor<'a> = &'a mut dyn FnMut(&dyn EventEnvelope) -> Result<ControlFlow<()>, StoreError>;
 
 /// Where a lane started, and where it is.
 #[derive(Clone, Debug)]
@@ -88,7 +88,7 @@ impl LanePosition {
 
 /// The distinct topics and types at the start of a range.
 #[derive(Clone, Debug)]
-pub struct Kinds {
+pub struct DistinctEventKinds {
     /// Each topic and type.
     pub kinds: Vec<(String, String)>,
     /// The last position that was considered.
@@ -98,10 +98,10 @@ pub struct Kinds {
 /// One connection. Ranges exclude `after` and include `last`.
 pub trait StoredState {
     /// Begins a transaction in which all reads see one state.
-    fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError>;
+    fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError>;
 
     /// Begins a transaction that excludes all other writers of delivery state.
-    fn begin_write(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError>;
+    fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError>;
 
     /// Whether the outbox's format can set events aside and record unrouted ones.
     fn can_set_aside(&self) -> Result<bool, StoreError>;
@@ -152,7 +152,7 @@ pub trait StoredState {
     fn each_stored(&self, after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError>;
 
     /// Summarises the first stored events of a range, if that is cheaper than visiting them.
-    fn kinds_after(&self, _after: Seq, _last: Seq) -> Result<Option<Kinds>, StoreError> {
+    fn kinds_after(&self, _after: Seq, _last: Seq) -> Result<Option<DistinctEventKinds>, StoreError> {
         Ok(None)
     }
 
@@ -198,5 +198,5 @@ pub trait StoredState {
     fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError>;
 
     /// Adds an entry without a destination to the audit trail.
-    fn write_audit(&self, who: &Who, action: &str, detail: &Json) -> Result<(), StoreError>;
+    fn write_audit(&self, who: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError>;
 }

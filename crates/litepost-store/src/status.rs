@@ -5,13 +5,17 @@ mod recorded;
 use litepost_core::{Millis, Seq, SeqRanges, TopicFilter};
 use serde::Serialize;
 
-pub use self::recorded::Recorded;
 use self::recorded::RecordedDestination;
-pub use crate::health::Holders;
-use crate::health::{Evidence, Problem};
-use crate::operations::Pause;
+pub use self::recorded::RecordedStatus;
+pub use crate::health::ProcessLivenessCache;
+use crate::health::{HealthEvidence, HealthProblem};
+use crate::operations::PauseRecord;
 use crate::snapshot::{Cursor, TopicCount};
 use crate::{Snapshot, StoreError};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::OutboxSize as Growth;
 
 /// How many events are read to count the backlog of lanes at different positions.
 const SAMPLE_EVENTS: i64 = 1_000;
@@ -30,18 +34,18 @@ pub struct FileStatus {
     /// The oldest position that is not pruned.
     pub tail: Option<Seq>,
     /// Its size.
-    pub growth: Growth,
+    pub growth: OutboxSize,
     /// The limit on pending events, if one is set.
     pub max_pending: Option<i64>,
     /// What an operator has paused.
-    pub pauses: Vec<Pause>,
+    pub pauses: Vec<PauseRecord>,
     /// The destinations, by name.
     pub destinations: Vec<DestinationStatus>,
 }
 
 /// The size of an outbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Growth {
+pub struct OutboxSize {
     /// Events in the log, delivered ones that are not pruned yet included.
     pub log_rows: i64,
     /// The size of the database, including the application's tables.
@@ -56,7 +60,7 @@ pub struct Growth {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Condition {
+pub enum DestinationCondition {
     /// A relay is running and nothing is failing.
     #[default]
     Delivering,
@@ -74,7 +78,7 @@ pub enum Condition {
     Stopped,
 }
 
-impl Condition {
+impl DestinationCondition {
     /// The text that `status`, `top` and the dashboard show.
     pub const fn label(self) -> &'static str {
         match self {
@@ -113,10 +117,10 @@ pub struct DestinationStatus {
     /// The worst of the lanes: `stalled`, `open`, `half_open`, `closed`.
     pub state: String,
     /// The worst that `problems` imply.
-    pub condition: Condition,
+    pub condition: DestinationCondition,
     /// What holds up delivery. [`DestinationStatus::assess`] adds the one that depends on the configuration.
     #[serde(skip)]
-    pub problems: Vec<Problem>,
+    pub problems: Vec<HealthProblem>,
     /// The reason for `state`.
     pub error: Option<String>,
     /// When `state` began, in milliseconds since the Unix epoch.
@@ -137,15 +141,17 @@ pub struct DestinationStatus {
 
 impl DestinationStatus {
     /// Its problems, if an event may be pending for `freshness_ms`.
-    pub fn assess(&self, freshness_ms: i64) -> Vec<Problem> {
+    pub fn assess(&self, freshness_ms: i64) -> Vec<HealthProblem> {
         let late = self.oldest_age_ms.filter(|age| *age > freshness_ms);
-        let overdue = late.map(|age_ms| Problem::Overdue { age_ms, limit_ms: freshness_ms });
+        let overdue = late.map(|age_ms| HealthProblem::Overdue { age_ms, limit_ms: freshness_ms });
         self.problems.iter().cloned().chain(overdue).collect()
     }
 
     /// Whether a relay holds or watches the destination, or would if it were not paused or stopped.
     pub fn has_relay(&self) -> bool {
-        let absent = |problem: &Problem| matches!(problem, Problem::NoRelay { .. } | Problem::SilentRelay { .. });
+        let absent = |problem: &HealthProblem| {
+            matches!(problem, HealthProblem::NoRelay { .. } | HealthProblem::SilentRelay { .. })
+        };
         !self.problems.iter().any(absent)
     }
 }
@@ -171,7 +177,7 @@ pub struct LaneStatus {
 
 /// Reads the status.
 pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, StoreError> {
-    Ok(Recorded::read(snapshot, now_wall)?.status(now_wall, &Holders::default()))
+    Ok(RecordedStatus::read(snapshot, now_wall)?.status(now_wall, &ProcessLivenessCache::default()))
 }
 
 /// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read`]: it reads no dead letters.
@@ -201,8 +207,9 @@ pub fn unregistered(
     topics: &TopicFilter,
     now_wall: Millis,
 ) -> Result<DestinationStatus, StoreError> {
-    let evidence = Evidence::read(snapshot)?;
-    Ok(RecordedDestination::unregistered(snapshot, name, topics)?.status(&evidence.at(now_wall, &Holders::default())))
+    let evidence = HealthEvidence::read(snapshot)?;
+    Ok(RecordedDestination::unregistered(snapshot, name, topics)?
+        .status(&evidence.at(now_wall, &ProcessLivenessCache::default())))
 }
 
 /// The number of events, and when the oldest was written.

@@ -2,8 +2,8 @@
 
 use std::fmt::Debug;
 
-use crate::admin::Admin;
-use crate::{LaneWrite, LogRead, Reader, Snapshot, StoreError};
+use crate::admin::AdminConnection;
+use crate::{LaneWrite, LogRead, Snapshot, StoreError, StoreReader};
 
 /// One outbox. It holds no connection; each handle that it opens has its own.
 pub trait Store: Debug + Send + Sync {
@@ -11,10 +11,10 @@ pub trait Store: Debug + Send + Sync {
     fn id(&self) -> String;
 
     /// Opens a read-only connection for status, searches and verification.
-    fn reader(&self) -> Result<Box<dyn Reader>, StoreError>;
+    fn reader(&self) -> Result<Box<dyn StoreReader>, StoreError>;
 
     /// Opens a connection for [`crate::operations::Operator`]. Fails unless the schema is complete and supported.
-    fn admin(&self) -> Result<Box<dyn Admin>, StoreError>;
+    fn admin(&self) -> Result<Box<dyn AdminConnection>, StoreError>;
 
     /// Opens the log for reading.
     fn log(&self) -> Result<Box<dyn LogRead>, StoreError>;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::Value;
+use crate::StoredValue;
 
 /// The tables that hold an outbox, without their prefix `litepost_`. `outbox` is the log.
 pub const TABLES: [&str; 18] = [
@@ -27,4 +27,4 @@ pub const TABLES: [&str; 18] = [
 ];
 
 /// A row by column name. An event also has `is_binary`, and `is_normalized` if the store has replaced an empty value.
-pub type TransferredRow = BTreeMap<String, Value>;
+pub type TransferredRow = BTreeMap<String, StoredValue>;

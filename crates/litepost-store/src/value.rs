@@ -2,7 +2,7 @@
 
 /// A stored payload. Producers can only write text and bytes; the other variants appear if a store's checks were bypassed.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Value {
+pub enum StoredValue {
     /// No value.
     Null,
     /// An integer.
@@ -15,7 +15,7 @@ pub enum Value {
     Blob(Vec<u8>),
 }
 
-impl Value {
+impl StoredValue {
     /// Text as far as `start` is valid UTF-8, otherwise bytes. If `start` was cut from a longer text, an incomplete last
     /// character is dropped.
     pub fn from_text(mut start: Vec<u8>, is_cut: bool) -> Self {

@@ -330,7 +330,7 @@ fn deed(chance: &mut Chance, producers: usize, relays: usize) -> Deed {
 }
 
 fn failpoint(chance: &mut Chance, relay: usize) -> Deed {
-    let all = litepost::failpoint::Point::ALL;
+    let all = litepost::failpoint::Failpoint::ALL;
     let point = all[chance.one_of(all.len())].name();
     let deed = ["abort", "abort", "error", "delay"][chance.one_of(4)];
     Deed::Failpoint { relay, arm: format!("{point}:{}={deed}", 1 + chance.below(20)) }

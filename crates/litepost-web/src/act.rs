@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use litepost_store::operations::{Edited, Operator, Outcome, Who};
+use litepost_store::operations::{AuditAttribution, EditReport, OperationOutcome, Operator};
 use serde_json::{Value, json};
 
 use crate::error::Refusal;
@@ -35,7 +35,7 @@ pub(crate) async fn perform(
     let reason = request.reason.clone().filter(|text| !text.is_empty());
     let work = move || {
         let wait = Duration::from_millis(request.wait_ms.unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX));
-        let operator = Operator::open(&*store, Who { actor, reason })?;
+        let operator = Operator::open(&*store, AuditAttribution { actor, reason })?;
         let mut operator = operator.patience(wait).force(request.force).dry_run(request.dry_run);
         let operation = (route.parse)(&request)?;
         let warnings = operation.with_selector(|selector| selector.check(&[&*store])).transpose()?;
@@ -60,31 +60,31 @@ fn merge(response: &mut Value, part: Value) {
     }
 }
 
-fn render(outcome: Outcome, file: usize) -> Value {
+fn render(outcome: OperationOutcome, file: usize) -> Value {
     match outcome {
-        Outcome::Replayed(letters) => json!({ "replayed": letters }),
-        Outcome::ReplayedInOrder(done) => json!(done),
-        Outcome::Edited(edited) => render_edit(*edited),
-        Outcome::Discarded(letters) => json!({ "discarded": letters }),
-        Outcome::Purged(count) => json!({ "purged": count }),
-        Outcome::Paused(is_new) => json!({ "paused": is_new }),
-        Outcome::Resumed(done) => json!({ "resumed": done }),
-        Outcome::Retried(done) => json!({ "retried": done }),
-        Outcome::Skipped(seqs) => json!({ "skipped": seqs }),
-        Outcome::Cancelled(cancelled) => json!({ "cancelled": cancelled }),
-        Outcome::Enqueued(event, None) => json!({ "enqueued": event }),
-        Outcome::Enqueued(event, Some(seq)) => {
+        OperationOutcome::Replayed(letters) => json!({ "replayed": letters }),
+        OperationOutcome::ReplayedInOrder(done) => json!(done),
+        OperationOutcome::Edited(edited) => render_edit(*edited),
+        OperationOutcome::Discarded(letters) => json!({ "discarded": letters }),
+        OperationOutcome::Purged(count) => json!({ "purged": count }),
+        OperationOutcome::Paused(is_new) => json!({ "paused": is_new }),
+        OperationOutcome::Resumed(done) => json!({ "resumed": done }),
+        OperationOutcome::Retried(done) => json!({ "retried": done }),
+        OperationOutcome::Skipped(seqs) => json!({ "skipped": seqs }),
+        OperationOutcome::Cancelled(cancelled) => json!({ "cancelled": cancelled }),
+        OperationOutcome::Enqueued(event, None) => json!({ "enqueued": event }),
+        OperationOutcome::Enqueued(event, Some(seq)) => {
             json!({ "enqueued": event, "id": event.id, "seq": seq, "link": format!("/events/{file}/{seq}") })
         }
-        Outcome::HolesAccepted(holes) => json!({ "holes": holes }),
-        Outcome::LossAccepted(confirmed) => json!({ "confirmed_up_to": confirmed }),
-        Outcome::Rewound(done) => json!({ "rewound": done }),
-        Outcome::Forgotten(done) => json!({ "forgotten": done }),
-        Outcome::Adopted(done) | Outcome::AlreadyAdopted(done) => json!(done),
+        OperationOutcome::HolesAccepted(holes) => json!({ "holes": holes }),
+        OperationOutcome::LossAccepted(confirmed) => json!({ "confirmed_up_to": confirmed }),
+        OperationOutcome::Rewound(done) => json!({ "rewound": done }),
+        OperationOutcome::Forgotten(done) => json!({ "forgotten": done }),
+        OperationOutcome::Adopted(done) | OperationOutcome::AlreadyAdopted(done) => json!(done),
     }
 }
 
-fn render_edit(Edited { replayed, in_order, payload, headers }: Edited) -> Value {
+fn render_edit(EditReport { replayed, in_order, payload, headers }: EditReport) -> Value {
     let mut diff = json!({});
     if let Some((old, new)) = payload {
         diff["payload"] = json!({ "old": pretty(&old), "new": pretty(&new) });

@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::{Millis, Seq, TopicFilter};
-use litepost_store::Value;
-use litepost_store::search::{Body, Results, Search};
+use litepost_store::StoredValue;
+use litepost_store::search::{EventWithBody, SearchQuery, SearchResults};
 use serde::Deserialize;
 
 use crate::error::Refusal;
@@ -43,18 +43,18 @@ pub(crate) struct Query {
 
 impl Query {
     /// A search that stopped at its row limit is not checked, because that would scan the whole log.
-    pub(crate) async fn warnings(&self, admin: &Admin, results: &Results) -> Vec<String> {
+    pub(crate) async fn warnings(&self, admin: &Admin, results: &SearchResults) -> Vec<String> {
         let filter = Filter::Events { pattern: self.topic.clone(), key: self.key.clone() };
         filter.warnings(admin, self.file, results.events.len() + usize::from(results.next_before.is_some())).await
     }
 
-    pub(crate) fn search(&self) -> Result<Search, Refusal> {
+    pub(crate) fn search(&self) -> Result<SearchQuery, Refusal> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let wrong = |what: &str, why: String| Refusal::new(StatusCode::BAD_REQUEST, format!("{what}: {why}"), "");
         // `*` leaves out the internal events of replicas, which are found by their id or topic.
         let topic = given(&self.topic).or_else(|| self.id.is_empty().then(|| "*".to_owned()));
         let topics = topic.map(|topic| TopicFilter::parse(&[topic])).transpose();
-        Ok(Search {
+        Ok(SearchQuery {
             id: given(&self.id),
             key: given(&self.key),
             topics: topics.map_err(|error| wrong("topic", error.to_string()))?,
@@ -89,7 +89,7 @@ pub(crate) fn time(text: &str) -> Result<Option<Millis>, String> {
 }
 
 /// An event with its payload, and without its headers.
-pub(crate) fn document(body: &Body) -> serde_json::Value {
+pub(crate) fn document(body: &EventWithBody) -> serde_json::Value {
     let mut document = serde_json::json!(body.event);
     set_payload(&mut document, &body.payload);
     document["version"] = body.version.into();
@@ -113,19 +113,19 @@ pub fn dead_document(letter: &litepost_store::dead::DeadEvent) -> serde_json::Va
     document
 }
 
-fn set_payload(document: &mut serde_json::Value, payload: &Value) {
+fn set_payload(document: &mut serde_json::Value, payload: &StoredValue) {
     match payload {
-        Value::Text(text) => document["payload"] = text.as_str().into(),
-        Value::Blob(bytes) => document["payload_base64"] = BASE64.encode(bytes).into(),
+        StoredValue::Text(text) => document["payload"] = text.as_str().into(),
+        StoredValue::Blob(bytes) => document["payload_base64"] = BASE64.encode(bytes).into(),
         _ => {}
     }
 }
 
 /// A payload for people: JSON indented, other text as it is, bytes as base64.
-pub(crate) fn pretty(payload: &Value) -> String {
+pub(crate) fn pretty(payload: &StoredValue) -> String {
     match payload {
-        Value::Text(text) => indent(text).unwrap_or_else(|| text.clone()),
-        Value::Blob(bytes) => match std::str::from_utf8(bytes) {
+        StoredValue::Text(text) => indent(text).unwrap_or_else(|| text.clone()),
+        StoredValue::Blob(bytes) => match std::str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
             Err(_) => format!("({} bytes) {}", bytes.len(), BASE64.encode(bytes)),
         },
@@ -211,16 +211,16 @@ mod tests {
 
     #[test]
     fn a_payload_of_any_bytes_is_shown() {
-        assert_eq!(pretty(&Value::Text("{\"a\":1}".into())), "{\n  \"a\": 1\n}");
-        assert_eq!(pretty(&Value::Text("plain".into())), "plain");
-        assert_eq!(pretty(&Value::Text("{broken".into())), "{broken");
-        assert_eq!(pretty(&Value::Blob(vec![0xff])), "(1 bytes) /w==");
+        assert_eq!(pretty(&StoredValue::Text("{\"a\":1}".into())), "{\n  \"a\": 1\n}");
+        assert_eq!(pretty(&StoredValue::Text("plain".into())), "plain");
+        assert_eq!(pretty(&StoredValue::Text("{broken".into())), "{broken");
+        assert_eq!(pretty(&StoredValue::Blob(vec![0xff])), "(1 bytes) /w==");
     }
 
     #[test]
     fn indented_json_keeps_every_digit_and_text() {
         let text = r#"{"n":12345678901234567890123,"e":1.10,"t":"a \\\"{[,: b","l":[1,{}],"o":{},"a":[]}"#;
-        let shown = pretty(&Value::Text(text.into()));
+        let shown = pretty(&StoredValue::Text(text.into()));
         assert_eq!(compact(&shown).unwrap(), text);
         let lines: Vec<&str> = shown.lines().collect();
         assert_eq!(lines[1], "  \"n\": 12345678901234567890123,");

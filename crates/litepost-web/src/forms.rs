@@ -11,7 +11,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::post;
-use litepost_store::Value as Payload;
+use litepost_store::StoredValue;
 use litepost_store::dead::DeadEvent;
 use maud::{Markup, html};
 use serde_json::{Map, Value};
@@ -166,7 +166,7 @@ async fn only_what_changed(admin: &Arc<Admin>, fields: Fields) -> Result<Fields,
 }
 
 fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
-    let Payload::Text(old) = &letter.payload else { return None };
+    let StoredValue::Text(old) = &letter.payload else { return None };
     if *text == pretty(&letter.payload) || text == old {
         return None;
     }

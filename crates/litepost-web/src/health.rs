@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use litepost_store::health::{Finding, Severity};
+use litepost_store::health::{HealthFinding, Severity};
 
 use crate::state::{self, Admin, Looked};
 
@@ -29,11 +29,11 @@ pub(crate) fn trouble(files: &[Looked], freshness_ms: i64) -> Vec<String> {
 
 /// The first reason, for the log. It has no cause, because a destination's error may quote a payload.
 pub(crate) fn loggable_reason(files: &[Looked], freshness_ms: i64) -> Option<String> {
-    let summary = |finding: &Finding| (finding.severity == Severity::Error).then(|| finding.summary.clone());
+    let summary = |finding: &HealthFinding| (finding.severity == Severity::Error).then(|| finding.summary.clone());
     reasons(files, freshness_ms, summary).into_iter().next()
 }
 
-fn reasons(files: &[Looked], freshness_ms: i64, show: impl Fn(&Finding) -> Option<String>) -> Vec<String> {
+fn reasons(files: &[Looked], freshness_ms: i64, show: impl Fn(&HealthFinding) -> Option<String>) -> Vec<String> {
     let mut found = Vec::new();
     for file in files {
         if let Some(error) = &file.error {

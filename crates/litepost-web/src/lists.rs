@@ -9,7 +9,9 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use litepost_core::Seq;
-use litepost_store::browse::{self, DeadSelection, Page, Position, Unrouted, Wait, Waiting};
+use litepost_store::browse::{
+    self, DeadSelection, ListPage, UnroutedListEntry, WaitReason, WaitingEvent, WaitingListPosition,
+};
 use litepost_store::dead::DeadFilter;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,8 +26,8 @@ const LIMIT_MAX: u32 = 1_000;
 
 pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()
-        .route("/api/blocked", get(|admin, query| waiting(Wait::Blocked, admin, query)))
-        .route("/api/scheduled", get(|admin, query| waiting(Wait::Scheduled, admin, query)))
+        .route("/api/blocked", get(|admin, query| waiting(WaitReason::Blocked, admin, query)))
+        .route("/api/scheduled", get(|admin, query| waiting(WaitReason::Scheduled, admin, query)))
         .route("/api/unrouted", get(unrouted))
         .route("/api/dead/groups", get(dead_groups))
         .route("/api/history", get(history))
@@ -48,8 +50,16 @@ pub(crate) struct WaitingQuery {
 }
 
 impl WaitingQuery {
-    pub(crate) async fn read(&self, admin: &Admin, wait: Wait) -> Result<Page<Waiting, Position>, Refusal> {
-        let after = if self.cursor.is_empty() { Some(Position::default()) } else { Position::parse(&self.cursor) };
+    pub(crate) async fn read(
+        &self,
+        admin: &Admin,
+        wait: WaitReason,
+    ) -> Result<ListPage<WaitingEvent, WaitingListPosition>, Refusal> {
+        let after = if self.cursor.is_empty() {
+            Some(WaitingListPosition::default())
+        } else {
+            WaitingListPosition::parse(&self.cursor)
+        };
         let after = after.ok_or_else(|| {
             Refusal::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
         })?;
@@ -80,7 +90,7 @@ pub(crate) struct UnroutedQuery {
 }
 
 impl UnroutedQuery {
-    pub(crate) async fn read(&self, admin: &Admin) -> Result<Page<Unrouted, Seq>, Refusal> {
+    pub(crate) async fn read(&self, admin: &Admin) -> Result<ListPage<UnroutedListEntry, Seq>, Refusal> {
         let (topic, after) = (given(&self.topic), Seq(self.after));
         let limit = self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
         admin.read(self.file, move |snapshot| browse::unrouted(snapshot, topic.as_deref(), after, limit)).await
@@ -88,7 +98,7 @@ impl UnroutedQuery {
 }
 
 async fn waiting(
-    wait: Wait,
+    wait: WaitReason,
     State(admin): State<Arc<Admin>>,
     Asked(query): Asked<WaitingQuery>,
 ) -> Result<Json<Value>, Refusal> {

@@ -208,7 +208,7 @@ fn set_file(file: &Looked) {
     }
     let Some(status) = &file.status else { return };
     let aside = file.set_aside.as_ref();
-    set("litepost_unrouted_events", float(aside.map_or(0, litepost_store::aside::Summary::unrouted_events)));
+    set("litepost_unrouted_events", float(aside.map_or(0, litepost_store::aside::AsideSummary::unrouted_events)));
     set("litepost_set_aside_events", float(aside.map_or(0, |aside| aside.events)));
     set("litepost_cancelled_events", float(aside.map_or(0, |aside| aside.cancelled)));
     set("litepost_log_head", float(status.head.0));

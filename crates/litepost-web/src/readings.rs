@@ -10,10 +10,10 @@ use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::replica;
 use litepost_relay::stores::stamps::Stamps;
-use litepost_store::aside::{self, Summary};
+use litepost_store::aside::{self, AsideSummary};
 use litepost_store::clock::wall;
 use litepost_store::dead::DeadCount;
-use litepost_store::status::Recorded;
+use litepost_store::status::RecordedStatus;
 use litepost_store::{Snapshot, StoreError};
 
 use crate::state::Source;
@@ -21,8 +21,8 @@ use crate::state::Source;
 /// What was read from one outbox.
 #[derive(Debug)]
 pub(crate) struct Reading {
-    pub(crate) recorded: Recorded,
-    pub(crate) set_aside: Summary,
+    pub(crate) recorded: RecordedStatus,
+    pub(crate) set_aside: AsideSummary,
     pub(crate) replicas: Vec<replica::Summary>,
     /// Only if it was asked for, because it reads all dead letters.
     pub(crate) dead: Option<Vec<DeadCount>>,
@@ -31,7 +31,7 @@ pub(crate) struct Reading {
 impl Reading {
     fn of(source: &Source, with_dead: bool) -> Result<Self, StoreError> {
         let read = |snapshot: &dyn Snapshot| {
-            let mut recorded = Recorded::read(snapshot, wall())?;
+            let mut recorded = RecordedStatus::read(snapshot, wall())?;
             for routing in source.routing.iter() {
                 recorded.expect(snapshot, &routing.destination, &routing.topics)?;
             }

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use litepost_relay::recurring::Outlook;
 use litepost_store::clock::wall;
-use litepost_store::operations::Occurrence;
+use litepost_store::operations::RecurringOccurrence;
 use serde_json::{Value, json};
 
 use crate::error::Refusal;
@@ -36,7 +36,11 @@ pub(crate) async fn list(State(admin): State<Arc<Admin>>) -> Result<Json<Value>,
 }
 
 /// An extra occurrence, and the index of its outbox. `name` is either `app.name`, or a name in the outbox `file`.
-pub(crate) fn extra_occurrence(shown: &Shown, file: usize, name: &str) -> Result<(usize, Occurrence), Refusal> {
+pub(crate) fn extra_occurrence(
+    shown: &Shown,
+    file: usize,
+    name: &str,
+) -> Result<(usize, RecurringOccurrence), Refusal> {
     let find = |at: usize| {
         let details = shown.details(at);
         let found =

@@ -9,7 +9,7 @@ use litepost_core::Seq;
 use litepost_relay::relay::running::{RunningCall, running_calls};
 use litepost_store::clock::{mono, wall};
 use litepost_store::lanes::{HolderInfo, describe_holder, holder_is_gone};
-use litepost_store::operations::Journey;
+use litepost_store::operations::DeliveryHistory;
 use litepost_store::status::DestinationStatus;
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ impl RunningCalls {
     }
 
     /// Replaces the stored state of the event at `seq` at each destination where it is running.
-    pub(crate) fn mark(&self, file: usize, seq: Seq, mut journeys: Vec<Journey>) -> Vec<Journey> {
+    pub(crate) fn mark(&self, file: usize, seq: Seq, mut journeys: Vec<DeliveryHistory>) -> Vec<DeliveryHistory> {
         for journey in &mut journeys {
             if self.of(file, &journey.destination).any(|call| call.event.seq == seq || call.others.contains(&seq)) {
                 journey.standing = "running".into();

@@ -3,7 +3,7 @@
 //! Invariant: these are only warnings. A list that matches nothing is still a successful response.
 
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{Scope, Selector};
+use litepost_store::operations::{CommandSelector, OperationScope};
 use litepost_store::{Store, StoreError};
 use serde_json::Value;
 
@@ -27,21 +27,23 @@ impl Filter {
     }
 
     fn check(&self, store: &dyn Store) -> Vec<String> {
-        let check = |selector: Selector<'_>| match selector.check(&[store]) {
+        let check = |selector: CommandSelector<'_>| match selector.check(&[store]) {
             Ok(warnings) => warnings,
             Err(error @ StoreError::Refused { .. }) => vec![error.to_string()],
             // Reading the list reports a file that cannot be read.
             Err(_) => Vec::new(),
         };
-        let given = |name: &str, selector: Selector<'_>| if name.is_empty() { Vec::new() } else { check(selector) };
+        let given =
+            |name: &str, selector: CommandSelector<'_>| if name.is_empty() { Vec::new() } else { check(selector) };
         match self {
-            Self::Events { pattern, key } => {
-                [given(pattern, Selector::Pattern(pattern)), given(key, Selector::Events(&Scope::Key(key.clone())))]
-                    .concat()
-            }
-            Self::Topic(topic) => given(topic, Selector::Events(&Scope::Topic(topic.clone()))),
-            Self::Destination(name) => given(name, Selector::Audit(name)),
-            Self::Dead(filter) => check(Selector::Dead(filter)),
+            Self::Events { pattern, key } => [
+                given(pattern, CommandSelector::Pattern(pattern)),
+                given(key, CommandSelector::Events(&OperationScope::Key(key.clone()))),
+            ]
+            .concat(),
+            Self::Topic(topic) => given(topic, CommandSelector::Events(&OperationScope::Topic(topic.clone()))),
+            Self::Destination(name) => given(name, CommandSelector::Audit(name)),
+            Self::Dead(filter) => check(CommandSelector::Dead(filter)),
         }
     }
 }

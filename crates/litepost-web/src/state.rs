@@ -10,12 +10,12 @@ use axum::http::StatusCode;
 use litepost::connection::{self, Access};
 use litepost_relay::replica::Progress;
 use litepost_relay::stores;
-use litepost_store::aside::Summary;
+use litepost_store::aside::AsideSummary;
 use litepost_store::clock::wall;
 use litepost_store::dead::DeadCount;
-use litepost_store::health::{Finding, Severity};
-use litepost_store::lanes::Routing;
-use litepost_store::status::{DestinationStatus, FileStatus, Holders};
+use litepost_store::health::{HealthFinding, Severity};
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::status::{DestinationStatus, FileStatus, ProcessLivenessCache};
 use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
@@ -33,7 +33,7 @@ pub struct Source {
     /// The destinations that this relay delivers to.
     pub destinations: Vec<Arc<str>>,
     /// What each of them takes.
-    pub routing: Arc<[Routing]>,
+    pub routing: Arc<[DestinationFilter]>,
     /// How long an event may wait for those destinations that say so themselves, milliseconds.
     pub freshness_ms: Arc<[(Arc<str>, i64)]>,
 }
@@ -94,7 +94,7 @@ pub(crate) struct Looked {
     pub(crate) error: Option<String>,
     /// Events that are set aside or unrouted; absent when there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) set_aside: Option<Summary>,
+    pub(crate) set_aside: Option<AsideSummary>,
     /// The progress of this relay's replicas; absent when there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) replicas: Vec<Replica>,
@@ -121,7 +121,7 @@ pub(crate) struct Looked {
 
 impl Looked {
     /// Takes what `reading` says of this relay's destinations, as of now.
-    fn add(&mut self, source: &Source, reading: &Reading, holders: &Holders) {
+    fn add(&mut self, source: &Source, reading: &Reading, holders: &ProcessLivenessCache) {
         let (now, is_ours) = (wall(), |name: &str| source.destinations.iter().any(|ours| **ours == *name));
         let status = self.status.insert(reading.recorded.status(now, holders));
         status.destinations.retain(|found| is_ours(&found.destination));
@@ -155,10 +155,10 @@ impl Looked {
     }
 
     /// The problems of a destination that need attention. `freshness_ms` applies unless it has a limit of its own.
-    pub(crate) fn findings(&self, found: &DestinationStatus, freshness_ms: i64) -> Vec<Finding> {
+    pub(crate) fn findings(&self, found: &DestinationStatus, freshness_ms: i64) -> Vec<HealthFinding> {
         let own = self.freshness_ms.iter().find(|(name, _)| **name == found.destination);
         let problems = found.assess(own.map_or(freshness_ms, |(_, own)| *own));
-        let findings = problems.iter().map(|problem| Finding::of(problem, &found.destination));
+        let findings = problems.iter().map(|problem| HealthFinding::of(problem, &found.destination));
         findings.filter(|finding| finding.severity > Severity::Notice).collect()
     }
 }
@@ -172,7 +172,9 @@ impl Admin {
     /// The status of the file at `index`, if there is one.
     pub(crate) async fn file_status(&self, index: usize) -> Option<Looked> {
         let (source, shown) = (self.shown.sources().get(index)?.clone(), self.shown.clone());
-        tokio::task::spawn_blocking(move || looked(&shown, index, &source, false, &Holders::default())).await.ok()
+        tokio::task::spawn_blocking(move || looked(&shown, index, &source, false, &ProcessLivenessCache::default()))
+            .await
+            .ok()
     }
 
     /// Runs `work` in one snapshot of the file at `index`.
@@ -198,7 +200,8 @@ pub(crate) async fn look_with_dead_letters(shown: &Shown) -> Vec<Looked> {
 async fn look_where(shown: &Shown, wanted: fn(&Source) -> bool, with_dead: bool) -> Vec<Looked> {
     let (sources, shown) = (shown.sources(), shown.clone());
     let look = move || {
-        let (wanted, holders) = (sources.iter().enumerate().filter(|(_, source)| wanted(source)), Holders::default());
+        let (wanted, holders) =
+            (sources.iter().enumerate().filter(|(_, source)| wanted(source)), ProcessLivenessCache::default());
         wanted.map(|(index, source)| looked(&shown, index, source, with_dead, &holders)).collect()
     };
     tokio::task::spawn_blocking(look).await.unwrap_or_default()
@@ -221,7 +224,7 @@ pub(crate) async fn read<T: Send + 'static>(
     }
 }
 
-fn looked(shown: &Shown, index: usize, source: &Source, with_dead: bool, holders: &Holders) -> Looked {
+fn looked(shown: &Shown, index: usize, source: &Source, with_dead: bool, holders: &ProcessLivenessCache) -> Looked {
     let replicas = source.routing.iter().filter(|routing| routing.topics.is_internal());
     let mut looked = Looked {
         database: source.path.display().to_string(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use litepost_store::breaker::BreakerState;
-use litepost_store::status::{Condition, DestinationStatus};
+use litepost_store::status::{DestinationCondition, DestinationStatus};
 
 /// A destination in all its files.
 #[derive(Default)]
@@ -15,7 +15,7 @@ pub(crate) struct Total {
     pub(crate) scheduled: i64,
     /// The worst state.
     pub(crate) state: BreakerState,
-    pub(crate) condition: Condition,
+    pub(crate) condition: DestinationCondition,
     /// Delivered, dead, expired, skipped and left-out events.
     pub(crate) outcomes: [i64; 5],
     /// For each lane, its highest token, and whether a relay serves it in every file.
@@ -23,14 +23,14 @@ pub(crate) struct Total {
 }
 
 /// Every condition, with its name in JSON.
-pub(crate) const CONDITIONS: [(Condition, &str); 7] = [
-    (Condition::Delivering, "delivering"),
-    (Condition::PartlyPaused, "partly_paused"),
-    (Condition::Retrying, "retrying"),
-    (Condition::Unavailable, "unavailable"),
-    (Condition::NoRelayRunning, "no_relay_running"),
-    (Condition::Paused, "paused"),
-    (Condition::Stopped, "stopped"),
+pub(crate) const CONDITIONS: [(DestinationCondition, &str); 7] = [
+    (DestinationCondition::Delivering, "delivering"),
+    (DestinationCondition::PartlyPaused, "partly_paused"),
+    (DestinationCondition::Retrying, "retrying"),
+    (DestinationCondition::Unavailable, "unavailable"),
+    (DestinationCondition::NoRelayRunning, "no_relay_running"),
+    (DestinationCondition::Paused, "paused"),
+    (DestinationCondition::Stopped, "stopped"),
 ];
 
 impl Total {
@@ -41,8 +41,8 @@ impl Total {
         self.blocked_age_ms = self.blocked_age_ms.max(found.blocked_age_ms.unwrap_or(0));
         self.scheduled += found.scheduled;
         let state = match found.condition {
-            Condition::Stopped => BreakerState::Stalled,
-            Condition::Unavailable => BreakerState::Open,
+            DestinationCondition::Stopped => BreakerState::Stalled,
+            DestinationCondition::Unavailable => BreakerState::Open,
             _ => BreakerState::of(&found.state),
         };
         self.state = self.state.max(state);
@@ -52,7 +52,7 @@ impl Total {
             *total += count;
         }
         for lane in &found.lanes {
-            let is_watched = lane.holder.is_some() && found.condition < Condition::NoRelayRunning;
+            let is_watched = lane.holder.is_some() && found.condition < DestinationCondition::NoRelayRunning;
             let (token, held) = self.lanes.entry(lane.lane).or_insert((0, true));
             *token = lane.token.max(*token);
             *held &= found.has_relay() && (lane.owner.is_some() || is_watched);

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use litepost::connection::{self, Access, Options};
-use litepost::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
+use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, StartPosition};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
@@ -61,7 +61,7 @@ fn measure(events: i64, payload_bytes: i64, targets: &mut Targets) {
         let (started, mut moved) = (Instant::now(), Instant::now());
         for step in 1_u32.. {
             let queued = queued();
-            let pruned = store.prune_some(Retention::default(), Millis(i64::MAX / 2)).unwrap();
+            let pruned = store.prune_some(RetentionPolicy::default(), Millis(i64::MAX / 2)).unwrap();
             holds.add(pruned.held.saturating_sub(self::queued().saturating_sub(queued)));
             rows += u64::from(pruned.rows);
             if rows + 1 >= u64::try_from(events).unwrap() {
@@ -121,9 +121,9 @@ fn settled(path: &Path, events: i64, payload_bytes: i64) -> LaneStore {
     connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     drop(connection);
     let mut store = LaneStore::open(path).unwrap();
-    store.register("shop.none", 1, Start::Earliest).unwrap();
+    store.register("shop.none", 1, StartPosition::Earliest).unwrap();
     let claim = LeaseClaim { owner: "bench".into(), holder_json: "{}".into(), lease_ms: 15_000 };
-    let Acquire::Granted(lease) = store.acquire("shop.none", 0, &claim, None).unwrap() else {
+    let LeaseResponse::Granted(lease) = store.acquire("shop.none", 0, &claim, None).unwrap() else {
         unreachable!("a file of our own")
     };
     let added = DeliveryCounters { delivered: events, ..DeliveryCounters::default() };

@@ -12,9 +12,9 @@ mod selection;
 use std::path::Path;
 
 use litepost_store::Snapshot;
-use litepost_store::admin::{Admin, AdminTx, Commit, LeaseAdmin, Selection};
+use litepost_store::admin::{AdminConnection, AdminTx, CommitOrder, LeaseAdmin, SelectedDeadLetters};
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::Who;
+use litepost_store::operations::AuditAttribution;
 use rusqlite::{Connection, Params, Transaction, TransactionBehavior, params};
 use serde_json::Value as Json;
 
@@ -40,21 +40,21 @@ impl SqliteAdmin {
     }
 }
 
-impl Admin for SqliteAdmin {
+impl AdminConnection for SqliteAdmin {
     fn snapshot(&self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
         Ok(Box::new(SqliteSnapshot::begin(&self.0)?))
     }
 
-    fn begin(&self, doing: &'static str, commit: Commit) -> Result<Box<dyn AdminTx + '_>, StoreError> {
+    fn begin(&self, doing: &'static str, commit: CommitOrder) -> Result<Box<dyn AdminTx + '_>, StoreError> {
         // A rollback journal without full syncs could damage the file.
-        let sync_after = commit == Commit::VisibleFirst && connection::journal_mode(&self.0)? == "wal";
+        let sync_after = commit == CommitOrder::VisibleFirst && connection::journal_mode(&self.0)? == "wal";
         self.0.pragma_update(None, "synchronous", if sync_after { "NORMAL" } else { "FULL" }).doing(doing)?;
         let transaction = Transaction::new_unchecked(&self.0, TransactionBehavior::Immediate).doing(doing)?;
         let transaction = Write { transaction, doing, sync_after };
         Ok(Box::new(SqliteTx { connection: &self.0, stored: SqliteState(&self.0), transaction }))
     }
 
-    fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError> {
+    fn select_dead(&self, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError> {
         selection::select(&self.0, filter)
     }
 
@@ -96,7 +96,13 @@ impl SqliteTx<'_> {
 }
 
 impl AdminTx for SqliteTx<'_> {
-    fn audit(&self, who: &Who, action: &str, destination: Option<&str>, detail: &Json) -> Result<(), StoreError> {
+    fn audit(
+        &self,
+        who: &AuditAttribution,
+        action: &str,
+        destination: Option<&str>,
+        detail: &Json,
+    ) -> Result<(), StoreError> {
         audit::write(self.connection, who, action, destination, detail)
     }
 

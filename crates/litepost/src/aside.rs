@@ -10,13 +10,17 @@ mod state;
 
 use litepost_core::Seq;
 use litepost_store::routing;
-pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, Predecessor};
+pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, PredecessorDestination};
 use rusqlite::Connection;
 
 pub(crate) use self::state::SqliteState;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
-use crate::locate::Routing;
+use crate::locate::DestinationFilter;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::PredecessorDestination as Predecessor;
 
 const DOING: &str = "reading set-aside events";
 
@@ -71,7 +75,12 @@ pub(crate) fn restore(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
 }
 
 /// See [`routing::is_taking_over`].
-pub fn is_taking_over(connection: &Connection, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
+pub fn is_taking_over(
+    connection: &Connection,
+    old: &str,
+    successor: &DestinationFilter,
+    last: Seq,
+) -> Result<bool, StoreError> {
     routing::is_taking_over(&SqliteState(connection), old, successor, last)
 }
 
@@ -79,14 +88,18 @@ pub fn is_taking_over(connection: &Connection, old: &str, successor: &Routing, l
 pub fn predecessors(
     connection: &Connection,
     successor: &str,
-    others: &[Routing],
-) -> Result<Vec<Predecessor>, StoreError> {
+    others: &[DestinationFilter],
+) -> Result<Vec<PredecessorDestination>, StoreError> {
     routing::predecessors(&SqliteState(connection), successor, others)
 }
 
 /// See [`routing::check_routing`].
-pub fn check_routing(connection: &Connection, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
-    let wanted = routing::Configured::list(routing, crate::lanes::Start::Earliest, configured);
+pub fn check_routing(
+    connection: &Connection,
+    routing: &DestinationFilter,
+    configured: &[DestinationFilter],
+) -> Result<(), StoreError> {
+    let wanted = routing::ConfiguredDestination::list(routing, crate::lanes::StartPosition::Earliest, configured);
     routing::check_routing(&SqliteState(connection), &routing.destination, &wanted)
 }
 

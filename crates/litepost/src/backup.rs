@@ -18,7 +18,7 @@ use crate::incarnation;
 use crate::integrity::{self, Check};
 use crate::location::{beside, directory};
 use crate::log::meta;
-use crate::operate::{Incarnated, Operator, Who};
+use crate::operate::{AuditAttribution, EpochChangeReport, Operator};
 use crate::{platform, schema};
 
 /// What a backup holds.
@@ -67,9 +67,9 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
 pub fn restore(
     backup: impl AsRef<Path>,
     to: impl AsRef<Path>,
-    who: Who,
+    who: AuditAttribution,
     replace: bool,
-) -> Result<(Saved, Incarnated), StoreError> {
+) -> Result<(Saved, EpochChangeReport), StoreError> {
     let backup = backup.as_ref();
     // The file itself, and not a link to it.
     let to = &std::fs::canonicalize(to.as_ref()).unwrap_or_else(|_| to.as_ref().to_owned());

@@ -14,7 +14,7 @@ use rusqlite::{Connection, ffi};
 
 use crate::cached::Cached as _;
 use crate::error::StoreError;
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 use crate::platform;
 
 const DOING: &str = "making the log durable";
@@ -29,9 +29,9 @@ pub struct Durable {
 impl Durable {
     /// Makes the events and rows that `connection` can see durable, before they leave this machine.
     pub fn sync_read(&mut self, connection: &Connection) -> Result<(), StoreError> {
-        failpoint::pass(Point::ReadBeforeSync, DOING)?;
+        failpoint::pass(Failpoint::ReadBeforeSync, DOING)?;
         self.sync(connection)?;
-        failpoint::pass(Point::ReadAfterSync, DOING)
+        failpoint::pass(Failpoint::ReadAfterSync, DOING)
     }
 
     /// Makes everything that `connection` can see durable.

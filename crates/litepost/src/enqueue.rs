@@ -10,7 +10,7 @@ use crate::Cancellation;
 use crate::contract::{Bind, CANCEL, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, Row, check_topic};
 use crate::enqueue_error::EnqueueError;
 use crate::event::NewEvent;
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 
 mod sealed {
     pub trait Sealed {
@@ -118,7 +118,7 @@ fn insert(connection: &Connection, event: &NewEvent) -> Result<Enqueued, Enqueue
     let row = Row::new(event);
     if row.takes_next_version() {
         let returned = insert_next(connection, &row)?;
-        if failpoint::hit(Point::EnqueueInserted) {
+        if failpoint::hit(Failpoint::EnqueueInserted) {
             return Err(EnqueueError::Io { code: 10 });
         }
         return Ok(row.enqueued_next(returned));
@@ -127,7 +127,7 @@ fn insert(connection: &Connection, event: &NewEvent) -> Result<Enqueued, Enqueue
         Some(values) => connection.prepare_cached(INSERT_FEW)?.execute(params_from_iter(values))?,
         None => connection.prepare_cached(INSERT)?.execute(params_from_iter(row.binds()))?,
     };
-    if failpoint::hit(Point::EnqueueInserted) {
+    if failpoint::hit(Failpoint::EnqueueInserted) {
         return Err(EnqueueError::Io { code: 10 });
     }
     let rows = u64::try_from(rows).unwrap_or(u64::MAX);

@@ -4,7 +4,7 @@
 //! relays until its two triggers are dropped.
 
 use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change};
-use litepost_store::Value;
+use litepost_store::StoredValue;
 use litepost_store::meta;
 use litepost_store::transfer::{TABLES, TransferredRow};
 use rusqlite::types::ValueRef;
@@ -118,7 +118,7 @@ fn select(table: &str) -> String {
             deliver_after!()
         ),
         "meta" => {
-            let wanted = meta::FAMILIES.iter().filter(|family| family.on_move == meta::OnMove::Stays);
+            let wanted = meta::FAMILIES.iter().filter(|family| family.on_move == meta::MetaMovePolicy::Stays);
             let wanted: Vec<_> = wanted.map(|family| format!("name NOT GLOB '{}'", family.pattern())).collect();
             format!("SELECT * FROM main.litepost_meta WHERE {}", wanted.join(" AND "))
         }
@@ -135,23 +135,23 @@ fn read(names: &[String], row: &Row<'_>) -> rusqlite::Result<TransferredRow> {
         is_normalized |= change.is_some() || (name == "is_normalized" && stored == ValueRef::Integer(1));
         if name == "payload" {
             let is_binary = change.is_none() && matches!(stored, ValueRef::Blob(_));
-            values.insert("is_binary".into(), Value::Integer(is_binary.into()));
+            values.insert("is_binary".into(), StoredValue::Integer(is_binary.into()));
         }
         let value = match (change, stored) {
-            (Some(json), _) => Value::Text(json),
-            (None, ValueRef::Text(bytes)) => Value::from_text(bytes.to_vec(), false),
+            (Some(json), _) => StoredValue::Text(json),
+            (None, ValueRef::Text(bytes)) => StoredValue::from_text(bytes.to_vec(), false),
             (None, _) => from_sqlite(row.get(at)?),
         };
         values.insert(name.clone(), value);
     }
-    values.insert("is_normalized".into(), Value::Integer(is_normalized.into()));
+    values.insert("is_normalized".into(), StoredValue::Integer(is_normalized.into()));
     Ok(values)
 }
 
 /// Whether the row is delivery state of the destination. The audit trail stays complete.
 fn belongs_to(row: &TransferredRow, destination: &str) -> bool {
     let text = |column: &str| match row.get(column) {
-        Some(Value::Text(text)) => Some(text.as_str()),
+        Some(StoredValue::Text(text)) => Some(text.as_str()),
         _ => None,
     };
     let route =

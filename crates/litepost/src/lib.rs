@@ -116,4 +116,9 @@ pub mod wal_sharing;
 #[doc(hidden)]
 pub mod write_lock;
 #[cfg(feature = "rusqlite")]
-pub use verify::{Book, LedgerProblem, Problem, Verified, verify, verify_file};
+pub use verify::{CounterKind, LedgerProblem, VerifyProblem, VerifyReport, verify, verify_file};
+
+// Names from earlier releases.
+#[cfg(feature = "rusqlite")]
+#[doc(no_inline)]
+pub use self::{CounterKind as Book, VerifyProblem as Problem, VerifyReport as Verified};

@@ -249,7 +249,7 @@ impl LogReader {
     }
 
     /// The pending handover requests; usually none.
-    pub fn wishes(&self) -> Result<Vec<crate::lanes::Wish>, StoreError> {
+    pub fn wishes(&self) -> Result<Vec<crate::lanes::HandoverRequest>, StoreError> {
         crate::lanes::wishes(&self.connection, None)
     }
 

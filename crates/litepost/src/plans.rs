@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
-use litepost_store::browse::Wait;
+use litepost_store::browse::WaitReason;
 use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
 use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
@@ -17,10 +17,10 @@ use rusqlite::trace::{TraceEvent, TraceEventCodes};
 use crate::connection::{Access, Options};
 use crate::dead::{self, DeadFilter};
 use crate::lanes::receipts::Plan;
-use crate::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
+use crate::lanes::{LaneStore, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, StartPosition};
 use crate::log::LogReader;
 use crate::log::scan::Scanner;
-use crate::operate::{Operator, RewindTo, Scope, Who};
+use crate::operate::{AuditAttribution, OperationScope, Operator, RewindTo};
 use crate::snapshot::SqliteSnapshot;
 use crate::{NewEvent, enqueue, schema, status};
 
@@ -125,7 +125,7 @@ fn place(after_the_first: &str) -> Place {
 /// 90 events are settled, one of them as a dead letter.
 fn deliver(store: &mut LaneStore) {
     let claim = LeaseClaim { owner: "o".into(), holder_json: "{}".into(), lease_ms: 1_000 };
-    let Acquire::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
+    let LeaseResponse::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
     let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "3".into() };
     let waits = BlockedGroup {
         first: Seq(87),
@@ -163,7 +163,7 @@ fn what_a_relay_runs_all_the_time_searches() {
     for place in places() {
         let statements = ran(|| {
             let mut store = LaneStore::open(&place.path).unwrap();
-            store.register(D, 1, Start::Earliest).unwrap();
+            store.register(D, 1, StartPosition::Earliest).unwrap();
             let mut reader = LogReader::open(&place.path).unwrap();
             assert_eq!(reader.read_after(Seq(10), 20, 1 << 20).unwrap().events().len(), 20);
             assert_eq!(reader.fetch(&[Seq(5)]).unwrap().len(), 1);
@@ -178,7 +178,7 @@ fn what_a_relay_runs_all_the_time_searches() {
             for day in 1..=3 {
                 store.write_receipts(1_000, Millis(day * 86_400_000), 50).unwrap();
             }
-            let keep = Retention { retain_receipts_ms: Some(1_000), ..Retention::default() };
+            let keep = RetentionPolicy { retain_receipts_ms: Some(1_000), ..RetentionPolicy::default() };
             assert!(store.prune(keep, Millis(3), 50).unwrap() > 0);
             store.checkpoint(Mode::Passive).unwrap();
         });
@@ -219,12 +219,12 @@ fn an_insert_and_its_guards_search() {
 fn what_an_operator_asks_for_searches() {
     for place in places() {
         let mut store = LaneStore::open(&place.path).unwrap();
-        store.register(D, 1, Start::Earliest).unwrap();
+        store.register(D, 1, StartPosition::Earliest).unwrap();
         deliver(&mut store);
         let statements = ran(|| {
             status::read(&place.path, Millis(5)).unwrap();
-            let mut operator = Operator::open(&place.path, Who::default()).unwrap();
-            operator.pause(D, &Scope::Key("k".into())).unwrap();
+            let mut operator = Operator::open(&place.path, AuditAttribution::default()).unwrap();
+            operator.pause(D, &OperationScope::Key("k".into())).unwrap();
             operator.skip(D, &[Seq(95)]).unwrap();
             let of_one = DeadFilter { destination: Some(D.into()), ..DeadFilter::default() };
             assert_eq!(dead::list(operator.connection(), &of_one).unwrap().len(), 1);
@@ -246,7 +246,7 @@ fn list_filters_use_an_index() {
     let by_id = DeadFilter { ids: vec![7], destination: Some(D.into()), ..DeadFilter::default() };
     let plans = [
         plan(&|| assert_eq!(snapshot.dead_letters(&by_id).unwrap(), [])),
-        plan(&|| assert_eq!(snapshot.count_blocked(Wait::Blocked, Some(D)).unwrap(), 0)),
+        plan(&|| assert_eq!(snapshot.count_blocked(WaitReason::Blocked, Some(D)).unwrap(), 0)),
         plan(&|| assert_eq!(snapshot.count_unrouted(Some("orders")).unwrap(), 0)),
     ];
     for (plan, search) in plans.iter().zip(["(rowid=?)", "(destination=?)", "(topic=?)"]) {

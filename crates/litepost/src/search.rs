@@ -1,7 +1,7 @@
 //! Finds events in a SQLite outbox by id, key, topic, type or time. Read-only.
 
 use litepost_core::{Millis, Seq};
-pub use litepost_store::search::{Found, Results, Search};
+pub use litepost_store::search::{SearchHit, SearchQuery, SearchResults};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
@@ -9,11 +9,15 @@ use crate::error::StoreError;
 use crate::snapshot::SqliteSnapshot;
 use crate::value::to_sqlite;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{SearchHit as Found, SearchQuery as Search, SearchResults as Results};
+
 /// An event with its body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Body {
     /// Everything but the body.
-    pub event: Found,
+    pub event: SearchHit,
     /// The payload as it is stored.
     pub payload: Value,
     /// A JSON object as text.
@@ -29,15 +33,22 @@ pub struct Body {
 }
 
 impl Body {
-    fn of(stored: litepost_store::search::Body) -> Self {
-        let litepost_store::search::Body { event, payload, headers, version, source, deliver_after, expires_at } =
-            stored;
+    fn of(stored: litepost_store::search::EventWithBody) -> Self {
+        let litepost_store::search::EventWithBody {
+            event,
+            payload,
+            headers,
+            version,
+            source,
+            deliver_after,
+            expires_at,
+        } = stored;
         Self { event, payload: to_sqlite(payload), headers, version, source, deliver_after, expires_at }
     }
 }
 
 /// Reads the stored events backwards from `search.before`, or from the newest one.
-pub fn search(connection: &Connection, search: &Search) -> Result<Results, StoreError> {
+pub fn search(connection: &Connection, search: &SearchQuery) -> Result<SearchResults, StoreError> {
     litepost_store::search::search(&SqliteSnapshot::begin(connection)?, search)
 }
 

@@ -14,9 +14,9 @@ use std::path::Path;
 
 use litepost_core::Millis;
 use litepost_store::meta;
-use litepost_store::snapshot::{Direction, Identity, Inspect};
-use litepost_store::status::Growth;
-use litepost_store::{Reader, Snapshot};
+use litepost_store::snapshot::{OutboxIdentity, ScanDirection, VerifiableSnapshot};
+use litepost_store::status::OutboxSize;
+use litepost_store::{Snapshot, StoreReader};
 use rusqlite::{Connection, DropBehavior, Row, Transaction};
 
 pub(crate) use self::state::key_conditions;
@@ -40,12 +40,12 @@ impl SqliteReader {
     }
 }
 
-impl Reader for SqliteReader {
+impl StoreReader for SqliteReader {
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
         Ok(Box::new(SqliteSnapshot::begin_checked(&self.0)?))
     }
 
-    fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError> {
+    fn inspect(&mut self) -> Result<Box<dyn VerifiableSnapshot + '_>, StoreError> {
         Ok(Box::new(SqliteSnapshot::begin(&self.0)?))
     }
 }
@@ -78,10 +78,10 @@ impl<'a> SqliteSnapshot<'a> {
 }
 
 impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
-    fn identity(&self) -> Result<Identity, StoreError> {
+    fn identity(&self) -> Result<OutboxIdentity, StoreError> {
         let epoch = meta(self.connection, meta::EPOCH)?.parse();
         let epoch = epoch.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;
-        Ok(Identity { origin: meta(self.connection, meta::ORIGIN)?, epoch })
+        Ok(OutboxIdentity { origin: meta(self.connection, meta::ORIGIN)?, epoch })
     }
 
     fn is_copy(&self) -> bool {
@@ -93,11 +93,11 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
         Ok(matches!(marked(self.connection, path)?, Marked::Same | Marked::Not))
     }
 
-    fn disk_usage(&self) -> Result<Growth, StoreError> {
+    fn disk_usage(&self) -> Result<OutboxSize, StoreError> {
         let page = connection::page_bytes(self.connection)?;
         // Opening and closing the WAL would drop this process's locks; reading its metadata does not.
         let wal = self.connection.path().and_then(|path| std::fs::metadata(format!("{path}-wal")).ok());
-        Ok(Growth {
+        Ok(OutboxSize {
             log_rows: 0,
             file_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.page_count", [])?.saturating_mul(page),
             free_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.freelist_count", [])?.saturating_mul(page),
@@ -133,9 +133,9 @@ fn optional_millis(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<Millis>>
     Ok(row.get::<_, Option<i64>>(at)?.map(Millis))
 }
 
-fn order(direction: Direction) -> &'static str {
+fn order(direction: ScanDirection) -> &'static str {
     match direction {
-        Direction::Ascending => "ASC",
-        Direction::Descending => "DESC",
+        ScanDirection::Ascending => "ASC",
+        ScanDirection::Descending => "DESC",
     }
 }

@@ -5,15 +5,19 @@
 use std::path::Path;
 
 use litepost_core::{Millis, Seq};
-use litepost_store::operations::Pause;
+use litepost_store::operations::PauseRecord;
 use litepost_store::status;
-pub use litepost_store::status::{Growth, LaneStatus};
+pub use litepost_store::status::{LaneStatus, OutboxSize};
 use rusqlite::Connection;
 use serde::Serialize;
 
 use crate::connection::{self, Access};
 use crate::error::StoreError;
 use crate::snapshot::SqliteSnapshot;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::OutboxSize as Growth;
 
 /// The status of one outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -29,11 +33,11 @@ pub struct FileStatus {
     /// The oldest position that is not pruned.
     pub tail: Option<Seq>,
     /// Its size.
-    pub growth: Growth,
+    pub growth: OutboxSize,
     /// The limit on pending events, if one is set.
     pub max_pending: Option<i64>,
     /// What an operator has paused.
-    pub pauses: Vec<Pause>,
+    pub pauses: Vec<PauseRecord>,
     /// The destinations, by name.
     pub destinations: Vec<DestinationStatus>,
 }

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use litepost_store::StoredState;
-use litepost_store::admin::Admin;
-use litepost_store::{LaneWrite, LogRead, Reader, Snapshot, Store, StoreError};
+use litepost_store::admin::AdminConnection;
+use litepost_store::{LaneWrite, LogRead, Snapshot, Store, StoreError, StoreReader};
 
 use crate::admin::SqliteAdmin;
 use crate::aside::SqliteState;
@@ -46,11 +46,11 @@ impl Store for SqliteStore {
         self.path.display().to_string()
     }
 
-    fn reader(&self) -> Result<Box<dyn Reader>, StoreError> {
+    fn reader(&self) -> Result<Box<dyn StoreReader>, StoreError> {
         Ok(Box::new(SqliteReader::open(&self.path)?))
     }
 
-    fn admin(&self) -> Result<Box<dyn Admin>, StoreError> {
+    fn admin(&self) -> Result<Box<dyn AdminConnection>, StoreError> {
         Ok(Box::new(SqliteAdmin::open(&self.path)?))
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-pub use litepost_store::verify::{Book, LedgerProblem, Problem, Verified};
+pub use litepost_store::verify::{CounterKind, LedgerProblem, VerifyProblem, VerifyReport};
 use rusqlite::Connection;
 
 use crate::SqliteStore;
@@ -12,12 +12,12 @@ use crate::snapshot::SqliteSnapshot;
 /// Checks the file at `path`. Outside WAL mode, SQLite first rolls back a transaction that a crash left unfinished.
 ///
 /// A damaged file is a finding, not an error.
-pub fn verify_file(path: impl AsRef<Path>) -> Result<Verified, StoreError> {
+pub fn verify_file(path: impl AsRef<Path>) -> Result<VerifyReport, StoreError> {
     litepost_store::verify::verify(&SqliteStore::new(path.as_ref()))
 }
 
-/// Checks the file behind `connection`, which may be read-only. Does not set [`Verified::copy`].
-pub fn verify(connection: &Connection) -> Result<Verified, StoreError> {
+/// Checks the file behind `connection`, which may be read-only. Does not set [`VerifyReport::copy`].
+pub fn verify(connection: &Connection) -> Result<VerifyReport, StoreError> {
     litepost_store::verify::verify_snapshot(&SqliteSnapshot::begin(connection)?)
 }
 
@@ -28,7 +28,7 @@ mod tests {
 
     use super::*;
     use crate::connection::{self, Access, Options};
-    use crate::lanes::{Acquire, HolderInfo, LaneStore, LeaseClaim, Start};
+    use crate::lanes::{HolderInfo, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
     use crate::{NewEvent, enqueue, schema};
 
     /// Ten events, of which a destination has delivered seven and buried one.
@@ -43,9 +43,9 @@ mod tests {
         }
         tx.commit().unwrap();
         let mut store = LaneStore::open(&path).unwrap();
-        store.register("shop.audit", 1, Start::Earliest).unwrap();
+        store.register("shop.audit", 1, StartPosition::Earliest).unwrap();
         let claim = LeaseClaim { owner: "test".into(), holder_json: HolderInfo::current().to_json(), lease_ms: 1_000 };
-        let Acquire::Granted(lease) = store.acquire("shop.audit", 0, &claim, None).unwrap() else { panic!() };
+        let LeaseResponse::Granted(lease) = store.acquire("shop.audit", 0, &claim, None).unwrap() else { panic!() };
         let settlement = Settlement {
             acked: Seq(7),
             acked_above: SeqRanges::parse("9-9").unwrap(),
@@ -85,7 +85,7 @@ mod tests {
         let found = verify(&connection).unwrap();
         assert_eq!(
             found,
-            Verified {
+            VerifyReport {
                 oldest: Some(Seq(1)),
                 newest: Some(Seq(10)),
                 events: 10,

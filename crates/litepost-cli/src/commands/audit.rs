@@ -1,7 +1,7 @@
 //! `litepost audit`: who did what to delivery, when and why. Read-only.
 
 use clap::Args;
-use litepost_store::operations::{AuditEntry, Selector};
+use litepost_store::operations::{AuditEntry, CommandSelector};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -34,7 +34,7 @@ pub(crate) struct Audit {
 /// Shows it.
 pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
     if let Some(destination) = &command.destination {
-        hands::check(&command.place, Selector::Audit(destination))?;
+        hands::check(&command.place, CommandSelector::Audit(destination))?;
     }
     let mut entries: Vec<AuditEntry> = Vec::new();
     for location in hands::files(&command.place)? {

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::operate::Who;
+use litepost::operate::AuditAttribution;
 
 use crate::failure::Failure;
 use crate::output::{self, Out};
@@ -82,7 +82,7 @@ pub(crate) fn backup(command: &Backup) -> Result<(), Failure> {
 /// Goes back.
 pub(crate) fn restore(command: &Restore) -> Result<(), Failure> {
     let actor = command.actor.clone().or_else(crate::platform::user_name).unwrap_or_else(|| "unknown".into());
-    let who = Who { actor, reason: command.reason.clone() };
+    let who = AuditAttribution { actor, reason: command.reason.clone() };
     let (saved, lanes) = litepost::backup::restore(&command.from, &command.database, who, command.replace)
         .map_err(|error| Failure::from(error).about(&command.from))?;
     if command.json {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, Access};
-use litepost_store::search::{Search, search};
+use litepost_store::search::{SearchQuery, search};
 use serde::Serialize;
 
 use self::measure::{Commits, Scratch};
@@ -122,7 +122,7 @@ fn look(path: &Path) -> Result<Database, Failure> {
     let journal_mode = connection::journal_mode(&connection)?;
     // A database without an outbox is measured as well.
     let newest = store::read(&litepost_relay::stores::Location::File(path.into()), |snapshot| {
-        search(snapshot, &Search::newest(1_000))
+        search(snapshot, &SearchQuery::newest(1_000))
     });
     #[allow(clippy::cast_precision_loss, reason = "an average")]
     let payload_bytes = newest

@@ -5,7 +5,7 @@
 use clap::Args;
 use litepost_core::Seq;
 use litepost_relay::stores::Location;
-use litepost_store::operations::{Operation, Outcome, positions_of};
+use litepost_store::operations::{Operation, OperationOutcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
 
 use crate::args::Where;
@@ -66,7 +66,7 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
     for location in files {
         let mut cancelled = false;
         command.hands.run(&location, Taking::NONE, &operation, |outcome| {
-            cancelled = matches!(outcome, Outcome::Cancelled(true));
+            cancelled = matches!(outcome, OperationOutcome::Cancelled(true));
         })?;
         let database = location.to_string();
         // At once, because a later outbox may fail.

@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
 use litepost_relay::stores::Location;
-use litepost_store::Value;
-use litepost_store::browse::Preview;
+use litepost_store::StoredValue;
+use litepost_store::browse::EventPreview;
 use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::operations::OperationError;
 use litepost_store::search::with_headers;
@@ -122,7 +122,7 @@ fn list_all(list: &List) -> Result<(), Failure> {
     let files = files(&list.place)?;
     let several = files.len() > 1;
     let limits = AttemptLimits::load(&list.place)?;
-    let mut found: Vec<(&Location, DeadSummary, Preview)> = Vec::new();
+    let mut found: Vec<(&Location, DeadSummary, EventPreview)> = Vec::new();
     for location in &files {
         let filter = DeadFilter {
             done: if list.done_too { None } else { Some(false) },
@@ -132,7 +132,7 @@ fn list_all(list: &List) -> Result<(), Failure> {
         };
         let letters: Vec<_> = store::read(location, |snapshot| {
             let with_preview = |letter: DeadSummary| {
-                let preview = Preview::of_dead(snapshot, &letter, limits.of(location, &letter.destination))?;
+                let preview = EventPreview::of_dead(snapshot, &letter, limits.of(location, &letter.destination))?;
                 Ok((location, letter, preview))
             };
             snapshot.dead_letters(&filter)?.into_iter().map(with_preview).collect()
@@ -232,8 +232,8 @@ fn tell(letter: &DeadEvent) -> Result<(), Failure> {
         out.line(format_args!("{name:<12} {}", harmless(&value)))?;
     }
     match &letter.payload {
-        Value::Text(text) => out.line(format_args!("payload      {}", harmless(text)))?,
-        Value::Blob(bytes) => {
+        StoredValue::Text(text) => out.line(format_args!("payload      {}", harmless(text)))?,
+        StoredValue::Blob(bytes) => {
             out.line(format_args!("payload      ({} bytes) base64 {}", bytes.len(), BASE64.encode(bytes)))?;
         }
         _ => out.line("payload      (none)")?,

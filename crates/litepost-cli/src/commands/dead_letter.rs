@@ -9,9 +9,9 @@ use litepost::connection::{self, Access};
 use litepost::sqloutbox::{self, OldDead};
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_store::Value;
+use litepost_store::StoredValue;
 use litepost_store::dead::{self, DeadEvent, DeadFilter};
-use litepost_store::operations::{DeadLetters, Operation, Outcome};
+use litepost_store::operations::{DeadLetters, Operation, OperationOutcome};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -162,8 +162,8 @@ fn as_sqloutbox_tells(letter: DeadEvent) -> (bool, OldDead) {
     let headers: serde_json::Value =
         letter.headers.as_deref().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
     let body = match letter.payload {
-        Value::Text(text) => text,
-        Value::Blob(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        StoredValue::Text(text) => text,
+        StoredValue::Blob(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         _ => String::new(),
     };
     // Of a statement, its SQL and its values apart; anything else is its type and its payload.
@@ -275,7 +275,7 @@ fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(),
         let letters = DeadLetters { filter, same_error_as: None, all: false };
         let mut replayed = Vec::new();
         command.hands.run(location, Taking::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
-            if let Outcome::Replayed(chunk) = outcome {
+            if let OperationOutcome::Replayed(chunk) = outcome {
                 replayed.extend(chunk);
             }
         })?;

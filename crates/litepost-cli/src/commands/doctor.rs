@@ -16,8 +16,8 @@ use litepost_relay::config::{App, Purpose};
 use litepost_relay::stores::Location;
 use litepost_replicate::changes::Lack;
 use litepost_store::health::Severity;
-use litepost_store::lanes::Routing;
-use litepost_store::search::{Search, search};
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::search::{SearchQuery, search};
 use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
 use serde::Serialize;
@@ -85,7 +85,7 @@ struct Chart {
     about: String,
     checks: Vec<Check>,
     /// The configured filters of the outbox that is being examined.
-    configured: Vec<Routing>,
+    configured: Vec<DestinationFilter>,
 }
 
 impl Chart {
@@ -368,7 +368,7 @@ fn delivery(chart: &mut Chart, snapshot: &dyn Snapshot) -> Result<(), litepost::
         Ok(skews) => skews.into_iter().for_each(|skew| chart.add("versions", Level::Warning, skew.found, skew.hint)),
         Err(error) => chart.add("database", Level::Error, error.to_string(), "run `litepost verify` for a full check"),
     }
-    let newest = search(snapshot, &Search::newest(1)).ok().and_then(|mut found| found.events.pop());
+    let newest = search(snapshot, &SearchQuery::newest(1)).ok().and_then(|mut found| found.events.pop());
     let ahead = newest.map_or(0, |event| event.created_at.0.saturating_sub(clock::wall_ms()));
     if ahead > SKEW_MS_MAX {
         let found = format!("the newest event was written {} s in the future", ahead / 1_000);

@@ -11,9 +11,9 @@ use litepost_core::{Millis, Seq};
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_replicate::changes;
-use litepost_store::health::Finding;
-use litepost_store::operations::{self, Backlog, Operation, Progress, Scope};
-use litepost_store::status::Condition;
+use litepost_store::health::HealthFinding;
+use litepost_store::operations::{self, DeliveryProgress, DestinationBacklog, Operation, OperationScope};
+use litepost_store::status::DestinationCondition;
 use litepost_store::{Snapshot, StoreError};
 
 use super::lost::{self, Answer};
@@ -74,7 +74,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
             operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
         })
     };
-    let mut files: Vec<(Location, Backlog)> = Vec::new();
+    let mut files: Vec<(Location, DestinationBacklog)> = Vec::new();
     for location in hands::files_of(&command.place, &command.destination)? {
         store::sequence(&location)?;
         if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
@@ -102,7 +102,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
         });
     }
     // The cursor of a stopped destination does not show what it has.
-    let stop = problem_of(&files, &command.destination, Condition::Stopped)?;
+    let stop = problem_of(&files, &command.destination, DestinationCondition::Stopped)?;
     let done = stop.is_none() && files.iter().all(|(_, backlog)| backlog.is_done());
     if done {
         let mut routes = outboxes.iter().flat_map(|outbox| &outbox.routes);
@@ -112,7 +112,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     let pauses = command.then_pause && done;
     if pauses {
-        let pause = Operation::Pause { destination: command.destination.clone(), scope: Scope::Destination };
+        let pause = Operation::Pause { destination: command.destination.clone(), scope: OperationScope::Destination };
         files.iter().try_for_each(|(location, _)| command.hands.run(location, command.taking, &pause, drop))?;
     }
     if command.json || stop.is_none() {
@@ -124,7 +124,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
             harmless(&stop.next_step),
         ));
     }
-    if !done && let Some(outage) = problem_of(&files, &command.destination, Condition::Unavailable)? {
+    if !done && let Some(outage) = problem_of(&files, &command.destination, DestinationCondition::Unavailable)? {
         report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
     if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
@@ -164,15 +164,15 @@ fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Failu
 
 /// Why the destination is in this condition, if it is.
 fn problem_of(
-    files: &[(Location, Backlog)],
+    files: &[(Location, DestinationBacklog)],
     destination: &str,
-    condition: Condition,
-) -> Result<Option<Finding>, Failure> {
+    condition: DestinationCondition,
+) -> Result<Option<HealthFinding>, Failure> {
     for (location, _) in files {
         let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
         if let Some(problem) = problems.find(|problem| problem.condition() == condition) {
-            return Ok(Some(Finding::of(&problem, destination)));
+            return Ok(Some(HealthFinding::of(&problem, destination)));
         }
     }
     Ok(None)
@@ -192,7 +192,7 @@ fn require_no_loss(command: &Drain, location: &Location, is_file: bool) -> Resul
 }
 
 /// Why it may take for ever.
-fn nobody_delivers(files: &[(Location, Backlog)], destination: &str) -> Result<Option<String>, Failure> {
+fn nobody_delivers(files: &[(Location, DestinationBacklog)], destination: &str) -> Result<Option<String>, Failure> {
     let name = harmless(destination);
     for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
@@ -212,7 +212,7 @@ fn nobody_delivers(files: &[(Location, Backlog)], destination: &str) -> Result<O
     Ok(None)
 }
 
-fn tell(command: &Drain, files: &[(Location, Backlog)], done: bool, paused: bool) -> Result<(), Failure> {
+fn tell(command: &Drain, files: &[(Location, DestinationBacklog)], done: bool, paused: bool) -> Result<(), Failure> {
     if command.json {
         let backlog: Vec<_> = files
             .iter()
@@ -227,7 +227,7 @@ fn tell(command: &Drain, files: &[(Location, Backlog)], done: bool, paused: bool
     let name = harmless(&command.destination);
     let mut out = Out::new();
     for (_, backlog) in files {
-        let Progress { until, acked, retrying, waiting } = backlog.progress;
+        let DeliveryProgress { until, acked, retrying, waiting } = backlog.progress;
         if backlog.is_done() && waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;
         } else if backlog.is_done() && backlog.held == 0 {

@@ -8,11 +8,11 @@ use litepost_core::Seq;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::rename::{former_taker, last_applied};
 use litepost_relay::stores::Location;
-use litepost_store::health::Finding;
-use litepost_store::lanes::Routing;
-use litepost_store::operations::{Operation, Outcome};
+use litepost_store::health::HealthFinding;
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::operations::{Operation, OperationOutcome};
 use litepost_store::routing::is_taking_over;
-use litepost_store::status::{self, Condition};
+use litepost_store::status::{self, DestinationCondition};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -81,7 +81,7 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let mut done = Vec::new();
     for location in &files {
         command.hands.run(location, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
-            if let Outcome::Forgotten(forgotten) = outcome {
+            if let OperationOutcome::Forgotten(forgotten) = outcome {
                 done.push(forgotten);
             }
         })?;
@@ -163,16 +163,17 @@ fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<Strin
     let found =
         outbox.location().store().read(|state| status::read(state, litepost_core::Millis(crate::clock::wall_ms())))?;
     let own = found.destinations.iter().filter(|found| found.destination == successor);
-    let obstacle = own.flat_map(|found| &found.problems).find(|problem| problem.condition() >= Condition::Paused);
+    let obstacle =
+        own.flat_map(|found| &found.problems).find(|problem| problem.condition() >= DestinationCondition::Paused);
     Ok(obstacle.map_or_else(
         || usual.to_owned(),
-        |problem| harmless(&format!("{successor}: {}", Finding::of(problem, successor))),
+        |problem| harmless(&format!("{successor}: {}", HealthFinding::of(problem, successor))),
     ))
 }
 
 /// Whether a table moves to or from a destination without a ledger, and the relay has yet to make that change. Only the state
 /// of `old` tells it which statements to leave out.
-fn has_yet_to_inherit(old: &str, successor: &Routing, outbox: &OutboxFile) -> Result<bool, Failure> {
+fn has_yet_to_inherit(old: &str, successor: &DestinationFilter, outbox: &OutboxFile) -> Result<bool, Failure> {
     let new = &*successor.destination;
     let is_writer = outbox.routes.iter().any(|(route, _)| *route.name == *new && route.kind.name == "python");
     let is_pending = outbox.location().store().read(|state| {

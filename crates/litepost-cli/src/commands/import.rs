@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, Access};
-use litepost::lanes::{LaneStore, Start};
+use litepost::lanes::{LaneStore, StartPosition};
 use litepost::sqloutbox::{Bridge, DrainLock, Finding, FindingKind, NamespaceSurvey, Route, Survey, survey};
 use litepost_core::TopicFilter;
 use litepost_relay::config::{self, OutboxFile, Purpose};
@@ -209,9 +209,9 @@ fn register(path: &Path, outboxes: &[OutboxFile]) -> Result<(), litepost::StoreE
     let mut store = LaneStore::open(path)?;
     for (destination, policy) in takers(path, outboxes).flat_map(|outbox| &outbox.routes) {
         let start = match policy.start {
-            config::Start::Earliest => Start::Earliest,
-            config::Start::Now => Start::Now,
-            config::Start::At(ms) => Start::At(litepost_core::Millis(ms)),
+            config::Start::Earliest => StartPosition::Earliest,
+            config::Start::Now => StartPosition::Now,
+            config::Start::At(ms) => StartPosition::At(litepost_core::Millis(ms)),
         };
         store.register(&destination.name, policy.split(), start)?;
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use clap::Args;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_store::operations::{Incarnated, Operation, Outcome};
+use litepost_store::operations::{EpochChangeReport, Operation, OperationOutcome};
 use serde::Serialize;
 
 use crate::args::{Where, accept_pattern};
@@ -94,7 +94,7 @@ struct Done {
     #[serde(skip)]
     verb: &'static str,
     #[serde(flatten)]
-    what: Incarnated,
+    what: EpochChangeReport,
 }
 
 /// Adopts.
@@ -147,8 +147,8 @@ impl How {
         let (mut done, dry_run) = (None, self.hands.dry_run);
         self.hands.run(location, self.taking, operation, |outcome| {
             let (what, verb) = match outcome {
-                Outcome::Adopted(what) => (what, self.hands.would("was", "would be")),
-                Outcome::AlreadyAdopted(what) => (what, "was already"),
+                OperationOutcome::Adopted(what) => (what, self.hands.would("was", "would be")),
+                OperationOutcome::AlreadyAdopted(what) => (what, "was already"),
                 _ => return,
             };
             done = Some(Done { database: location.to_string(), dry_run, verb, what });

@@ -8,8 +8,8 @@ use litepost::sqloutbox::{Sighting, sightings};
 use litepost_core::{Seq, TopicFilter};
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::stores::Location;
-use litepost_store::lanes::Routing;
-use litepost_store::locate::{self, Found, Life, State};
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::locate::{self, DeliveryState, EventStatus, LookupMethod};
 
 use crate::args::Where as Files;
 use crate::event_name::as_position;
@@ -82,7 +82,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
             .iter()
             .map(|(location, life)| {
                 let mut document = serde_json::json!(life);
-                if is_position && life.found == Found::ByScan {
+                if is_position && life.found == LookupMethod::ByScan {
                     document["found"] = "by_position".into();
                 }
                 document["database"] = location.to_string().into();
@@ -107,7 +107,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
 }
 
 /// The event in each outbox that has it, or else the outboxes that may have pruned it.
-fn by_id(files: &[(Location, Vec<Routing>)], id: &str) -> Result<Vec<(Location, Life)>, Failure> {
+fn by_id(files: &[(Location, Vec<DestinationFilter>)], id: &str) -> Result<Vec<(Location, EventStatus)>, Failure> {
     let mut lives = Vec::new();
     for (location, routing) in files {
         let progress = |read, of| {
@@ -122,7 +122,7 @@ fn by_id(files: &[(Location, Vec<Routing>)], id: &str) -> Result<Vec<(Location, 
         ));
     }
     let is_found = lives.iter().any(|(_, life)| life.seq.is_some());
-    lives.retain(|(_, life)| if is_found { life.seq.is_some() } else { life.found == Found::PrunedOrNever });
+    lives.retain(|(_, life)| if is_found { life.seq.is_some() } else { life.found == LookupMethod::PrunedOrNever });
     Ok(lives)
 }
 
@@ -187,21 +187,22 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
     out.flush()
 }
 
-pub(crate) fn routing(outbox: &OutboxFile) -> Vec<Routing> {
-    let one = |(destination, _): &(litepost_relay::config::Destination, litepost_relay::config::Policy)| Routing {
-        destination: destination.name.to_string(),
-        topics: match &outbox.table {
-            Some(table) => TopicFilter::exact([table]),
-            None => destination.filter(),
-        },
-        headers: destination.header_filter(),
-        statements_only: destination.takes_statements(),
-    };
+pub(crate) fn routing(outbox: &OutboxFile) -> Vec<DestinationFilter> {
+    let one =
+        |(destination, _): &(litepost_relay::config::Destination, litepost_relay::config::Policy)| DestinationFilter {
+            destination: destination.name.to_string(),
+            topics: match &outbox.table {
+                Some(table) => TopicFilter::exact([table]),
+                None => destination.filter(),
+            },
+            headers: destination.header_filter(),
+            statements_only: destination.takes_statements(),
+        };
     outbox.routes.iter().map(one).collect()
 }
 
 /// The configured filters of the outbox at `location`.
-pub(crate) fn routing_at(outboxes: &[OutboxFile], location: &Location) -> Vec<Routing> {
+pub(crate) fn routing_at(outboxes: &[OutboxFile], location: &Location) -> Vec<DestinationFilter> {
     outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(routing).collect()
 }
 
@@ -209,7 +210,7 @@ pub(crate) fn time(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
 }
 
-fn tell(database: &str, life: &Life) -> Result<(), Failure> {
+fn tell(database: &str, life: &EventStatus) -> Result<(), Failure> {
     let mut out = Out::new();
     let Some(seq) = life.seq else {
         out.line(format_args!(
@@ -232,13 +233,13 @@ fn tell(database: &str, life: &Life) -> Result<(), Failure> {
         }
     }
     match life.found {
-        Found::ByScan if life.rows_read > 0 => {
+        LookupMethod::ByScan if life.rows_read > 0 => {
             out.line(format_args!(
                 "  found by scanning {}: the id has no usable timestamp",
                 output::count(life.rows_read, "event")
             ))?;
         }
-        Found::AmongDead => out.line("  pruned from the log; it is kept as a dead letter")?,
+        LookupMethod::AmongDead => out.line("  pruned from the log; it is kept as a dead letter")?,
         _ => {}
     }
     for fate in &life.destinations {
@@ -247,37 +248,41 @@ fn tell(database: &str, life: &Life) -> Result<(), Failure> {
     out.flush()
 }
 
-fn words(state: &State) -> String {
+fn words(state: &DeliveryState) -> String {
     let why =
         |error: &Option<String>| error.as_deref().map(|error| format!(": {}", harmless(error))).unwrap_or_default();
     match state {
-        State::NotForIt => "not for this destination".into(),
-        State::BeforeStart => "written before this destination began".into(),
-        State::Pending { before_it, error } => {
+        DeliveryState::NotForIt => "not for this destination".into(),
+        DeliveryState::BeforeStart => "written before this destination began".into(),
+        DeliveryState::Pending { before_it, error } => {
             format!("pending, {} before it{}", output::count(before_it, "event"), why(error))
         }
-        State::Blocked { line, why: state, error, .. } if state == "held" => {
+        DeliveryState::Blocked { line, why: state, error, .. } if state == "held" => {
             format!("blocked (held): {} is paused, or held behind a dead letter{}", harmless(line), why(error))
         }
-        State::Blocked { why: state, next_attempt, .. } if state == "scheduled" => {
+        DeliveryState::Blocked { why: state, next_attempt, .. } if state == "scheduled" => {
             format!("scheduled for {}", time(next_attempt.0))
         }
-        State::Blocked { line, why: state, first, attempts: 0, error: None, .. } => {
+        DeliveryState::Blocked { line, why: state, first, attempts: 0, error: None, .. } => {
             format!("queued ({state}): {} continues with event {first}", harmless(line))
         }
-        State::Blocked { line, why: state, first, attempts, error, next_attempt } => format!(
+        DeliveryState::Blocked { line, why: state, first, attempts, error, next_attempt } => format!(
             "blocked ({state}): {} is waiting for event {first}, which failed {}, next attempt {}{}",
             harmless(line),
             if *attempts == 0 { "without using up an attempt".into() } else { output::count(attempts, "time") },
             time(next_attempt.0),
             why(error)
         ),
-        State::Purged => "became a dead letter, which was purged or belongs to its table's previous destination".into(),
-        State::LeftOut => "left out by the destination's `where`".into(),
-        State::Settled => "settled; whether `where` left it out is no longer recorded".into(),
-        State::FastForwarded => "passed by a fast-forward; it may not have been sent".into(),
-        State::PossiblyLost => "possibly lost: the destination has lost data since this event was settled".into(),
-        State::Delivered { routed, receipt } => {
+        DeliveryState::Purged => {
+            "became a dead letter, which was purged or belongs to its table's previous destination".into()
+        }
+        DeliveryState::LeftOut => "left out by the destination's `where`".into(),
+        DeliveryState::Settled => "settled; whether `where` left it out is no longer recorded".into(),
+        DeliveryState::FastForwarded => "passed by a fast-forward; it may not have been sent".into(),
+        DeliveryState::PossiblyLost => {
+            "possibly lost: the destination has lost data since this event was settled".into()
+        }
+        DeliveryState::Delivered { routed, receipt } => {
             let word = if *routed { "delivered" } else { "settled" };
             match receipt {
                 Some(receipt) => format!(
@@ -290,7 +295,17 @@ fn words(state: &State) -> String {
                 None => format!("{word}; no receipt"),
             }
         }
-        State::Dead { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, replay, discarded_at } => {
+        DeliveryState::Dead {
+            dead_id,
+            reason,
+            attempts,
+            error,
+            dead_at,
+            replayed_at,
+            replayed_as,
+            replay,
+            discarded_at,
+        } => {
             let replayed = replayed_at.map(|at| format!("; replayed {}", time(at.0))).unwrap_or_default();
             let number = replayed_as.map(|seq| format!(" as event {seq}")).unwrap_or_default();
             let became = replay.as_deref().map(|state| format!(": {}", words(state))).unwrap_or_default();
@@ -302,7 +317,7 @@ fn words(state: &State) -> String {
                 why(error)
             )
         }
-        State::Cancelled { cancelled_at } => format!("cancelled {}", time(cancelled_at.0)),
+        DeliveryState::Cancelled { cancelled_at } => format!("cancelled {}", time(cancelled_at.0)),
         _ => "in an unknown state".into(),
     }
 }

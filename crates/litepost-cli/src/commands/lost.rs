@@ -2,13 +2,13 @@
 //!
 //! Invariant: nothing is changed, in the outbox or at the destination.
 
-use litepost::{LedgerProblem, Problem};
+use litepost::{LedgerProblem, VerifyProblem};
 use litepost_core::{DeliveryStop, Seq};
 use litepost_relay::config::{Destination, OutboxFile, Purpose};
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::lineage::{self, Lineage};
+use litepost_store::lineage::{self, OutboxLineage};
 use litepost_store::routing::undelivered;
 
 use crate::args::Where;
@@ -77,12 +77,12 @@ pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Re
 }
 
 /// The finding for a destination that has stopped because the outbox lacks data. Only its relay can compare all of that.
-pub(super) fn disputed(location: &Location, destination: &str) -> Result<Option<Problem>, Failure> {
+pub(super) fn disputed(location: &Location, destination: &str) -> Result<Option<VerifyProblem>, Failure> {
     let lanes = store::read(location, |snapshot| snapshot.cursors())?;
     Ok(lanes.iter().filter(|cursor| cursor.destination == destination).find_map(|cursor| {
         let DeliveryStop { cause, remedy, .. } = lineage::dispute_of(cursor)?;
         let found = LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() };
-        Some(Problem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found })
+        Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane: cursor.lane, found })
     }))
 }
 
@@ -99,7 +99,7 @@ pub(super) enum Rechecked {
 
 impl Rechecked {
     /// The finding for `verify`.
-    pub(super) fn problem(self, destination: &str) -> Option<Problem> {
+    pub(super) fn problem(self, destination: &str) -> Option<VerifyProblem> {
         let (lane, found) = match self {
             Self::Intact | Self::Unknown => return None,
             Self::Failed(lane, error) => (lane, LedgerProblem::Unreachable { error }),
@@ -111,7 +111,7 @@ impl Rechecked {
                 (lane, LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() })
             }
         };
-        Some(Problem::Ledger { destination: destination.to_owned(), lane, found })
+        Some(VerifyProblem::Ledger { destination: destination.to_owned(), lane, found })
     }
 }
 
@@ -127,7 +127,7 @@ pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Rechec
         lanes.push((0, context.generation, Seq::ZERO));
     }
     let location = outbox.location();
-    let lineage = location.store().stored_state().and_then(|state| Lineage::read(&*state, &route.name));
+    let lineage = location.store().stored_state().and_then(|state| OutboxLineage::read(&*state, &route.name));
     context.set_lineage(lineage.map_err(|error| Failure::from(error).about(&location))?);
     hands::asking(async {
         for (lane, generation, confirmed) in lanes {

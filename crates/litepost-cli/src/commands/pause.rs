@@ -4,7 +4,7 @@
 
 use clap::Args;
 use litepost_relay::config::Purpose;
-use litepost_store::operations::{Operation, Outcome, Scope};
+use litepost_store::operations::{Operation, OperationOutcome, OperationScope};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -79,7 +79,7 @@ pub(crate) fn pause(Pause { flow: command }: &Pause) -> Result<(), Failure> {
 pub(crate) fn pause_everywhere(
     place: &Where,
     destination: &str,
-    scope: &Scope,
+    scope: &OperationScope,
     hands: &Hands,
     taking: Taking,
 ) -> Result<bool, Failure> {
@@ -87,7 +87,7 @@ pub(crate) fn pause_everywhere(
     hands::check_operation(place, &operation)?;
     let mut new = false;
     for location in hands::files_of(place, destination)? {
-        hands.run(&location, taking, &operation, |outcome| new |= matches!(outcome, Outcome::Paused(true)))?;
+        hands.run(&location, taking, &operation, |outcome| new |= matches!(outcome, OperationOutcome::Paused(true)))?;
     }
     Ok(new)
 }
@@ -110,14 +110,14 @@ pub(crate) fn resume(Resume { flow: command }: &Resume) -> Result<(), Failure> {
 pub(crate) fn resume_everywhere(
     place: &Where,
     destination: &str,
-    scope: &Scope,
+    scope: &OperationScope,
     hands: &Hands,
     taking: Taking,
 ) -> Result<usize, Failure> {
     let operation = Operation::Resume { destination: destination.into(), scope: scope.clone() };
     let mut lines = 0;
     hands.run_where_possible(&hands::files_of(place, destination)?, taking, &operation, |outcome| {
-        if let Outcome::Resumed(resumed) = outcome {
+        if let OperationOutcome::Resumed(resumed) = outcome {
             lines += resumed.lines;
         }
     })?;

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use litepost::lanes::{LaneStore, Mode, Retention};
+use litepost::lanes::{LaneStore, Mode, RetentionPolicy};
 use litepost_core::Millis;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
@@ -80,9 +80,9 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
         }
         let configured = outbox.map(|outbox| outbox.policy.retention());
         let keep = match configured {
-            Some(keep) if command.now => Retention { retain_ms: None, retain_rows: None, ..keep },
+            Some(keep) if command.now => RetentionPolicy { retain_ms: None, retain_rows: None, ..keep },
             Some(keep) => keep,
-            None => Retention { retain_receipts_ms: Some(RECEIPTS_MS), ..Retention::default() },
+            None => RetentionPolicy { retain_receipts_ms: Some(RECEIPTS_MS), ..RetentionPolicy::default() },
         };
         all.push(one(&location, keep, &unrouted, command.vacuum).map_err(|failure| failure.about(&location))?);
     }
@@ -107,7 +107,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
 
 fn one(
     location: &Location,
-    keep: Retention,
+    keep: RetentionPolicy,
     unrouted: &HashMap<PathBuf, Option<i64>>,
     vacuum: bool,
 ) -> Result<Done, Failure> {
@@ -146,7 +146,7 @@ fn one(
 /// Returns the number of events deleted.
 fn prune<S: LaneWrite + ?Sized>(
     store: &mut S,
-    keep: Retention,
+    keep: RetentionPolicy,
     checkpoint: impl Fn(&mut S) -> Result<(), StoreError>,
 ) -> Result<i64, StoreError> {
     let now = || Millis(clock::wall_ms());

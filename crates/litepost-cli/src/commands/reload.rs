@@ -12,9 +12,9 @@ use std::time::Duration;
 use clap::Args;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_store::health::{Finding, Problem};
+use litepost_store::health::{HealthFinding, HealthProblem};
 use litepost_store::operations::AuditEntry;
-use litepost_store::status::Condition;
+use litepost_store::status::DestinationCondition;
 use serde::Serialize;
 
 use super::run::RELOAD;
@@ -139,9 +139,10 @@ fn stalled(files: &[Location], detail: &serde_json::Value) -> Vec<serde_json::Va
         let statuses = files.iter().filter_map(|file| store::status(file).ok());
         let mut stopped = BTreeMap::new();
         for found in statuses.flat_map(|status| status.destinations).filter(|found| own.contains(&*found.destination)) {
-            let error = match found.problems.iter().find(|problem| problem.condition() == Condition::Stopped) {
-                Some(Problem::Stopped { error }) => error.clone(),
-                Some(problem) => Finding::of(problem, &found.destination).to_string(),
+            let error = match found.problems.iter().find(|problem| problem.condition() == DestinationCondition::Stopped)
+            {
+                Some(HealthProblem::Stopped { error }) => error.clone(),
+                Some(problem) => HealthFinding::of(problem, &found.destination).to_string(),
                 None => continue,
             };
             stopped.insert(found.destination, error);

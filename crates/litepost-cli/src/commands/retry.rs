@@ -3,7 +3,7 @@
 //! Invariant: it works with or without a running relay, in every outbox file that knows the destination.
 
 use clap::Args;
-use litepost_store::operations::{Operation, Outcome, Retried};
+use litepost_store::operations::{Operation, OperationOutcome, RetryReport};
 
 use crate::args::Where;
 use crate::event_name;
@@ -51,9 +51,9 @@ pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
     }
     let (destination, key) = (command.destination.clone(), command.key.clone());
     let operation = Operation::Retry { destination, key, seq };
-    let mut total = Retried::default();
+    let mut total = RetryReport::default();
     let mut add = |outcome| {
-        if let Outcome::Retried(retried) = outcome {
+        if let OperationOutcome::Retried(retried) = outcome {
             total.keys += retried.keys;
             total.held += retried.held;
             total.paused |= retried.paused;

@@ -5,7 +5,7 @@ use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
-use litepost_store::operations::{self, Lost, Operation, Outcome, RewindTo, Rewound};
+use litepost_store::operations::{self, DestinationLoss, Operation, OperationOutcome, RewindReport, RewindTo};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -98,7 +98,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     if files.len() > 1 && matches!(to, Some(RewindTo::Seq(_))) {
         return Err(event_name::ambiguous_position());
     }
-    let mut done: Vec<Rewound> = Vec::new();
+    let mut done: Vec<RewindReport> = Vec::new();
     for location in files {
         let destination = command.destination.clone();
         let operation = match to {
@@ -106,7 +106,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
             from => Operation::ReapplyLost { destination, lost: lost(command, &location)?, from },
         };
         command.hands.run(&location, command.taking, &operation, |outcome| {
-            if let Outcome::Rewound(rewound) = outcome {
+            if let OperationOutcome::Rewound(rewound) = outcome {
                 done.push(rewound);
             }
         })?;
@@ -132,7 +132,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
 }
 
 /// What the destination says that it has lost of the events of the outbox file at `path`.
-fn lost(command: &Rewind, location: &Location) -> Result<Lost, Failure> {
+fn lost(command: &Rewind, location: &Location) -> Result<DestinationLoss, Failure> {
     let (destination, outboxes) = (&command.destination, command.place.load_usable(Purpose::Deliver)?.outboxes());
     let routes = outboxes.iter().filter(|outbox| outbox.path == location.name());
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));

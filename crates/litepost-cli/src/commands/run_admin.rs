@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use litepost::locate::Routing;
+use litepost::locate::DestinationFilter;
 use litepost_relay::config::{Config, parse_duration};
 use litepost_relay::relay::{DestinationConfig, RelayConfig, SourceConfig};
 use litepost_store::health::DEFAULT_FRESHNESS_MS;
@@ -173,8 +173,8 @@ pub(crate) fn sources(relay: &RelayConfig, config: &Config) -> Vec<Source> {
     relay.sources.iter().map(source).collect()
 }
 
-fn routing(destination: &DestinationConfig) -> Routing {
-    Routing {
+fn routing(destination: &DestinationConfig) -> DestinationFilter {
+    DestinationFilter {
         destination: destination.name.to_string(),
         topics: destination.pipeline.topics.clone(),
         headers: destination.pipeline.headers.clone(),

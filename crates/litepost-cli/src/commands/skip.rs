@@ -13,7 +13,7 @@ use litepost::sqloutbox::Sighting;
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_store::operations::{Operation, Outcome};
+use litepost_store::operations::{Operation, OperationOutcome};
 
 use super::lost::{self, Answer};
 use super::status::stuck::{self, StuckRow};
@@ -90,11 +90,11 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
     for (location, operation) in meant(command, &named, &stuck)? {
         command.hands.run(&location, command.taking, &operation, |outcome| match outcome {
-            Outcome::Skipped(seqs) => {
+            OperationOutcome::Skipped(seqs) => {
                 skipped += seqs.len();
                 list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
             }
-            Outcome::HolesAccepted(accepted) => holes.extend(accepted),
+            OperationOutcome::HolesAccepted(accepted) => holes.extend(accepted),
             _ => {}
         })?;
     }
@@ -140,7 +140,7 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
             continue;
         }
         command.hands.run(&location, command.taking, &operation, |outcome| {
-            if let Outcome::LossAccepted(confirmed) = outcome {
+            if let OperationOutcome::LossAccepted(confirmed) = outcome {
                 all.push(confirmed);
             }
         })?;

@@ -14,7 +14,7 @@ use litepost::sqloutbox::StuckReason;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::stores::Location;
 use litepost_replicate::changes::Lack;
-use litepost_store::status::{Condition, Growth};
+use litepost_store::status::{DestinationCondition, OutboxSize};
 
 use self::patterns::Patterns;
 use self::stuck::StuckRow;
@@ -93,7 +93,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     for lost in notes.stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
         let database = lost.database.display().to_string();
         for row in rows.iter_mut().filter(|row| row.outboxes.iter().any(|outbox| outbox.database == database)) {
-            row.condition = Some(Condition::Stopped);
+            row.condition = Some(DestinationCondition::Stopped);
         }
     }
     if command.json {
@@ -263,7 +263,7 @@ fn sizes(rows: &[Row], patterns: &Patterns, out: &mut Out) -> Result<(), Failure
             (Group::Pattern(pattern), _) => pattern.clone(),
             _ => output::count(files.len(), "source"),
         };
-        let sum = |of: fn(&Growth) -> i64| files.iter().map(|file| of(&file.growth)).sum::<i64>();
+        let sum = |of: fn(&OutboxSize) -> i64| files.iter().map(|file| of(&file.growth)).sum::<i64>();
         let sizes = [sum(|file| file.file_bytes), sum(|file| file.free_bytes), sum(|file| file.wal_bytes)];
         let sizes = sizes.map(output::size).into_iter().take(if has_file { 3 } else { 1 });
         table.add_row([name, sum(|file| file.log_rows).to_string()].into_iter().chain(sizes).collect::<Vec<_>>());

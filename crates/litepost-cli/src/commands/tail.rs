@@ -82,7 +82,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     crate::platform::raise_descriptor_limit(None);
     let filter = Filter::new(command)?;
     for pattern in &command.topic {
-        crate::hands::check(&command.place, litepost_store::operations::Selector::Pattern(pattern))?;
+        crate::hands::check(&command.place, litepost_store::operations::CommandSelector::Pattern(pattern))?;
     }
     // Before the first look: what is written after it is heard of.
     let watched: Vec<_> = files.iter().filter_map(Location::file).map(ToOwned::to_owned).collect();

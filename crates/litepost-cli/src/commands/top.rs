@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost_relay::config::Purpose;
-use litepost_store::operations::Scope;
+use litepost_store::operations::OperationScope;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
 use self::screen::{Deed, Effect, Input, Screen};
@@ -136,7 +136,7 @@ impl Hand {
 
     fn act(&self, deed: &Deed) -> Result<String, Failure> {
         weak_spot("doing");
-        let (whole, hands) = (Scope::Destination, &self.hands);
+        let (whole, hands) = (OperationScope::Destination, &self.hands);
         Ok(match deed {
             Deed::Pause(name) => {
                 let new = pause::pause_everywhere(&self.place, name, &whole, hands, self.taking)?;

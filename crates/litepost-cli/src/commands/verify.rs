@@ -7,7 +7,7 @@ use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{FindingKind, NamespaceSurvey, survey};
-use litepost::{Problem, Verified};
+use litepost::{VerifyProblem, VerifyReport};
 use litepost_relay::config::Purpose;
 use litepost_relay::remote;
 use litepost_relay::stores::Location;
@@ -55,7 +55,7 @@ struct Row {
     ok: bool,
     /// None for a file that only sqloutbox has written.
     #[serde(flatten)]
-    found: Option<Verified>,
+    found: Option<VerifyReport>,
     /// What sqloutbox has left in it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     sqloutbox: Vec<NamespaceSurvey>,
@@ -101,14 +101,14 @@ fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Fai
     if let Some(found) = &mut found
         // A file that cannot be read to its end has nothing to compare.
         && command.remote
-        && !found.problems.iter().any(|problem| matches!(problem, Problem::Damaged { .. }))
+        && !found.problems.iter().any(|problem| matches!(problem, VerifyProblem::Damaged { .. }))
     {
         unchecked = compare(place, location, &mut found.problems)?;
     }
-    let hints = found.iter().flat_map(|found| &found.problems).map(Problem::hint).collect();
+    let hints = found.iter().flat_map(|found| &found.problems).map(VerifyProblem::hint).collect();
     let mut unimported = unimported::find(&crate::store::ReadOnly::new(location.clone()));
     unimported.retain(Unimported::has_rows);
-    let ok = unimported.is_empty() && found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
+    let ok = unimported.is_empty() && found.as_ref().is_none_or(VerifyReport::is_healthy) && !old.iter().any(is_broken);
     Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
 }
 
@@ -141,7 +141,7 @@ fn files(place: &Place) -> Vec<Location> {
 }
 
 /// Adds the disagreements with the destinations to `problems`, and returns the destinations that cannot be compared.
-fn compare(place: &Place, location: &Location, problems: &mut Vec<Problem>) -> Result<Vec<String>, Failure> {
+fn compare(place: &Place, location: &Location, problems: &mut Vec<VerifyProblem>) -> Result<Vec<String>, Failure> {
     let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
         let found = hands::asking(remote::compare(outbox))?;
@@ -154,7 +154,7 @@ fn compare(place: &Place, location: &Location, problems: &mut Vec<Problem>) -> R
                 unchecked.push(route.name.to_string());
             }
             problems.extend(answer.problem(&route.name));
-            let is_about_it = |problem: &Problem| matches!(problem, Problem::Ledger { destination, .. } if **destination == *route.name);
+            let is_about_it = |problem: &VerifyProblem| matches!(problem, VerifyProblem::Ledger { destination, .. } if **destination == *route.name);
             if !problems.iter().any(is_about_it) {
                 problems.extend(lost::disputed(location, &route.name)?);
             }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use litepost_relay::stores::Location;
-use litepost_store::browse::{self, Position, Preview, Wait, Waiting};
+use litepost_store::browse::{self, EventPreview, WaitReason, WaitingEvent, WaitingListPosition};
 
 use super::locate::time;
 use crate::args::Where;
@@ -45,7 +45,7 @@ pub(crate) struct List {
 }
 
 /// Lists the events that wait for this reason.
-pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
+pub(crate) fn run(command: &List, wait: WaitReason) -> Result<(), Failure> {
     let destination = command.destination.as_deref();
     let files =
         destination.map_or_else(|| hands::files(&command.place), |name| hands::files_of(&command.place, name))?;
@@ -53,9 +53,9 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     let (mut rows, mut total) = (Vec::<Row<'_>>::new(), 0);
     for location in &files {
         let (found, count) = store::read(location, |snapshot| {
-            let page = browse::waiting(snapshot, wait, destination, &Position::default(), command.limit)?;
-            let with_preview = |row: Waiting| {
-                Preview::of_waiting(snapshot, &row, limits.of(location, &row.destination))
+            let page = browse::waiting(snapshot, wait, destination, &WaitingListPosition::default(), command.limit)?;
+            let with_preview = |row: WaitingEvent| {
+                EventPreview::of_waiting(snapshot, &row, limits.of(location, &row.destination))
                     .map(|preview| (location, row, preview))
             };
             Ok((page.rows.into_iter().map(with_preview).collect::<Result<Vec<_>, _>>()?, page.total))
@@ -69,13 +69,13 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     if rows.is_empty() {
-        out.line(if wait == Wait::Blocked {
+        out.line(if wait == WaitReason::Blocked {
             "no blocked events"
         } else {
             "no scheduled events that a relay has read"
         })?;
     } else {
-        let table = if wait == Wait::Blocked { blocked } else { scheduled };
+        let table = if wait == WaitReason::Blocked { blocked } else { scheduled };
         out.line(table(&rows, files.len() > 1))?;
     }
     out.flush()?;
@@ -85,9 +85,9 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     Ok(())
 }
 
-type Row<'a> = (&'a Location, Waiting, Preview);
+type Row<'a> = (&'a Location, WaitingEvent, EventPreview);
 
-fn position(location: &Location, row: &Waiting, names_outbox: bool) -> String {
+fn position(location: &Location, row: &WaitingEvent, names_outbox: bool) -> String {
     if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() }
 }
 

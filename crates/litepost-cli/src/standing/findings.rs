@@ -1,21 +1,21 @@
 //! Adds what only the command line knows to a destination's problems: the configuration, and the commands that end a hold.
 
 use litepost_store::breaker::BreakerState;
-use litepost_store::browse::Waiting;
-use litepost_store::health::{Finding, Problem, Severity};
-use litepost_store::operations::Hold;
+use litepost_store::browse::WaitingEvent;
+use litepost_store::health::{HealthFinding, HealthProblem, Severity};
+use litepost_store::operations::HeldGroup;
 
 use super::Row;
 use crate::commands::locate;
 use crate::{clock, hints, output, replicas};
 
 /// The findings of a destination, the most urgent first.
-pub(super) fn of(row: &Row) -> Vec<Finding> {
+pub(super) fn of(row: &Row) -> Vec<HealthFinding> {
     if row.sources.len() > 1 {
         return super::sources::findings(&row.sources);
     }
     let name = row.full_name();
-    let mut findings: Vec<Finding> = unconfigured(row, &name).into_iter().collect();
+    let mut findings: Vec<HealthFinding> = unconfigured(row, &name).into_iter().collect();
     // No relay will deliver to it, so its other problems have the same remedy.
     if row.configured == Some(false) && row.replica.is_none() {
         return findings;
@@ -24,38 +24,48 @@ pub(super) fn of(row: &Row) -> Vec<Finding> {
     // After a cutover, the remedies of these problems would fail or do nothing.
     let has_ended = row.cut_over || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
     let problems = row.assessed.iter().filter(|problem| {
-        !has_ended || !matches!(problem, Problem::NoRelay { .. } | Problem::Overdue { .. } | Problem::Paused(_))
+        !has_ended
+            || !matches!(
+                problem,
+                HealthProblem::NoRelay { .. } | HealthProblem::Overdue { .. } | HealthProblem::Paused(_)
+            )
     });
     findings.extend(problems.filter_map(|problem| finding(row, &name, problem)));
     if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
-        findings.push(Finding::warning("sqloutbox", summary, "if they remain there, run `litepost verify`".into()));
+        findings.push(HealthFinding::warning(
+            "sqloutbox",
+            summary,
+            "if they remain there, run `litepost verify`".into(),
+        ));
     }
     findings
 }
 
-fn finding(row: &Row, name: &str, problem: &Problem) -> Option<Finding> {
-    let mut finding = Finding::of(problem, name);
+fn finding(row: &Row, name: &str, problem: &HealthProblem) -> Option<HealthFinding> {
+    let mut finding = HealthFinding::of(problem, name);
     match (problem, &row.hold, &row.blocked_topic) {
-        (Problem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
+        (HealthProblem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
             let next_step = replicas::restart_or_remove(row.outboxes.first()?.database.as_ref(), name);
-            return Some(Finding::warning(
+            return Some(HealthFinding::warning(
                 finding.kind,
                 "is not running, so the log keeps its changes".into(),
                 next_step,
             ));
         }
         // The state or the outage says it, and there is nothing to do.
-        (Problem::NoRelay { is_needed: false } | Problem::Waiting { .. }, ..) => return None,
-        (Problem::Copied, ..) => {
+        (HealthProblem::NoRelay { is_needed: false } | HealthProblem::Waiting { .. }, ..) => return None,
+        (HealthProblem::Copied, ..) => {
             let file = row.outboxes.iter().find(|file| file.copied)?;
-            finding.summary = Finding::copy_summary(&file.database);
+            finding.summary = HealthFinding::copy_summary(&file.database);
         }
-        (Problem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
-        (Problem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
-        (Problem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
-        (Problem::DeadLetters { .. }, ..) if row.too_many_dead => finding.summary.push_str(", more than max_dead"),
+        (HealthProblem::Unavailable { .. }, ..) => finding.next_step.extend(pause(row, name)),
+        (HealthProblem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
+        (HealthProblem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
+        (HealthProblem::DeadLetters { .. }, ..) if row.too_many_dead => {
+            finding.summary.push_str(", more than max_dead")
+        }
         _ => {}
     }
     Some(finding)
@@ -69,7 +79,7 @@ fn pause(row: &Row, name: &str) -> Option<String> {
 }
 
 /// Reports a replica that was cut over, or an outbox that a cutover has moved.
-fn after_cutover(row: &Row, name: &str) -> Option<Finding> {
+fn after_cutover(row: &Row, name: &str) -> Option<HealthFinding> {
     if row.cut_over {
         let database = &row.outboxes.first()?.database;
         let next_step = format!(
@@ -77,17 +87,17 @@ fn after_cutover(row: &Row, name: &str) -> Option<Finding> {
             replicas::remove_command(database.as_ref(), name)
         );
         let summary = format!("was cut over, so its tables in {database} are read-only");
-        let mut finding = Finding::warning("cut_over", summary, next_step);
+        let mut finding = HealthFinding::warning("cut_over", summary, next_step);
         finding.severity = Severity::Notice;
         return Some(finding);
     }
     let database = &row.outboxes.iter().find(|outbox| outbox.moved)?.database;
     let next_step = "set `database` to the URL that the cutover was given; if --cutover did not finish, run it again";
-    Some(Finding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
+    Some(HealthFinding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
 }
 
 /// Reports state that the configuration no longer accounts for. `litepost replicate` needs no configuration.
-fn unconfigured(row: &Row, name: &str) -> Option<Finding> {
+fn unconfigured(row: &Row, name: &str) -> Option<HealthFinding> {
     let file = row.left_behind.as_ref().filter(|_| row.replica.is_none())?;
     let (summary, next_step) = if row.configured == Some(false) {
         (
@@ -103,10 +113,10 @@ fn unconfigured(row: &Row, name: &str) -> Option<Finding> {
             ),
         )
     };
-    Some(Finding::warning("unconfigured", summary, next_step))
+    Some(HealthFinding::warning("unconfigured", summary, next_step))
 }
 
-fn explain_topic(finding: &mut Finding, first: &Waiting) {
+fn explain_topic(finding: &mut HealthFinding, first: &WaitingEvent) {
     finding.summary = format!(
         "topic {} is blocked, with {}, by rejected event {}, which has no key and will be retried",
         first.topic,
@@ -119,7 +129,7 @@ fn explain_topic(finding: &mut Finding, first: &Waiting) {
 }
 
 /// The commands that end a hold.
-fn release(name: &str, hold: &Hold) -> String {
+fn release(name: &str, hold: &HeldGroup) -> String {
     let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
     match &hold.refusal {
         None if hold.is_in_doubt => format!(

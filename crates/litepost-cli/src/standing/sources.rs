@@ -8,7 +8,7 @@ use std::path::Path;
 use litepost_relay::replica::Summary;
 use litepost_relay::stores::Location;
 use litepost_store::StoreError;
-use litepost_store::health::{Finding, Problem, Severity};
+use litepost_store::health::{HealthFinding, HealthProblem, Severity};
 use serde::Serialize;
 
 use crate::replicas::{ADOPT_SOURCE, some_of};
@@ -28,27 +28,28 @@ pub(crate) struct SourceRow {
     pending_changes: u64,
     lag_ms: i64,
     /// The most urgent first.
-    pub(crate) problems: Vec<Finding>,
+    pub(crate) problems: Vec<HealthFinding>,
 }
 
 impl SourceRow {
-    pub(super) fn new(location: &Location, destination: &str, problems: &[Problem]) -> Self {
+    pub(super) fn new(location: &Location, destination: &str, problems: &[HealthProblem]) -> Self {
         let database = location.to_string();
-        let finding = |problem: &Problem| {
-            let mut finding = Finding::of(problem, destination);
+        let finding = |problem: &HealthProblem| {
+            let mut finding = HealthFinding::of(problem, destination);
             match problem {
-                Problem::NoRelay { .. } => {
+                HealthProblem::NoRelay { .. } => {
                     let next_step =
                         "start `litepost replicate` or `litepost run`; a new process reaches each file in turn";
-                    finding = Finding::warning(problem.kind(), "is not being replicated".into(), next_step.into());
+                    finding =
+                        HealthFinding::warning(problem.kind(), "is not being replicated".into(), next_step.into());
                 }
-                Problem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
-                Problem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE, &database),
+                HealthProblem::Unavailable { .. } => finding.next_step = "it is retried automatically".into(),
+                HealthProblem::Copied => finding.next_step = hints::for_database(ADOPT_SOURCE, &database),
                 _ => {}
             }
             finding
         };
-        let mut problems: Vec<Finding> =
+        let mut problems: Vec<HealthFinding> =
             problems.iter().map(finding).filter(|found| found.severity > Severity::Notice).collect();
         // The last error says more than that nothing is running.
         problems.sort_by_key(|found| (found.kind == "overdue", found.kind == "no_relay"));
@@ -57,13 +58,13 @@ impl SourceRow {
 
     /// A file that has no outbox yet, or cannot be read.
     pub(crate) fn unread(path: &Path, error: &StoreError) -> Self {
-        let mut finding = Finding::warning("unreadable", "cannot be read".into(), error.hint().into());
+        let mut finding = HealthFinding::warning("unreadable", "cannot be read".into(), error.hint().into());
         (finding.severity, finding.cause) = (Severity::Error, Some(error.to_string()));
         let is_new = matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
         Self::unstarted(path.display().to_string(), Vec::from_iter((!is_new).then_some(finding)))
     }
 
-    fn unstarted(database: String, problems: Vec<Finding>) -> Self {
+    fn unstarted(database: String, problems: Vec<HealthFinding>) -> Self {
         Self { database, name: None, phase: NOT_STARTED, pending_changes: 0, lag_ms: 0, problems }
     }
 
@@ -95,8 +96,8 @@ pub(crate) fn totals(sources: &[SourceRow]) -> String {
 }
 
 /// One finding for each group of sources whose first problem is the same. The smallest groups come first.
-pub(crate) fn findings(sources: &[SourceRow]) -> Vec<Finding> {
-    let mut groups = BTreeMap::<_, (Finding, Vec<&str>)>::new();
+pub(crate) fn findings(sources: &[SourceRow]) -> Vec<HealthFinding> {
+    let mut groups = BTreeMap::<_, (HealthFinding, Vec<&str>)>::new();
     for source in sources {
         let Some(first) = source.problems.first() else { continue };
         let (finding, files) =
@@ -108,13 +109,13 @@ pub(crate) fn findings(sources: &[SourceRow]) -> Vec<Finding> {
     groups.sort_by_key(|(finding, files)| (std::cmp::Reverse(finding.severity), files.len()));
     let others: Vec<&str> = groups.iter().skip(PROBLEMS_MAX).flat_map(|(_, files)| files).copied().collect();
     let more = (!others.is_empty()).then(|| {
-        Finding::warning(
+        HealthFinding::warning(
             "more_sources",
             format!("{}: other problems", some_of(&others)),
             "see `litepost status --json`".into(),
         )
     });
-    let named = |(mut finding, files): (Finding, Vec<&str>)| {
+    let named = |(mut finding, files): (HealthFinding, Vec<&str>)| {
         finding.summary = format!("{}: {}", some_of(&files), finding.summary);
         if let [file] = files[..] {
             finding.next_step = hints::for_database(&finding.next_step, file);

@@ -106,7 +106,7 @@ fn one_key_is_selected_by_name_or_by_its_first_event() {
     let place = shop(SLOW);
     litepost::lanes::LaneStore::open(place.path("shop.db"))
         .unwrap()
-        .register("shop.copy", 1, litepost::lanes::Start::Earliest)
+        .register("shop.copy", 1, litepost::lanes::StartPosition::Earliest)
         .unwrap();
     write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
     execute(

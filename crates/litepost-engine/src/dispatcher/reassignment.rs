@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_store::StoreError;
-use litepost_store::operations::{LanesChanged, Operator, Who};
+use litepost_store::operations::{AuditAttribution, LaneChangeReport, Operator};
 use litepost_store::routing::LanePosition;
 use tokio_util::sync::CancellationToken;
 
@@ -50,7 +50,7 @@ impl Reassignment {
             Err(StoreError::Refused { message: error.to_string(), way_out: "report this as a bug" })
         };
         match changed.await.unwrap_or_else(panicked) {
-            Ok(LanesChanged { from, to, reordered, .. }) => {
+            Ok(LaneChangeReport { from, to, reordered, .. }) => {
                 self.memory.with_assignment(&self.destination, Assignment::applied);
                 // Otherwise another relay has made the change, or an interrupted one was undone.
                 if from != to || reordered {
@@ -74,8 +74,8 @@ impl Reassignment {
     }
 
     /// Blocks.
-    fn change(&self) -> Result<LanesChanged, StoreError> {
-        let who = Who { actor: "relay".into(), reason: Some("configuration change".into()) };
+    fn change(&self) -> Result<LaneChangeReport, StoreError> {
+        let who = AuditAttribution { actor: "relay".into(), reason: Some("configuration change".into()) };
         let (name, stop) = (&self.destination.name, self.stop.clone());
         let operator = Operator::open(self.outbox.store(), who)?.until(move || stop.is_cancelled());
         let mut operator = match &self.unused_lanes {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use litepost_store::routing::Configured;
+use litepost_store::routing::ConfiguredDestination;
 use litepost_store::{LaneWrite, StoreError};
 
 use crate::assignment::{Assignment, AssignmentStep, is_served_with_other_filter};
@@ -12,7 +12,7 @@ use crate::explain;
 pub(super) struct Registration {
     pub(super) destination: DestinationConfig,
     pub(super) assignment: Assignment,
-    pub(super) configured: Arc<[Configured]>,
+    pub(super) configured: Arc<[ConfiguredDestination]>,
     pub(super) is_drain: bool,
     /// Whether the outbox has had the destination since it was opened.
     pub(super) was_known: bool,

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use litepost_store::StoreError;
 use litepost_store::lanes::{HolderInfo, LeaseClaim, holder_is_gone};
-use litepost_store::operations::{Operator, Who};
-use litepost_store::routing::{Configured, OlderEvents, Rename, older_events};
+use litepost_store::operations::{AuditAttribution, Operator};
+use litepost_store::routing::{ConfiguredDestination, OlderEvents, SinkRename, older_events};
 
 use super::Settings;
 use crate::destination::DestinationConfig;
@@ -48,7 +48,7 @@ impl Renames {
         &mut self,
         (open, settings): (&OpenOutbox, &Settings),
         destination: &DestinationConfig,
-        (rename, wanted): (&Rename, Arc<[Configured]>),
+        (rename, wanted): (&SinkRename, Arc<[ConfiguredDestination]>),
     ) -> Option<Waiting> {
         let waiting = |reason, may_expire| Some(Waiting { destination: destination.clone(), reason, may_expire });
         match self.holder((open, settings), destination, &rename.from).await {
@@ -58,7 +58,7 @@ impl Renames {
         }
         let (outbox, asked) = (Arc::clone(&open.outbox), rename.clone());
         let renamed = tokio::task::spawn_blocking(move || {
-            let who = Who { actor: "relay".into(), reason: Some("configuration change".into()) };
+            let who = AuditAttribution { actor: "relay".into(), reason: Some("configuration change".into()) };
             Operator::open(outbox.store(), who)?.patience(Duration::ZERO).follow_rename(&asked, &wanted)
         });
         let (from, to) = (&rename.from, &rename.to);
@@ -111,7 +111,7 @@ impl Renames {
 }
 
 /// Logs how many older events each of the sinks `names` will receive. It may read the whole log, so it has its own connection.
-pub(super) async fn log_older_events(open: &OpenOutbox, wanted: Arc<[Configured]>, names: Vec<String>) {
+pub(super) async fn log_older_events(open: &OpenOutbox, wanted: Arc<[ConfiguredDestination]>, names: Vec<String>) {
     let outbox = Arc::clone(&open.outbox);
     let count =
         move || older_events(&*outbox.store().stored_state()?, &wanted, &|name| names.iter().any(|n| n == name));

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 
 use litepost_core::{AppliedEvents, DeliveryStop, Seq, StopReason, Unavailable};
 use litepost_store::lanes::Lease;
-use litepost_store::lineage::Lineage;
-use litepost_store::operations::{Operator, Who};
+use litepost_store::lineage::OutboxLineage;
+use litepost_store::operations::{AuditAttribution, Operator};
 
 use super::{AGAIN_AFTER, LaneTask};
 use crate::extra::OnCopy;
@@ -22,7 +22,7 @@ const TOKENS_TO_FIRST_LEASE: i64 = 2;
 
 impl LaneTask {
     /// Whether the relay adopts the outbox automatically after a stop for `reason`. `lineage` is `None` if the lane could not be loaded.
-    pub(super) fn adopts(&self, reason: StopReason, lease: &Lease, lineage: Option<&Lineage>) -> bool {
+    pub(super) fn adopts(&self, reason: StopReason, lease: &Lease, lineage: Option<&OutboxLineage>) -> bool {
         // Anything that a destination has in an epoch before the epoch's first lease came from another copy of the outbox.
         let is_first_lease = lineage.and_then(|lineage| lineage.ends.last()).is_some_and(|end| {
             let token = end.lanes.get(lease.lane as usize).map_or(Some(0), |lane| lane.token);
@@ -38,7 +38,7 @@ impl LaneTask {
 
     /// As `adopts`, for a connection that was fenced. The ledger has shown no later adoption by then, so its token is from a
     /// history that the outbox has lost.
-    pub(super) fn adopts_when_fenced(&self, lease: &Lease, lineage: &Lineage) -> bool {
+    pub(super) fn adopts_when_fenced(&self, lease: &Lease, lineage: &OutboxLineage) -> bool {
         !self.factory.is_exclusive() && self.adopts(StopReason::OutboxBehind, lease, Some(lineage))
     }
 
@@ -47,7 +47,7 @@ impl LaneTask {
         self.adoptions.fetch_add(1, Ordering::Relaxed);
         let cause = DeliveryStop::read(error).map_or(error, |stop| stop.cause).to_owned();
         let (outbox, destination, stop) = (Arc::clone(&self.outbox), Arc::clone(&self.destination), self.stop.clone());
-        let who = Who { actor: "relay".into(), reason: Some(format!("{destination}: {cause}")) };
+        let who = AuditAttribution { actor: "relay".into(), reason: Some(format!("{destination}: {cause}")) };
         // Nobody can adopt the outbox while this lease lasts.
         let open = move || {
             let operator = Operator::open(outbox.store(), who)?.outlast_leases(&destination)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{BlockedState, Settlement};
 use litepost_core::{DeadReason, Event, Millis, OrderingGroup, Rejection, Seq, split_traceback};
-use litepost_store::lanes::{Lease, Settled};
+use litepost_store::lanes::{Lease, SettlementOutcome};
 
 use super::quotation::PayloadWords;
 use super::traceback;
@@ -90,7 +90,7 @@ impl FailureLog {
         lease: Lease,
         unrecorded: Unrecorded,
         settlement: Settlement,
-    ) -> BoxFuture<'static, Result<Settled, WriteError>> {
+    ) -> BoxFuture<'static, Result<SettlementOutcome, WriteError>> {
         let (failures, destination) = (self.select(&settlement), Arc::clone(&lease.destination));
         Box::pin(async move {
             // Read first, because a settled event can be pruned.
@@ -100,7 +100,7 @@ impl FailureLog {
                 described.push(failure.about(events.first().map(|event| &**event)));
             }
             let settled = writer.settle(lease, unrecorded, settlement).await;
-            if matches!(settled, Ok(Settled::Committed | Settled::Unsynced)) {
+            if matches!(settled, Ok(SettlementOutcome::Committed | SettlementOutcome::Unsynced)) {
                 for failure in described {
                     failure.log(&destination);
                 }

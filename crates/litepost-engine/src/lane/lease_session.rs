@@ -14,7 +14,7 @@ use litepost_core::pipeline::{
     Delivery, DeliveryId, FinishReason, LaneHealth, PipelineAction, Settlement, SettlementId, WitnessEvent,
 };
 use litepost_core::{DeliveryStop, LogChunk, Millis, Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
-use litepost_store::lanes::{Lease, Settled};
+use litepost_store::lanes::{Lease, SettlementOutcome};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +42,7 @@ const ABANDON_WITHIN_MS: i64 = 1_000;
 
 type Reading = BoxFuture<'static, Result<Arc<LogChunk>, ReadError>>;
 type Fetching = BoxFuture<'static, Result<Fetched, ReadError>>;
-type Settling = BoxFuture<'static, (SettlementId, Result<Settled, WriteError>)>;
+type Settling = BoxFuture<'static, (SettlementId, Result<SettlementOutcome, WriteError>)>;
 
 /// The state of a lane during one lease.
 pub(crate) struct LeaseSession<'a> {
@@ -289,10 +289,10 @@ impl<'a> LeaseSession<'a> {
             (id, settled) = pending(&mut self.settling) => {
                 self.settling = None;
                 match settled {
-                    Ok(Settled::Committed) => self.pipeline.settled(id),
-                    Ok(Settled::LeaseLost) => self.pipeline.lease_lost(),
+                    Ok(SettlementOutcome::Committed) => self.pipeline.settled(id),
+                    Ok(SettlementOutcome::LeaseLost) => self.pipeline.lease_lost(),
                     // Reload the lane, because writing the settlement again would count it twice.
-                    Ok(Settled::Unsynced) => return Err(End::Failed("cannot sync delivery progress to disk".to_owned())),
+                    Ok(SettlementOutcome::Unsynced) => return Err(End::Failed("cannot sync delivery progress to disk".to_owned())),
                     Err(error) => return Err(End::Failed(error)),
                 }
             }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::OnDead;
 use litepost_core::{AppliedEvents, LaneAssignment};
-use litepost_store::lanes::{Lease, LeaseClaim, Routing};
-use litepost_store::routing::{Configured, Profile, Routed};
+use litepost_store::lanes::{DestinationFilter, Lease, LeaseClaim};
+use litepost_store::routing::{ConfiguredDestination, DestinationProfile, FilterChangeOutcome};
 
 use super::{End, LaneTask};
 use crate::destination::DestinationConfig;
@@ -26,17 +26,17 @@ const ASK_EVERY: Duration = Duration::from_millis(25);
 
 /// The filters of these destinations.
 #[must_use]
-pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[Configured]> {
+pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[ConfiguredDestination]> {
     let of = |DestinationConfig { name, factory, pipeline, start, .. }: &DestinationConfig| {
         let (topics, headers, statements_only) =
             (pipeline.topics.clone(), pipeline.headers.clone(), pipeline.statements_only);
         let extra = factory.extra_settings();
-        Configured {
-            routing: Routing { destination: name.to_string(), topics, headers, statements_only },
+        ConfiguredDestination {
+            routing: DestinationFilter { destination: name.to_string(), topics, headers, statements_only },
             start: *start,
             continues: extra.succession == Some(Succession::Continue),
             is_table_file,
-            profile: Profile { receiver: extra.receiver, holds: pipeline.on_dead == OnDead::Hold },
+            profile: DestinationProfile { receiver: extra.receiver, holds: pipeline.on_dead == OnDead::Hold },
         }
     };
     destinations.iter().map(of).collect()
@@ -54,12 +54,12 @@ impl LaneTask {
             }
             let routed = self.writer.call(move |store| store.set_routing(&held, &all, ledger_is_read, clock::wall()));
             match routed.await.map_err(End::Failed)? {
-                Routed::Applied(0) => return Ok(()),
-                Routed::Applied(events) => {
+                FilterChangeOutcome::Applied(0) => return Ok(()),
+                FilterChangeOutcome::Applied(events) => {
                     tracing::info!(destination = %self.destination, lane = self.lane.index, events, "queued older events for the changed filters");
                     return Ok(());
                 }
-                Routed::NeedsLedger => {
+                FilterChangeOutcome::NeedsLedger => {
                     if let (held, Some(applied)) = (lease.clone(), self.applied(lease).await?) {
                         self.writer
                             .call(move |store| store.record_applied(&held, &applied))
@@ -68,7 +68,7 @@ impl LaneTask {
                     }
                     ledger_is_read = true;
                 }
-                Routed::Waiting { reason, patience, removed } => {
+                FilterChangeOutcome::Waiting { reason, patience, removed } => {
                     self.beat.within(lease.lease_ms);
                     let may_expire = self.end_expired_leases(removed, &mut watches).await.map_err(End::Failed)?;
                     if !may_expire && clock::instant() >= began + patience {
@@ -79,7 +79,7 @@ impl LaneTask {
                         _ = self.pause(ASK_EVERY) => {}
                     }
                 }
-                Routed::LeaseLost => return Err(End::LeaseLost),
+                FilterChangeOutcome::LeaseLost => return Err(End::LeaseLost),
             }
         }
     }

@@ -4,10 +4,10 @@ use std::sync::{Arc, PoisonError};
 
 use litepost_core::pipeline::LaneState;
 use litepost_core::{Millis, Pipeline, Seq, StopReason, Unavailable};
-use litepost_store::Loaded;
+use litepost_store::LoadedLane;
 use litepost_store::breaker::BreakerState;
-use litepost_store::lanes::{FormerSplit, Lease};
-use litepost_store::lineage::Lineage;
+use litepost_store::lanes::{FormerAssignment, Lease};
+use litepost_store::lineage::OutboxLineage;
 
 use super::{LaneTask, RESTORED_REMEDY};
 use crate::out_of_order::Unrecorded;
@@ -23,10 +23,10 @@ pub(crate) struct Standing {
     pub(super) generation: i64,
     pub(super) state_name: Arc<str>,
     pub(super) restarts: i64,
-    pub(super) lineage: Arc<Lineage>,
+    pub(super) lineage: Arc<OutboxLineage>,
     pub(super) passed: Passed,
     pub(crate) unrecorded: Unrecorded,
-    pub(super) former: Arc<[FormerSplit]>,
+    pub(super) former: Arc<[FormerAssignment]>,
     /// The highest position that the destination has confirmed, if it stores positions itself.
     pub(crate) reached: Seq,
     /// The newest known position. The log may be longer by now.
@@ -68,7 +68,7 @@ impl LaneTask {
         let (state_name, has_left_out, operation, restarts, lineage) = names.await?;
         let horizon = Pipeline::horizon_at(clock::wall());
         let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
-        let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
+        let (settled, LoadedLane { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
         // A power failure must not undo the state that this lane acts on, including its token: a destination with a ledger stores
         // the token, and deletes its entries for the events that the outbox reports as settled.
         let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
@@ -85,7 +85,7 @@ impl LaneTask {
             generation: row.generation,
             state_name: state_name.into(),
             restarts,
-            lineage: Arc::new(Lineage { is_local: self.outbox.is_local(), ..lineage }),
+            lineage: Arc::new(OutboxLineage { is_local: self.outbox.is_local(), ..lineage }),
             passed: Passed::default(),
             unrecorded: Unrecorded::default(),
             former: row.former,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 
 use litepost_core::{EventRef, LogChunk, Seq};
-use litepost_store::lanes::Wish;
+use litepost_store::lanes::HandoverRequest;
 use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
 
@@ -42,7 +42,7 @@ pub(super) enum Message {
 #[derive(Clone)]
 pub(crate) struct ReaderHandle {
     pub(super) messages: mpsc::Sender<Message>,
-    pub(super) wishes: watch::Receiver<Vec<Wish>>,
+    pub(super) wishes: watch::Receiver<Vec<HandoverRequest>>,
     pub(super) era: u64,
 }
 
@@ -81,7 +81,7 @@ impl ReaderHandle {
     /// Waits for a handover request for the lane.
     pub(crate) async fn wanted(&self, destination: &str, lane: u32) {
         let mut wishes = self.wishes.clone();
-        let ours = |wish: &Wish| *wish.destination == *destination && wish.lane == lane;
+        let ours = |wish: &HandoverRequest| *wish.destination == *destination && wish.lane == lane;
         if wishes.wait_for(|wishes| wishes.iter().any(ours)).await.is_err() {
             // The reader has stopped, so the lane is ending too.
             std::future::pending::<()>().await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use litepost_core::{Seq, Unavailable};
 use litepost_store::clock;
-use litepost_store::horizon::Horizon;
+use litepost_store::horizon::LaneHorizon;
 use litepost_store::lineage::FormerName;
 use litepost_store::loss::LossReport;
 
@@ -74,7 +74,7 @@ pub async fn admit(
 }
 
 /// False if the outbox cannot be written. The lane then delivers without deleting anything.
-async fn save_horizon(context: &SinkContext, horizon: Horizon) -> bool {
+async fn save_horizon(context: &SinkContext, horizon: LaneHorizon) -> bool {
     let Some(writer) = &context.log.context.writer else { return false };
     let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
     writer.call(move |store| store.save_horizon(&destination, lane, &horizon)).await.is_ok()

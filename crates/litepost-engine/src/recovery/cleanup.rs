@@ -3,7 +3,7 @@
 //! Invariant: nothing is deleted that an outbox needs if it is restored from a backup of the last period. That holds for the time
 //! of the restore, however long the relay or the destination was down before or after it.
 
-use litepost_store::horizon::{Horizon, Settled};
+use litepost_store::horizon::{LaneHorizon, SettledPositions};
 
 use super::ledger::Ledger;
 use super::outbox::{Outbox, Scope};
@@ -16,11 +16,11 @@ const PERIODS_MAX: i64 = 16;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cleanup {
     /// The lane's horizon from now on, which the outbox must store first.
-    pub horizon: Horizon,
+    pub horizon: LaneHorizon,
     /// Entries are old if they were written before this time.
     pub entries_before: i64,
     /// The old entries of events up to these positions: in the lane's row, and in those of earlier lane assignments.
-    pub events: Option<Settled>,
+    pub events: Option<SettledPositions>,
     /// The lane's old gaps that end by this position, and any beyond the watermark, which remain if someone deletes the row.
     pub gaps: Option<i64>,
     /// Records are old if they were written before this time.
@@ -35,12 +35,14 @@ impl Cleanup {
     pub fn plan(outbox: &Outbox<'_>, ledger: &Ledger, now: i64, period_ms: i64) -> Self {
         let Scope::Lane(lane) = &outbox.scope else { return Self::default() };
         let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
-        let stored = outbox.horizon.unwrap_or(Horizon { row: (outbox.epoch, lane.generation), ..Horizon::default() });
-        let mut horizon = stored.advance(Settled { lane: lane.settled, all: lane.settled_by_all }, now, period_ms);
+        let stored =
+            outbox.horizon.unwrap_or(LaneHorizon { row: (outbox.epoch, lane.generation), ..LaneHorizon::default() });
+        let mut horizon =
+            stored.advance(SettledPositions { lane: lane.settled, all: lane.settled_by_all }, now, period_ms);
         // An earlier release forgets without a horizon.
         horizon.forgettable.lane = horizon.forgettable.lane.max(own.forgotten);
         // A replay in order, or a new filter, makes settled events pending again.
-        let up_to = Settled {
+        let up_to = SettledPositions {
             lane: horizon.forgettable.lane.min(lane.settled),
             all: horizon.forgettable.all.min(lane.settled_by_all),
         };

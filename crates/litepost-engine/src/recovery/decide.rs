@@ -3,11 +3,11 @@
 //! Invariant: it reads no clock, store or connection. A check whose evidence was not gathered finds nothing.
 
 use litepost_core::{Seq, StopReason};
-use litepost_store::ledger::CarriedOver;
+use litepost_store::ledger::EpochCarryover;
 use litepost_store::lineage::{UnknownEpochs, term_of};
 use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
-use litepost_store::out_of_order::Stamp;
+use litepost_store::out_of_order::LedgerStamp;
 
 use super::conflict::Conflict;
 use super::earlier;
@@ -157,7 +157,7 @@ fn behind<'l>(confirmed: &[(u32, i64, Seq)], rows: &(impl Iterator<Item = &'l Ro
 }
 
 /// No lane writes a row in a new epoch before the earlier one has passed this check, so any such row shows that it has.
-fn lost_in_earlier_epoch(outbox: &Outbox<'_>, ledger: &Ledger, earlier: &CarriedOver) -> Vec<Conflict> {
+fn lost_in_earlier_epoch(outbox: &Outbox<'_>, ledger: &Ledger, earlier: &EpochCarryover) -> Vec<Conflict> {
     if ledger.rows.iter().any(|row| (earlier.epoch + 1..=outbox.epoch).contains(&row.epoch)) {
         return Vec::new();
     }
@@ -172,7 +172,7 @@ fn lost_in_earlier_epoch(outbox: &Outbox<'_>, ledger: &Ledger, earlier: &Carried
 
 fn lost_retries(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
     let record = outbox.out_of_order.filter(|_| !ledger.is_partial)?;
-    let is_judged = |stamp: &Stamp| match &outbox.scope {
+    let is_judged = |stamp: &LedgerStamp| match &outbox.scope {
         // The other lanes may have moved since the ledger was read.
         Scope::Lane(lane) => {
             (stamp.epoch, stamp.generation) != (outbox.epoch, lane.generation) || stamp.lane == lane.index

@@ -6,7 +6,7 @@
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{FormerLaneWatermarks, LaneAssignment, Millis, Ordering, Seq, SeqRanges};
-use litepost_store::lineage::{EpochEnd, Fork, LaneEnd, Lineage, Repair};
+use litepost_store::lineage::{EpochEnd, LaneEnd, OutboxLineage, RepairRecord, TermFork};
 
 use super::gaps::{complement, insert_span, span};
 use super::hashes::Position;
@@ -24,7 +24,7 @@ pub(super) struct Earlier<'a, 'l> {
     pub(super) row: &'l Row,
     end: &'a EpochEnd,
     /// Where its term ended.
-    fork: Option<&'a Fork>,
+    fork: Option<&'a TermFork>,
     /// How to find its events, if it is of this lane or of a former lane assignment that still counts.
     place: Option<Place>,
     /// Whether its lane assignment was made in a history that the outbox has lost.
@@ -72,7 +72,13 @@ pub(super) fn inherit(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger, log
 }
 
 impl<'a, 'l> Earlier<'a, 'l> {
-    fn new(row: &'l Row, end: &'a EpochEnd, lineage: &'a Lineage, lane: &Lane<'_>, finished: i64) -> Option<Self> {
+    fn new(
+        row: &'l Row,
+        end: &'a EpochEnd,
+        lineage: &'a OutboxLineage,
+        lane: &Lane<'_>,
+        finished: i64,
+    ) -> Option<Self> {
         // A destination that was rewound or forgotten since is meant to get events again.
         let counts = match end.generation.map(|last| last.min(row.generation)) {
             Some(generation) => generation == lane.generation || lane.former(generation).is_some(),
@@ -110,7 +116,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// `shared` is the last position that is known to hold the same event in both histories.
-    fn add_hashes(&self, inherited: &mut Inherited, lineage: &Lineage, shared: i64) {
+    fn add_hashes(&self, inherited: &mut Inherited, lineage: &OutboxLineage, shared: i64) {
         let shared = shared.max(self.fork.map_or(0, |fork| fork.head));
         let position = |seq: i64, may_be_replay: bool| match (seq > shared, lineage.forks.is_empty(), may_be_replay) {
             (true, false, _) => Position::Any,
@@ -128,7 +134,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
         }
     }
 
-    fn add_to(&self, inherited: &mut Inherited, lineage: &Lineage, lane: &Lane<'_>, log: &Log) {
+    fn add_to(&self, inherited: &mut Inherited, lineage: &OutboxLineage, lane: &Lane<'_>, log: &Log) {
         let (row, end, known, seq) = (self.row, self.end, self.known, self.row.mark.watermark());
         let logged = if seq > end.head { Some(false) } else { log.agrees(seq, &row.mark.last_hash) };
         let is_pruned = logged.is_none() && (seq <= known.reached || self.fork.is_some_and(|fork| seq <= fork.head));
@@ -174,7 +180,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// The row has applied events that the log lacks, so its watermark proves nothing.
-    fn doubt_all(&self, inherited: &mut Inherited, lineage: &Lineage) {
+    fn doubt_all(&self, inherited: &mut Inherited, lineage: &OutboxLineage) {
         // A file's events keep their positions. Those of a server's intake do not.
         let last = if lineage.forks.is_empty() { self.row.mark.watermark().max(self.forgotten) } else { self.end.head };
         // Once the shared events are settled, none of them can be waiting at a later position.
@@ -185,7 +191,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// Whether no later lease has used the row, and its watermark has not moved since the outbox was last written.
-    fn is_where_it_was_left(&self, lineage: &Lineage) -> bool {
+    fn is_where_it_was_left(&self, lineage: &OutboxLineage) -> bool {
         let (mark, known) = (&self.row.mark, self.known);
         // The epoch after a failover raises the tokens of earlier rows.
         let has_same_lease =
@@ -195,7 +201,7 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// Version 0.1.1 deletes the entry of a retry after a day, and leaves no sign of that.
-    fn doubt_retries_of_0_1_1(&self, inherited: &mut Inherited, lineage: &Lineage) {
+    fn doubt_retries_of_0_1_1(&self, inherited: &mut Inherited, lineage: &OutboxLineage) {
         let day_before = self.end.at.0 - REMEMBER_MS;
         if self.known.saved_at.is_some_and(|at| at < day_before) && !self.is_where_it_was_left(lineage) {
             let last = self.row.gaps.end_of_0_1_1(&self.row.mark).min(self.end.head);
@@ -249,7 +255,7 @@ impl Outbox<'_> {
 
     /// The last repair, unless the lane is past it or is meant to get events again.
     #[must_use]
-    pub fn unfinished_repair(&self) -> Option<Repair> {
+    pub fn unfinished_repair(&self) -> Option<RepairRecord> {
         let Scope::Lane(lane) = &self.scope else { return None };
         self.lineage
             .repair
@@ -263,7 +269,7 @@ fn own_strays<'l>(lane: &Lane<'_>, ledger: &'l Ledger) -> impl Iterator<Item = &
 }
 
 /// Only a hash proves anything here, because the repair may have lost the filters and lanes under which a watermark moved.
-fn add_strays(inherited: &mut Inherited, repair: Repair, lane: &Lane<'_>, ledger: &Ledger, log: &Log) {
+fn add_strays(inherited: &mut Inherited, repair: RepairRecord, lane: &Lane<'_>, ledger: &Ledger, log: &Log) {
     inherited.head = inherited.head.max(Seq(repair.head));
     for stray in &ledger.strays {
         inherited.hashes.add_text(stray.seq, &stray.hash, Position::SameOrEarlier);

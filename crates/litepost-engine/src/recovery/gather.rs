@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use litepost_core::{Seq, Unavailable, UnavailableKind};
-use litepost_store::horizon::Horizon;
+use litepost_store::horizon::LaneHorizon;
 use litepost_store::{Snapshot, StoreError, clock, operations};
 
 use super::decide::{comparisons, rows_with_unknown_progress};
@@ -92,7 +92,7 @@ pub(super) async fn peek_log(context: &SinkContext, outbox: &Outbox<'_>, ledger:
 }
 
 /// The horizon of the lane's present row.
-pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<Horizon>, Unavailable> {
+pub(super) async fn read_horizon(context: &SinkContext) -> Result<Option<LaneHorizon>, Unavailable> {
     let Some(writer) = &context.log.context.writer else { return Ok(None) };
     let (destination, lane) = (Arc::clone(&context.destination), context.lane.index);
     let stored = writer.call(move |store| store.horizon(&destination, lane)).await;

@@ -1,7 +1,7 @@
 //! What a destination knows about one outbox.
 
-use litepost_store::lineage::{FormerName, Signature, Watermark};
-use litepost_store::out_of_order::Stamp;
+use litepost_store::lineage::{AdoptionSignature, FormerName, LedgerWatermark};
+use litepost_store::out_of_order::LedgerStamp;
 
 use super::gaps::Gaps;
 use super::records::Records;
@@ -49,7 +49,7 @@ pub struct Row {
     /// Entries of `retried` were deleted up to here.
     pub(super) forgotten: i64,
     pub(super) gaps: Gaps,
-    pub(super) signature: Option<Signature>,
+    pub(super) signature: Option<AdoptionSignature>,
     pub(super) stamp: Option<i64>,
     pub(super) recoveries: Vec<i64>,
 }
@@ -69,9 +69,9 @@ impl Row {
     }
 
     /// Its newest transaction out of log order.
-    pub(super) fn stamp(&self) -> Stamp {
-        let at = self.stamp.unwrap_or(if self.mark.is_moved_by_0_1_1() { Stamp::UNSTAMPED } else { 0 });
-        Stamp { epoch: self.epoch, generation: self.generation, lane: self.lane, at }
+    pub(super) fn stamp(&self) -> LedgerStamp {
+        let at = self.stamp.unwrap_or(if self.mark.is_moved_by_0_1_1() { LedgerStamp::UNSTAMPED } else { 0 });
+        LedgerStamp { epoch: self.epoch, generation: self.generation, lane: self.lane, at }
     }
 
     /// The position and hash of the watermark's event.
@@ -110,7 +110,7 @@ pub struct Stray {
 pub struct Ledger {
     /// Sorted by epoch, lane assignment and lane.
     pub rows: Vec<Row>,
-    /// Its rows under the outbox's [first origin](litepost_store::lineage::Lineage::first_origin).
+    /// Its rows under the outbox's [first origin](litepost_store::lineage::OutboxLineage::first_origin).
     pub of_first_origin: Vec<Row>,
     /// Descending by position.
     pub strays: Vec<Stray>,
@@ -156,24 +156,24 @@ impl Ledger {
 
     /// The watermarks of the newest epoch, in order.
     #[must_use]
-    pub fn watermarks(&self) -> Vec<Watermark> {
+    pub fn watermarks(&self) -> Vec<LedgerWatermark> {
         let rows = self.of_epoch(self.rows.last().map_or(0, |row| row.epoch));
         rows.map(|row| (row.generation, row.lane, row.mark.seq, row.mark.last_hash.clone())).collect()
     }
 
-    pub(super) fn stamps(&self) -> Vec<Stamp> {
+    pub(super) fn stamps(&self) -> Vec<LedgerStamp> {
         self.rows.iter().map(Row::stamp).collect()
     }
 
     /// The adoptions from `epoch` on. Version 0.1.1 did not sign, so a later epoch without a signature counts as shared up to what
     /// it applied.
-    pub(super) fn signatures(&self, epoch: i64) -> Vec<Signature> {
+    pub(super) fn signatures(&self, epoch: i64) -> Vec<AdoptionSignature> {
         let signed: Vec<_> =
             self.rows.iter().filter(|row| row.epoch >= epoch).filter_map(|row| row.signature).collect();
         let unsigned =
             self.rows.iter().filter(|row| row.epoch > epoch && signed.iter().all(|one| one.epoch != row.epoch));
         let unsigned =
-            unsigned.map(|row| Signature::unrecorded(row.epoch, row.mark.watermark().max(row.last_retried())));
+            unsigned.map(|row| AdoptionSignature::unrecorded(row.epoch, row.mark.watermark().max(row.last_retried())));
         signed.iter().copied().chain(unsigned.filter(|signature| signature.head > 0)).collect()
     }
 }

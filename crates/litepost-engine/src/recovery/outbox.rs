@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 
 use litepost_core::{Event, Millis, Ordering, Seq};
-use litepost_store::horizon::Horizon;
-use litepost_store::lanes::FormerSplit;
-use litepost_store::ledger::{CarriedOver, LaneHistory};
-use litepost_store::lineage::Lineage;
-use litepost_store::out_of_order::Record;
+use litepost_store::horizon::LaneHorizon;
+use litepost_store::lanes::FormerAssignment;
+use litepost_store::ledger::{EpochCarryover, LaneHistory};
+use litepost_store::lineage::OutboxLineage;
+use litepost_store::out_of_order::OutOfOrderRecord;
 
 use super::hash;
 use super::ledger::Row;
@@ -20,15 +20,15 @@ pub struct Outbox<'a> {
     /// Its epoch.
     pub epoch: i64,
     /// Its adoptions and failovers.
-    pub lineage: &'a Lineage,
+    pub lineage: &'a OutboxLineage,
     /// The lane, lane assignment and position of what the destination has confirmed in this epoch.
     pub confirmed: Vec<(u32, i64, Seq)>,
     /// What it confirmed in an earlier epoch, if that is still to be checked.
-    pub carried_over: Option<&'a CarriedOver>,
+    pub carried_over: Option<&'a EpochCarryover>,
     /// Its transactions out of log order; `None` if they were not read.
-    pub out_of_order: Option<&'a Record>,
+    pub out_of_order: Option<&'a OutOfOrderRecord>,
     /// What the lane's row was allowed to forget; `None` if it was not read, or is not stored yet.
-    pub horizon: Option<Horizon>,
+    pub horizon: Option<LaneHorizon>,
     /// The lanes to judge.
     pub scope: Scope<'a>,
 }
@@ -53,7 +53,7 @@ pub struct Lane<'a> {
     pub(super) index: u32,
     pub(super) count: u32,
     pub(super) generation: i64,
-    pub(super) former: &'a [FormerSplit],
+    pub(super) former: &'a [FormerAssignment],
     pub(super) ordering: Ordering,
     pub(super) restarts: i64,
     pub(super) token: i64,
@@ -64,7 +64,7 @@ pub struct Lane<'a> {
 
 impl<'a> Lane<'a> {
     /// The earlier lane assignment with this number, unless a rewind has invalidated it.
-    pub(super) fn former(&self, generation: i64) -> Option<&'a FormerSplit> {
+    pub(super) fn former(&self, generation: i64) -> Option<&'a FormerAssignment> {
         self.former.iter().find(|former| former.counts && former.generation == generation)
     }
 
@@ -93,7 +93,7 @@ impl<'a> Outbox<'a> {
         Self::new(who.epoch, who.lineage(), lane)
     }
 
-    pub(super) fn new(epoch: i64, lineage: &'a Lineage, lane: Lane<'a>) -> Self {
+    pub(super) fn new(epoch: i64, lineage: &'a OutboxLineage, lane: Lane<'a>) -> Self {
         let former = lane.former.iter().filter(|former| former.counts);
         let former =
             former.flat_map(|former| (0..).zip(&former.reached).map(|(at, seq)| (at, former.generation, *seq)));
@@ -111,7 +111,12 @@ impl<'a> Outbox<'a> {
 
     /// What a command knows. See [`Scope::Destination`].
     #[must_use]
-    pub fn of_destination(epoch: i64, lineage: &'a Lineage, history: &'a LaneHistory, slowest: (Seq, u32)) -> Self {
+    pub fn of_destination(
+        epoch: i64,
+        lineage: &'a OutboxLineage,
+        history: &'a LaneHistory,
+        slowest: (Seq, u32),
+    ) -> Self {
         let (confirmed, carried_over) = (history.confirmed(), history.carried_over());
         Self {
             epoch,

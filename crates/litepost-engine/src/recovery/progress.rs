@@ -9,7 +9,7 @@ use std::sync::Arc;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, FormerLaneWatermarks, LaneAssignment, Seq, SeqRanges};
 use litepost_store::lineage::term_of;
-use litepost_store::out_of_order::{self, Stamp};
+use litepost_store::out_of_order::{self, LedgerStamp};
 
 use super::conflict::Conflict;
 use super::decide::judged_rows;
@@ -35,14 +35,14 @@ pub struct Progress {
     passed: SeqRanges,
     pub(super) inherited: Arc<Inherited>,
     /// The stamp of the last transaction out of log order; its `at` is 0 if there was none.
-    stamp: Option<Stamp>,
+    stamp: Option<LedgerStamp>,
     /// Whether the ledger has work that the outbox has no record of: that of version 0.1.1, or of an epoch that went on after
     /// the outbox's backup. A ledger from before then may lack any of it, so the lane stamps an empty transaction.
     pub(super) is_unrecorded: bool,
     /// The stamp of the empty transaction that must come next.
     pub(super) due_stamp: Option<i64>,
     /// The transactions out of log order that the ledger has and the outbox may lack.
-    pub(super) transactions: Vec<out_of_order::Applied>,
+    pub(super) transactions: Vec<out_of_order::AppliedTransaction>,
     keeps_records: bool,
 }
 
@@ -88,7 +88,7 @@ impl Progress {
         let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
         let rows = judged_rows(outbox, ledger);
         let retried = rows.clone().rev().flat_map(|row| &row.retried).map(|event| (event.seq, event.hash.clone()));
-        let stamp = Stamp { at: own.stamp().at.max(0), ..own.stamp() };
+        let stamp = LedgerStamp { at: own.stamp().at.max(0), ..own.stamp() };
         let is_unstamped = |event: &Retried| stamp.at == 0 || event.stamp > stamp.at;
         Self {
             mark: own.mark.clone(),
@@ -221,7 +221,7 @@ impl Progress {
     }
 
     /// The transaction is committed. Returns it if the outbox must record it.
-    pub fn committed(&mut self, change: Change) -> Option<out_of_order::Applied> {
+    pub fn committed(&mut self, change: Change) -> Option<out_of_order::AppliedTransaction> {
         match change {
             Change::Advance { mark, gaps, .. } => {
                 self.gaps.committed(&gaps);
@@ -230,7 +230,7 @@ impl Progress {
             }
             Change::Retry { stamp: at, events } => {
                 self.mark.updated_at += 1;
-                (self.stamp, self.due_stamp) = (self.stamp.map(|stamp| Stamp { at, ..stamp }), None);
+                (self.stamp, self.due_stamp) = (self.stamp.map(|stamp| LedgerStamp { at, ..stamp }), None);
                 let mut positions = SeqRanges::default();
                 for event in events {
                     positions.insert(Seq(event.seq));
@@ -260,13 +260,13 @@ fn former_lanes(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Vec<Fo
 }
 
 /// The stamped transactions of `rows`, with those of their events that are not forgotten.
-fn transactions<'l>(rows: impl Iterator<Item = &'l Row>) -> Vec<out_of_order::Applied> {
-    let mut all = BTreeMap::<Stamp, SeqRanges>::new();
+fn transactions<'l>(rows: impl Iterator<Item = &'l Row>) -> Vec<out_of_order::AppliedTransaction> {
+    let mut all = BTreeMap::<LedgerStamp, SeqRanges>::new();
     for (row, newest) in rows.map(|row| (row, row.stamp())).filter(|(_, newest)| newest.at > 0) {
         all.entry(newest).or_default();
         // Version 0.1.1 applies events without moving the stamp.
         for event in row.retried.iter().filter(|event| (1..=newest.at).contains(&event.stamp)) {
-            all.entry(Stamp { at: event.stamp, ..newest }).or_default().insert(Seq(event.seq));
+            all.entry(LedgerStamp { at: event.stamp, ..newest }).or_default().insert(Seq(event.seq));
         }
     }
     all.into_iter().collect()

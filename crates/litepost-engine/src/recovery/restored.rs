@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 
 use litepost_core::Seq;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::lineage::Lineage;
-use litepost_store::operations::{Lost, LostLane};
-use litepost_store::out_of_order::Stamp;
+use litepost_store::lineage::OutboxLineage;
+use litepost_store::operations::{DestinationLoss, LostLane};
+use litepost_store::out_of_order::LedgerStamp;
 
 use super::conflict::Conflict;
 use super::decide::decide;
@@ -18,7 +18,7 @@ use super::outbox::{Log, Outbox, Scope};
 
 /// What `rewind --lost` must apply again; `None` if the ledger is too old to tell. `log` must have the events of the watermarks.
 #[must_use]
-pub fn lost(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<Lost> {
+pub fn lost(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<DestinationLoss> {
     let Scope::Destination { history, .. } = outbox.scope else { return None };
     let mut lanes: Vec<LostLane> = Vec::new();
     for conflict in decide(outbox, ledger, None).conflicts() {
@@ -41,12 +41,13 @@ pub fn lost(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<Lost> {
     let marks = rows.iter().map(|row| (row.generation, row.lane, Seq(row.mark.seq))).collect();
     let mut stamps = if ledger.is_partial { Vec::new() } else { ledger.stamps() };
     let kept = outbox.out_of_order.filter(|_| !ledger.is_partial).map(|record| record.compare(outbox.epoch, &stamps));
-    let lost = Lost { lanes, marks, all_up_to: covered.unwrap_or_default() }.with_stamps(&kept.unwrap_or_default());
+    let lost =
+        DestinationLoss { lanes, marks, all_up_to: covered.unwrap_or_default() }.with_stamps(&kept.unwrap_or_default());
     if lost.is_empty() {
         return Some(lost);
     }
     let newest = stamps.iter().map(|row| (row.epoch, row.generation)).max();
-    stamps.retain(|row| row.at == Stamp::UNSTAMPED && Some((row.epoch, row.generation)) == newest);
+    stamps.retain(|row| row.at == LedgerStamp::UNSTAMPED && Some((row.epoch, row.generation)) == newest);
     // Rows under an earlier name that another destination has had too may be that one's.
     ledger.former_name.as_ref().is_none_or(|former| !former.is_reused).then(|| lost.with_stamps(&stamps))
 }
@@ -73,7 +74,7 @@ fn is_overtaken(outbox: &Outbox<'_>, ledger: &Ledger, last: &[&Row]) -> bool {
 }
 
 /// Whether the row's watermark is an event of this log.
-fn is_of_log(row: &Row, lineage: &Lineage, log: &Log) -> bool {
+fn is_of_log(row: &Row, lineage: &OutboxLineage, log: &Log) -> bool {
     lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head)
         && row.last_event().is_none_or(|(seq, hash)| log.agrees(seq, hash) != Some(false))
 }

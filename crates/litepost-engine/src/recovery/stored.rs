@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use litepost_core::BindValue;
-use litepost_store::lineage::Signature;
+use litepost_store::lineage::AdoptionSignature;
 
 use super::gaps::{Gap, Gaps};
 use super::ledger::{Ledger, Mark, Row};
@@ -34,7 +34,7 @@ pub enum Entry {
     /// An event that was applied out of log order.
     Event(Retried),
     /// The adoption that began the epoch.
-    Signature(Signature),
+    Signature(AdoptionSignature),
     /// Positions that the watermark has passed.
     Gap(Gap),
     /// Identifies the lane's last transaction out of log order.
@@ -58,7 +58,7 @@ impl Entry {
     fn read(epoch: i64, seq: i64, text: String, applied_at: i64) -> Option<Self> {
         Some(match seq {
             1.. => Self::Event(Retried { seq, hash: text, stamp: applied_at }),
-            0 => Self::Signature(Signature::read(epoch, &text)),
+            0 => Self::Signature(AdoptionSignature::read(epoch, &text)),
             STAMP_SEQ => Self::Stamp(text.parse().ok()?),
             ..STAMP_SEQ => Self::Recovery(STAMP_SEQ - seq),
             _ => {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Millis, Seq, SeqRanges};
 use litepost_store::lanes::Lease;
-use litepost_store::lineage::Lineage;
+use litepost_store::lineage::OutboxLineage;
 
 use super::Uncertain;
 use crate::out_of_order::Unrecorded;
@@ -32,7 +32,7 @@ pub(crate) struct ExtraContext {
     pub(crate) tenant: Option<Arc<str>>,
     pub(crate) sharing: Option<Sharing>,
     pub(crate) restarts: i64,
-    pub(crate) lineage: Arc<Lineage>,
+    pub(crate) lineage: Arc<OutboxLineage>,
     pub(crate) passed: Passed,
     pub(crate) unrecorded: Unrecorded,
     pub(crate) uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,

@@ -1,8 +1,8 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
 use litepost_core::{LaneAssignment, Millis, Seq};
-use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
-use litepost_store::lanes::FormerSplit;
+use litepost_store::admin::{BlockedGroupInLane, CursorAdmin, KeyFilter};
+use litepost_store::lanes::FormerAssignment;
 use litepost_store::snapshot::Cursor;
 use litepost_store::{StoreError, clock, routing};
 
@@ -74,7 +74,7 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         })
     }
 
-    fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError> {
+    fn save_key(&self, destination: &str, key: &BlockedGroupInLane) -> Result<(), StoreError> {
         lanes::block(&self.tx, destination, key.lane, &key.line, &key.row)
     }
 
@@ -95,7 +95,7 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         self.update_keys("next_attempt = least(next_attempt, ?)", filter, now)
     }
 
-    fn save_split(&self, destination: &str, former: &FormerSplit) -> Result<(), StoreError> {
+    fn save_split(&self, destination: &str, former: &FormerAssignment) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_split (destination, generation, lanes, ordering, priority, counts, reached, \
             ended_at, newest) SELECT $1, $2, $3, $4, $5, $6, $7, $8, seq FROM litepost_head \
             ON CONFLICT (destination, generation) DO UPDATE SET counts = $6, reached = $7";

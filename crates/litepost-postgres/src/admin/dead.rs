@@ -1,9 +1,9 @@
 //! Replays, resolves and deletes dead letters.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::admin::{DeadAdmin, OwnEvent};
+use litepost_store::admin::{DeadAdmin, RelayEvent};
 use litepost_store::operations::NewBody;
-use litepost_store::{StoreError, Value};
+use litepost_store::{StoreError, StoredValue};
 
 use crate::db::Params;
 use crate::lanes::{self, tally};
@@ -29,8 +29,8 @@ impl DeadAdmin for PostgresSnapshot<'_> {
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError> {
         let (payload, is_binary) = match &body.payload {
             None => None,
-            Some(Value::Text(text)) => Some((text.as_bytes(), false)),
-            Some(Value::Blob(bytes)) => Some((&bytes[..], true)),
+            Some(StoredValue::Text(text)) => Some((text.as_bytes(), false)),
+            Some(StoredValue::Blob(bytes)) => Some((&bytes[..], true)),
             Some(_) => {
                 let message = format!("the new payload of dead letter {dead_id} is neither text nor bytes");
                 return Err(StoreError::Refused { message, way_out: "serialise the value first" });
@@ -54,8 +54,8 @@ impl DeadAdmin for PostgresSnapshot<'_> {
         Ok(self.tx.value(DOING, &sql, &[&seq.0, &destination])?.map(Seq))
     }
 
-    fn append_event(&self, event: OwnEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError> {
-        let OwnEvent { id, topic, key, kind, payload, headers } = event;
+    fn append_event(&self, event: RelayEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError> {
+        let RelayEvent { id, topic, key, kind, payload, headers } = event;
         let sql = "SELECT litepost_append($1, $2, $3, $4, $5, false, $6, NULL, NULL, NULL, $7, NULL, NULL, NULL)";
         let values: Params<'_> = &[&id, &topic, &key, &kind, &payload.as_bytes(), &headers, &now.0];
         Ok(self.tx.value("appending an event", sql, values)?.map(Seq))

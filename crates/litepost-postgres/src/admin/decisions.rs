@@ -2,7 +2,7 @@
 
 use litepost_core::{Millis, Seq};
 use litepost_store::admin::DecisionAdmin;
-use litepost_store::operations::{Pause, Who};
+use litepost_store::operations::{AuditAttribution, PauseRecord};
 use litepost_store::{Cancellation, StoreError};
 
 use crate::snapshot::{EVENTS, PostgresSnapshot};
@@ -10,10 +10,10 @@ use crate::snapshot::{EVENTS, PostgresSnapshot};
 const MARKING: &str = "skipping events";
 
 impl DecisionAdmin for PostgresSnapshot<'_> {
-    fn save_pause(&self, pause: &Pause) -> Result<(), StoreError> {
+    fn save_pause(&self, pause: &PauseRecord) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_pause (destination, kind, name, paused_at, actor, reason) VALUES ($1, $2, $3, $4, $5, $6) \
             ON CONFLICT (destination, kind, name) DO UPDATE SET paused_at = $4, actor = $5, reason = $6";
-        let Pause { destination, kind, name, paused_at, actor, reason } = pause;
+        let PauseRecord { destination, kind, name, paused_at, actor, reason } = pause;
         self.run("pausing", sql, &[destination, kind, name, &paused_at.0, actor, reason])
     }
 
@@ -45,7 +45,7 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
         Ok(crate::cancelled::is_available(&self.tx)?.then(insert).transpose()?.map(|rows| rows > 0))
     }
 
-    fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError> {
+    fn accept_gap(&self, first: Seq, last: Seq, who: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_hole AS h (first_seq, last_seq, accepted_at, actor, reason) VALUES ($1, $2, $3, $4, $5) \
             ON CONFLICT (first_seq) DO UPDATE SET last_seq = greatest(h.last_seq, excluded.last_seq)";
         self.run("skipping gaps", sql, &[&first.0, &last.0, &now.0, &who.actor, &who.reason])

@@ -4,8 +4,8 @@
 
 use litepost_core::Millis;
 use litepost_store::StoreError;
-use litepost_store::lanes::Tended;
-use litepost_store::routing::{self, Checked};
+use litepost_store::lanes::AsideCleanupReport;
+use litepost_store::routing::{self, UnroutedCheckpoint};
 
 use super::Lanes;
 use crate::db::{Columns as _, Db};
@@ -49,7 +49,7 @@ pub(super) fn forget_marks(is_gone: &str) -> String {
     format!("skips AS ({}), exceptions AS ({})", forget("litepost_skip"), forget("litepost_settled"))
 }
 
-pub(super) fn tend(lanes: &mut Lanes, steps: u32, now: Millis) -> Result<Tended, StoreError> {
+pub(super) fn tend(lanes: &mut Lanes, steps: u32, now: Millis) -> Result<AsideCleanupReport, StoreError> {
     let (mut tended, checked) = routing::tend(&lanes.db, steps, now)?;
     let mut left = steps;
     while left > 0 {
@@ -61,7 +61,7 @@ pub(super) fn tend(lanes: &mut Lanes, steps: u32, now: Millis) -> Result<Tended,
     Ok(tended)
 }
 
-fn delete_unneeded(lanes: &mut Lanes, checked: Checked) -> Result<u32, StoreError> {
+fn delete_unneeded(lanes: &mut Lanes, checked: UnroutedCheckpoint) -> Result<u32, StoreError> {
     let (db, after) = (&lanes.db, lanes.inspected_upto);
     let sql = format!(
         "SELECT count(*), max(seq), bool_or(NOT {IS_NEEDED}) FROM (SELECT seq, topic, key FROM litepost_aside \

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::StoreError;
-use litepost_store::routing::{self, Envelope, EnvelopeVisitor, Kinds};
+use litepost_store::routing::{self, DistinctEventKinds, EnvelopeVisitor, EventEnvelope};
 use tokio_postgres::Row;
 
 use crate::db::{Columns as _, Db};
@@ -64,7 +64,7 @@ pub(super) fn each_stored(db: &Db, mut after: Seq, last: Seq, visit: EnvelopeVis
     Ok(())
 }
 
-pub(super) fn kinds_after(db: &Db, after: Seq, last: Seq) -> Result<Kinds, StoreError> {
+pub(super) fn kinds_after(db: &Db, after: Seq, last: Seq) -> Result<DistinctEventKinds, StoreError> {
     let (mut kinds, mut events, mut newest) = (Vec::new(), 0, after);
     if after < last {
         let sql = format!("SELECT topic, type, count(*), max(seq) FROM ({}) e GROUP BY 1, 2", page("seq, topic, type"));
@@ -73,7 +73,7 @@ pub(super) fn kinds_after(db: &Db, after: Seq, last: Seq) -> Result<Kinds, Store
             (events, newest) = (events + row.column::<i64>(2)?, newest.max(Seq(row.column(3)?)));
         }
     }
-    Ok(Kinds { kinds, last: if events < KINDS_MAX { last } else { newest } })
+    Ok(DistinctEventKinds { kinds, last: if events < KINDS_MAX { last } else { newest } })
 }
 
 struct Stored(Event);
@@ -93,7 +93,7 @@ impl Stored {
     }
 }
 
-impl Envelope for Stored {
+impl EventEnvelope for Stored {
     fn seq(&self) -> Seq {
         self.0.seq
     }

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use litepost_core::Millis;
-use litepost_store::failpoint::{self, Point};
-use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Wish};
-use litepost_store::lease::{Asks, Holding, LeaseRow, Shown, may_request};
+use litepost_store::failpoint::{self, Failpoint};
+use litepost_store::lanes::{HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse};
+use litepost_store::lease::{LaneHolder, LeaseRequester, LeaseRow, WrittenHeartbeats, may_request};
 use litepost_store::quote::postgres_literal;
 use litepost_store::{StoreError, clock};
 use serde_json::{Value as Json, json};
@@ -38,12 +38,12 @@ pub(crate) struct Stored {
     destination: String,
     lane: u32,
     lease: LeaseRow,
-    wanted: Option<Wish>,
+    wanted: Option<HandoverRequest>,
     is_paused: bool,
 }
 
 /// The lease at index `n` of a request, and the beats that its row may have.
-pub(super) fn identify(n: usize, lease: &Lease, shown: &Shown) -> Json {
+pub(super) fn identify(n: usize, lease: &Lease, shown: &WrittenHeartbeats) -> Json {
     let (from, to) = shown.of(lease);
     json!({
         "n": n, "destination": &*lease.destination, "lane": lease.lane, "token": lease.token, "owner": &*lease.owner,
@@ -61,11 +61,12 @@ pub(super) fn acquire(
     destination: &str,
     lane: u32,
     claim: &LeaseClaim,
-    observed: Option<&Beat>,
-) -> Result<Acquire, StoreError> {
+    observed: Option<&LeaseHeartbeat>,
+) -> Result<LeaseResponse, StoreError> {
     let doing = "acquiring a lease";
     let recent = recent(lanes, destination, Some(lane))?;
-    let (db, asks) = (&lanes.db, Asks { owner: &claim.owner, known: lanes.registered.get(destination), observed });
+    let (db, asks) =
+        (&lanes.db, LeaseRequester { owner: &claim.owner, known: lanes.registered.get(destination), observed });
     // A standby asks often and gets nothing, which must not take the lock.
     if let (_, Some(refusal)) = judge(&recent, destination, lane, &asks)? {
         return Ok(refusal);
@@ -84,9 +85,9 @@ pub(super) fn acquire(
         WHERE destination = $1 AND lane = $2";
     let (index, now) = (i64::from(lane), clock::wall().0);
     db.execute(doing, sql, &[&destination, &index, &claim.owner, &claim.holder_json, &claim.lease_ms, &now])?;
-    failpoint::pass(Point::AcquireBeforeCommit, doing)?;
+    failpoint::pass(Failpoint::AcquireBeforeCommit, doing)?;
     tx.commit()?;
-    failpoint::hit(Point::AcquireAfterCommit);
+    failpoint::hit(Failpoint::AcquireAfterCommit);
     let lease = Lease {
         destination: destination.into(),
         lane,
@@ -96,7 +97,7 @@ pub(super) fn acquire(
         taken_over: row.owner.is_some(),
     };
     lanes.shown.set(&lease, row.beat + 1);
-    Ok(Acquire::Granted(lease))
+    Ok(LeaseResponse::Granted(lease))
 }
 
 /// The lane's lease, and why it cannot be granted now.
@@ -104,8 +105,8 @@ fn judge(
     stored: &[Stored],
     destination: &str,
     lane: u32,
-    asks: &Asks<'_>,
-) -> Result<(LeaseRow, Option<Acquire>), StoreError> {
+    asks: &LeaseRequester<'_>,
+) -> Result<(LeaseRow, Option<LeaseResponse>), StoreError> {
     let Some(found) = stored.iter().find(|found| found.destination == destination && found.lane == lane) else {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane });
     };
@@ -141,7 +142,7 @@ pub(crate) fn decode_leases(json: &str) -> Result<Leases, StoreError> {
     let stored = |(destination, lane, wanted, holder, (lanes, ordering, priority), is_paused): Selected| {
         let (owner, holder, token, beat, lease_ms) = holder;
         let split = decode_split(lanes, &ordering, &priority, "litepost_cursor")?;
-        let wanted = wanted.map(|(nonce, holder, patience_ms)| Wish {
+        let wanted = wanted.map(|(nonce, holder, patience_ms)| HandoverRequest {
             destination: destination.as_str().into(),
             lane,
             nonce,
@@ -155,13 +156,13 @@ pub(crate) fn decode_leases(json: &str) -> Result<Leases, StoreError> {
 }
 
 /// The open requests for lanes.
-pub(crate) fn wishes(db: &Db) -> Result<Vec<Wish>, StoreError> {
+pub(crate) fn wishes(db: &Db) -> Result<Vec<HandoverRequest>, StoreError> {
     let sql = "SELECT destination, lane, nonce, holder, patience_ms FROM litepost_wanted ORDER BY destination, lane";
     db.query("reading operator requests", sql, &[])?.iter().map(wish).collect()
 }
 
-fn wish(row: &Row) -> Result<Wish, StoreError> {
-    Ok(Wish {
+fn wish(row: &Row) -> Result<HandoverRequest, StoreError> {
+    Ok(HandoverRequest {
         destination: row.column::<&str>(0)?.into(),
         lane: small(row, 1, "litepost_wanted", "lane")?,
         nonce: row.column(2)?,
@@ -170,13 +171,13 @@ fn wish(row: &Row) -> Result<Wish, StoreError> {
     })
 }
 
-pub(super) fn holdings(lanes: &mut Lanes, destination: &str) -> Result<Vec<Holding>, StoreError> {
+pub(super) fn holdings(lanes: &mut Lanes, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
     Ok(holdings_in(&recent(lanes, destination, None)?, destination))
 }
 
-fn holdings_in(stored: &[Stored], destination: &str) -> Vec<Holding> {
+fn holdings_in(stored: &[Stored], destination: &str) -> Vec<LaneHolder> {
     let own = stored.iter().filter(|found| found.destination == destination);
-    own.map(|found| Holding { owner: found.lease.owner.clone(), holder: found.lease.holder.clone() }).collect()
+    own.map(|found| LaneHolder { owner: found.lease.owner.clone(), holder: found.lease.holder.clone() }).collect()
 }
 
 pub(super) fn describe_holder(db: &Db, lease: &Lease, holder_json: &str) -> Result<(), StoreError> {
@@ -197,7 +198,7 @@ pub(super) fn ask_for_share(
     // The answer, unless a request is to be made. One request per destination is enough.
     let answer = |stored: &[Stored]| {
         let own = || stored.iter().filter(|found| found.destination == destination);
-        let is_ours = |wish: &Wish| wish.lane == lane && wish.nonce == claim.owner;
+        let is_ours = |wish: &HandoverRequest| wish.lane == lane && wish.nonce == claim.owner;
         let asked = own().filter_map(|found| found.wanted.as_ref()).map(is_ours).max();
         asked.or((!may_request(&holdings_in(stored, destination), &claim.owner, lane)).then_some(false))
     };
@@ -215,7 +216,7 @@ pub(super) fn ask_for_share(
     tx.commit().map(|()| true)
 }
 
-pub(super) fn lapse(db: &Db, wish: &Wish) -> Result<bool, StoreError> {
+pub(super) fn lapse(db: &Db, wish: &HandoverRequest) -> Result<bool, StoreError> {
     let sql = "DELETE FROM litepost_wanted WHERE destination = $1 AND lane = $2 AND nonce = $3 RETURNING 1";
     let (destination, lane) = (&*wish.destination, i64::from(wish.lane));
     Ok(!lock::run(db, "clearing a handover request", Durability::Lazy, sql, &[&destination, &lane, &wish.nonce])?
@@ -224,7 +225,7 @@ pub(super) fn lapse(db: &Db, wish: &Wish) -> Result<bool, StoreError> {
 
 pub(super) fn renew_all(lanes: &mut Lanes, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
     let (doing, Lanes { db, shown, idle, .. }) = ("renewing a lease", lanes);
-    let sql = |shown: &Shown| {
+    let sql = |shown: &WrittenHeartbeats| {
         let named: Json = leases.iter().enumerate().map(|(n, lease)| identify(n, lease, shown)).collect();
         format!(
             "WITH renewed AS (UPDATE litepost_cursor c SET beat = beat + 1, renewed_at = {} \
@@ -237,14 +238,14 @@ pub(super) fn renew_all(lanes: &mut Lanes, leases: &[&Lease]) -> Result<Vec<bool
         )
     };
     // A renewal that has failed may have been committed.
-    let doubt = |shown: &mut Shown| {
-        let mut renewed = Shown::default();
+    let doubt = |shown: &mut WrittenHeartbeats| {
+        let mut renewed = WrittenHeartbeats::default();
         for lease in leases {
             renewed.set(lease, shown.of(lease).1.saturating_add(1));
         }
         shown.doubt(renewed);
     };
-    failpoint::pass(Point::RenewBeforeCommit, doing)?;
+    failpoint::pass(Failpoint::RenewBeforeCommit, doing)?;
     let mut beats = None;
     if idle.since().is_some() && db.has_neighbours() {
         beats = lock::run_in_batch(db, doing, &sql(shown)).and_then(|mut row| row.pop().flatten());
@@ -262,7 +263,7 @@ pub(super) fn renew_all(lanes: &mut Lanes, leases: &[&Lease]) -> Result<Vec<bool
         shown.set(leases[n], beat);
         kept[n] = true;
     }
-    failpoint::hit(Point::RenewAfterCommit);
+    failpoint::hit(Failpoint::RenewAfterCommit);
     Ok(kept)
 }
 
@@ -272,9 +273,9 @@ pub(super) fn release(db: &Db, lease: &Lease) -> Result<bool, StoreError> {
     let sql = "UPDATE litepost_cursor SET owner = NULL, holder = NULL, beat = beat + 1, renewed_at = $5 \
         WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
     let (destination, lane, owner, now) = (&*lease.destination, i64::from(lease.lane), &*lease.owner, clock::wall().0);
-    failpoint::pass(Point::ReleaseBeforeCommit, doing)?;
+    failpoint::pass(Failpoint::ReleaseBeforeCommit, doing)?;
     let rows = lock::run(db, doing, Durability::Synced, sql, &[&destination, &lane, &lease.token, &owner, &now])?;
-    failpoint::hit(Point::ReleaseAfterCommit);
+    failpoint::hit(Failpoint::ReleaseAfterCommit);
     Ok(!rows.is_empty())
 }
 

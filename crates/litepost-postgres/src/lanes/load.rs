@@ -8,8 +8,8 @@ use litepost_core::pipeline::{
 use litepost_core::{
     Lane, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges, TopicFilter,
 };
-use litepost_store::lanes::{Beat, CursorRow, FormerSplit};
-use litepost_store::{Loaded, StoreError};
+use litepost_store::lanes::{CursorRow, FormerAssignment, LeaseHeartbeat};
+use litepost_store::{LoadedLane, StoreError};
 use tokio_postgres::Row;
 
 use super::small;
@@ -31,7 +31,12 @@ pub(crate) fn load(db: &Db, destination: &str, lane: u32) -> Result<(LaneState, 
 }
 
 /// See [`litepost_store::LaneWrite::load_until`].
-pub(super) fn load_until(db: &Db, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError> {
+pub(super) fn load_until(
+    db: &Db,
+    destination: &str,
+    lane: u32,
+    horizon: Option<Millis>,
+) -> Result<LoadedLane, StoreError> {
     let sql = concat!(
         "SELECT lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, token, beat, \
          lease_ms, state, state_error, state_since, updated_at, reached, generation, ",
@@ -55,10 +60,10 @@ pub(super) fn load_until(db: &Db, destination: &str, lane: u32, horizon: Option<
         ..LaneState::default()
     };
     let first_blocked = row.column::<Option<i64>>(21)?.map(Seq);
-    Ok(Loaded { state, row: cursor(&row, lane, former(db, destination)?)?, first_blocked })
+    Ok(LoadedLane { state, row: cursor(&row, lane, former(db, destination)?)?, first_blocked })
 }
 
-fn cursor(row: &Row, lane: u32, former: Vec<FormerSplit>) -> Result<CursorRow, StoreError> {
+fn cursor(row: &Row, lane: u32, former: Vec<FormerAssignment>) -> Result<CursorRow, StoreError> {
     let (holder, token, beat, lease_ms) = (row.column(10)?, row.column(11)?, row.column(12)?, row.column(13)?);
     Ok(CursorRow {
         lane: Lane { index: lane, count: small(row, 0, "litepost_cursor", "lanes")? },
@@ -74,7 +79,7 @@ fn cursor(row: &Row, lane: u32, former: Vec<FormerSplit>) -> Result<CursorRow, S
             unrouted: row.column(8)?,
         },
         reached: Seq(row.column(18)?),
-        held_by: row.column::<Option<String>>(9)?.map(|owner| Beat { token, beat, lease_ms, owner, holder }),
+        held_by: row.column::<Option<String>>(9)?.map(|owner| LeaseHeartbeat { token, beat, lease_ms, owner, holder }),
         state: row.column(14)?,
         state_error: row.column(15)?,
         state_since: row.column::<Option<i64>>(16)?.map(Millis),
@@ -183,13 +188,13 @@ pub(super) fn settled(db: &Db, destination: &str) -> Result<Vec<Seq>, StoreError
 }
 
 /// The earlier lane assignments, oldest first.
-pub(crate) fn former(db: &Db, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+pub(crate) fn former(db: &Db, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
     let sql = "SELECT generation, counts <> 0, lanes, ordering, priority, reached FROM litepost_split WHERE destination = $1 \
         ORDER BY generation";
     let read = |row: &Row| {
         let lanes = row.column::<&str>(5)?.split(',').filter(|lane| !lane.is_empty());
         let reached: Result<Vec<Seq>, _> = lanes.map(|lane| lane.parse().map(Seq)).collect();
-        Ok(FormerSplit {
+        Ok(FormerAssignment {
             generation: row.column(0)?,
             split: split_of(row, 2, "litepost_split")?,
             counts: row.column(1)?,

@@ -4,8 +4,8 @@
 //! against the routing history; those that are still needed are set aside in the same statement.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::failpoint::{self, Point};
-use litepost_store::lanes::{Pruned, Retention};
+use litepost_store::failpoint::{self, Failpoint};
+use litepost_store::lanes::{PruneReport, RetentionPolicy};
 use litepost_store::meta::ASIDE_UPTO;
 use litepost_store::routing::{self};
 use litepost_store::{StoreError, clock, retention};
@@ -28,7 +28,7 @@ const COLLECT_MS: i64 = 250;
 
 /// The last position that all cursors have passed, that is in a receipt where those are kept, and not among the newest. `h` is
 /// the head.
-fn allowed(keep: Retention) -> String {
+fn allowed(keep: RetentionPolicy) -> String {
     let receipts = format!(", (SELECT min(coalesce(r.last_seq, c.start_after)) FROM litepost_cursor c {LAST_RECEIPT})");
     format!(
         "least((SELECT coalesce(min(acked), 0) FROM litepost_cursor), h.seq - {}{})",
@@ -37,28 +37,29 @@ fn allowed(keep: Retention) -> String {
     )
 }
 
-pub(super) fn prune_some(lanes: &mut Lanes, keep: Retention, now: Millis) -> Result<Pruned, StoreError> {
+pub(super) fn prune_some(lanes: &mut Lanes, keep: RetentionPolicy, now: Millis) -> Result<PruneReport, StoreError> {
     let db = &lanes.db;
     let expired = retention::track(db, keep.retain_ms, now)?;
     let (mut after, mut last) = candidates(db, keep, expired)?;
     while after < last {
         if let Some(kept) = first_retained(db, now, after, last)? {
-            let is_recent =
-                |(at, was): (Millis, Retention)| was == keep && (1..COLLECT_MS).contains(&now.0.saturating_sub(at.0));
+            let is_recent = |(at, was): (Millis, RetentionPolicy)| {
+                was == keep && (1..COLLECT_MS).contains(&now.0.saturating_sub(at.0))
+            };
             if kept - 1 == after || lanes.caught_up.is_some_and(is_recent) {
                 break;
             }
             (last, lanes.caught_up) = (kept - 1, Some((now, keep)));
         }
         let checked = routing::check_upto(db, Seq(last), now)?;
-        failpoint::pass(Point::PruneBeforeCommit, DOING)?;
+        failpoint::pass(Failpoint::PruneBeforeCommit, DOING)?;
         let (began, upto) = (clock::instant(), last.min(checked.upto.0));
         let raised = lock::run(db, DOING, Durability::Lazy, &raise(keep), &[&after, &upto, &checked.version])?;
         let rows: i64 = raised.first().map_or(Ok(0), |row| row.column(0))?;
         if rows > 0 {
             let held = clock::instant().duration_since(began);
-            failpoint::hit(Point::PruneAfterCommit);
-            return Ok(Pruned { rows: u32::try_from(rows).unwrap_or(u32::MAX), held });
+            failpoint::hit(Failpoint::PruneAfterCommit);
+            return Ok(PruneReport { rows: u32::try_from(rows).unwrap_or(u32::MAX), held });
         }
         // Go on if another relay has pruned the range, or if it was a gap.
         let tried = after;
@@ -67,11 +68,11 @@ pub(super) fn prune_some(lanes: &mut Lanes, keep: Retention, now: Millis) -> Res
             break;
         }
     }
-    Ok(Pruned::default())
+    Ok(PruneReport::default())
 }
 
 /// The position that is pruned, and the last one that the next step may reach.
-fn candidates(db: &Db, keep: Retention, expired: Seq) -> Result<(i64, i64), StoreError> {
+fn candidates(db: &Db, keep: RetentionPolicy, expired: Seq) -> Result<(i64, i64), StoreError> {
     let sql = format!(
         "WITH bounds AS MATERIALIZED (SELECT pruned, least({}, $1) AS allowed FROM litepost_head h WHERE one) \
          SELECT pruned, least(allowed, pruned + step) FROM bounds, unnest(ARRAY[{STEPS}]) step WHERE allowed > pruned AND \
@@ -94,7 +95,7 @@ fn first_retained(db: &Db, now: Millis, after: i64, last: i64) -> Result<Option<
 ///
 /// Pruning stops before the first blocked event if a gap follows that is not accepted: lost events of its line would look like
 /// pruned ones. The head row is updated after the expensive parts, because its lock stops the sequencer.
-fn raise(keep: Retention) -> String {
+fn raise(keep: RetentionPolicy) -> String {
     const EVENTS: &str = "litepost_log_data e WHERE e.seq > $1 AND e.seq <= $2";
     format!(
         "WITH reach AS MATERIALIZED (SELECT least($2, {allowed}) AS upto, (SELECT min(first_seq) FROM litepost_blocked) AS blocked, \

@@ -6,7 +6,7 @@
 use litepost_core::Millis;
 use litepost_store::StoreError;
 use litepost_store::digest::RangeDigest;
-use litepost_store::receipts::{self, Change, LaneReceipts, Range};
+use litepost_store::receipts::{self, LaneReceipts, ReceiptRow, ReceiptWrite};
 use serde_json::{Value as Json, json};
 use tokio_postgres::Row;
 
@@ -67,9 +67,9 @@ pub(super) fn write(db: &Db, keep_ms: i64, now: Millis, limit: u32) -> Result<us
 }
 
 fn lane(row: &Row) -> Result<LaneReceipts, StoreError> {
-    let range = |first_seq| -> Result<Range, StoreError> {
+    let range = |first_seq| -> Result<ReceiptRow, StoreError> {
         let digest = RangeDigest::parse(row.column(10)?, row.column(7)?);
-        Ok(Range {
+        Ok(ReceiptRow {
             first_seq,
             last_seq: row.column(6)?,
             digest: digest.ok_or(StoreError::BadState { table: "litepost_receipt", column: "digest" })?,
@@ -88,7 +88,7 @@ fn lane(row: &Row) -> Result<LaneReceipts, StoreError> {
     })
 }
 
-fn change(Change { destination, lane, range, extends }: &Change) -> Json {
+fn change(ReceiptWrite { destination, lane, range, extends }: &ReceiptWrite) -> Json {
     json!({
         "destination": destination, "lane": lane, "first_seq": range.first_seq, "last_seq": range.last_seq,
         "events": range.digest.events, "delivered": range.delivered, "delivered_total": range.delivered_total,

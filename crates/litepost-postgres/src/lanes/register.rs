@@ -2,8 +2,8 @@
 
 use litepost_core::{LaneAssignment, Millis};
 use litepost_store::StoredState as _;
-use litepost_store::failpoint::{self, Point};
-use litepost_store::lanes::Start;
+use litepost_store::failpoint::{self, Failpoint};
+use litepost_store::lanes::StartPosition;
 use litepost_store::lease::must_be;
 use litepost_store::routing::check_ledger_change;
 use litepost_store::{StoreError, clock};
@@ -26,34 +26,39 @@ const INSERT: &str = "INSERT INTO litepost_cursor (destination, lane, lanes, sta
       FROM litepost_cursor WHERE destination = $1) known \
     ON CONFLICT DO NOTHING";
 
-pub(super) fn register(db: &Db, destination: &str, split: &LaneAssignment, start: Start) -> Result<(), StoreError> {
+pub(super) fn register(
+    db: &Db,
+    destination: &str,
+    split: &LaneAssignment,
+    start: StartPosition,
+) -> Result<(), StoreError> {
     if starts(db, destination, split)?.len() == split.lanes as usize {
         return Ok(());
     }
     // Committed events that are still in the intake belong before a start that is now.
-    if start != Start::Earliest {
+    if start != StartPosition::Earliest {
         crate::sequencer::sequence_all(db)?;
     }
     // Times have no index. The log is read without the lock, and under it only what has come since.
-    let passed = if let Start::At(time) = start { before_time(db, time, 0)? } else { 0 };
+    let passed = if let StartPosition::At(time) = start { before_time(db, time, 0)? } else { 0 };
     let tx = lock::begin(db, DOING)?;
     // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
     let counted = db.first(DOING, "SELECT FROM litepost_tally WHERE destination = $1 LIMIT 1", &[&destination])?;
-    let start = if counted.is_some() { Start::Earliest } else { start };
+    let start = if counted.is_some() { StartPosition::Earliest } else { start };
     let begin = match (starts(db, destination, split)?.into_iter().min(), start) {
         (Some(first), _) => first,
-        (None, Start::Earliest) => {
+        (None, StartPosition::Earliest) => {
             let sql = "SELECT coalesce((SELECT min(seq) - 1 FROM litepost_log), pruned) FROM litepost_head";
             db.value(DOING, sql, &[])?.unwrap_or(0)
         }
-        (None, Start::Now) => db.newest_position()?.0,
-        (None, Start::At(time)) => before_time(db, time, passed)?,
+        (None, StartPosition::Now) => db.newest_position()?.0,
+        (None, StartPosition::At(time)) => before_time(db, time, passed)?,
     };
     let (lanes, ordering, priority) = (i64::from(split.lanes), split.ordering.as_str(), split.priority.to_text());
     db.execute(DOING, INSERT, &[&destination, &lanes, &begin, &clock::wall().0, &ordering, &priority])?;
-    failpoint::pass(Point::RegisterBeforeCommit, DOING)?;
+    failpoint::pass(Failpoint::RegisterBeforeCommit, DOING)?;
     tx.commit()?;
-    failpoint::hit(Point::RegisterAfterCommit);
+    failpoint::hit(Failpoint::RegisterAfterCommit);
     Ok(())
 }
 

@@ -5,8 +5,8 @@ use litepost_core::{Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
 use litepost_store::lanes::CursorRow;
 use litepost_store::meta;
-use litepost_store::operations::Who;
-use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, Transaction};
+use litepost_store::operations::AuditAttribution;
+use litepost_store::routing::{DistinctEventKinds, EnvelopeVisitor, LanePosition, StateTransaction};
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
 use tokio_postgres::Row;
@@ -36,21 +36,21 @@ where
     rows.iter().map(|row| Ok((row.column(0)?, row.column(1)?))).collect()
 }
 
-impl Transaction for Tx<'_> {
+impl StateTransaction for Tx<'_> {
     fn commit(self: Box<Self>) -> Result<(), StoreError> {
         Tx::commit(*self)
     }
 }
 
 impl StoredState for Db {
-    fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
+    fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         let snapshot = self.read(doing)?;
         // A dropped partition would vanish even from an earlier snapshot.
         self.batch(doing, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE")?;
         Ok(Box::new(snapshot))
     }
 
-    fn begin_write(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
+    fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         Ok(Box::new(lock::begin(self, doing)?))
     }
 
@@ -149,7 +149,7 @@ impl StoredState for Db {
         events::each_stored(self, after, last, visit)
     }
 
-    fn kinds_after(&self, after: Seq, last: Seq) -> Result<Option<Kinds>, StoreError> {
+    fn kinds_after(&self, after: Seq, last: Seq) -> Result<Option<DistinctEventKinds>, StoreError> {
         events::kinds_after(self, after, last).map(Some)
     }
 
@@ -244,7 +244,7 @@ impl StoredState for Db {
         self.execute(WRITING, sql, &[&destination, &lane, &acked.0, &above, &events]).map(drop)
     }
 
-    fn write_audit(&self, who: &Who, action: &str, detail: &Json) -> Result<(), StoreError> {
+    fn write_audit(&self, who: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError> {
         let sql = "INSERT INTO litepost_audit (at, actor, action, reason, detail) VALUES ($1, $2, $3, $4, $5)";
         let (now, detail) = (clock::wall().0, detail.to_string());
         self.execute("writing the audit trail", sql, &[&now, &who.actor, &action, &who.reason, &detail]).map(drop)

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, HashMap};
 use litepost_core::pipeline::{BlockedGroup, Settlement};
 use litepost_core::{Millis, OrderingGroup, Seq};
 use litepost_store::StoreError;
-use litepost_store::failpoint::{self, Point};
-use litepost_store::lanes::{Lease, Settled};
-use litepost_store::lease::Shown;
+use litepost_store::failpoint::{self, Failpoint};
+use litepost_store::lanes::{Lease, SettlementOutcome};
+use litepost_store::lease::WrittenHeartbeats;
 use serde_json::{Value as Json, json};
 
 use super::lease::{IS_ORIGINAL, LEASE_COLUMNS, identify, index_of};
@@ -76,7 +76,7 @@ struct Request {
 }
 
 impl Request {
-    fn add(&mut self, n: usize, lease: &Lease, settlement: &Settlement, shown: &Shown, charset: Charset) {
+    fn add(&mut self, n: usize, lease: &Lease, settlement: &Settlement, shown: &WrittenHeartbeats, charset: Charset) {
         let (destination, lane, added) = (&*lease.destination, lease.lane, &settlement.added);
         let (witness_seq, witness_id) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
         let letters: Vec<i64> = settlement.dead.iter().map(|letter| letter.seq.0).collect();
@@ -155,11 +155,11 @@ impl Request {
 
 pub(super) fn settle(
     db: &Db,
-    shown: &mut Shown,
+    shown: &mut WrittenHeartbeats,
     charset: Charset,
     items: &[(&Lease, &Settlement)],
     now: Millis,
-) -> Result<Vec<Settled>, StoreError> {
+) -> Result<Vec<SettlementOutcome>, StoreError> {
     if items.is_empty() {
         return Ok(Vec::new());
     }
@@ -168,7 +168,7 @@ pub(super) fn settle(
         request.add(n, items[n].0, items[n].1, shown, charset);
     }
     let durability = if items.iter().any(|item| item.1.durable) { Durability::Synced } else { Durability::Lazy };
-    failpoint::pass(Point::SettleBeforeCommit, DOING)?;
+    failpoint::pass(Failpoint::SettleBeforeCommit, DOING)?;
     let rows = request.run(db, durability, now).inspect_err(|_| {
         // The beat of a lease from another connection is unknown, so a repetition could not be recognised.
         for (lease, _) in items {
@@ -187,8 +187,12 @@ pub(super) fn settle(
             return Err(StoreError::EventMissing { seq: Seq(seq) });
         }
     }
-    let written = if failpoint::hit(Point::SettleAfterCommit) { Settled::Unsynced } else { Settled::Committed };
-    let mut settled = vec![Settled::LeaseLost; items.len()];
+    let written = if failpoint::hit(Failpoint::SettleAfterCommit) {
+        SettlementOutcome::Unsynced
+    } else {
+        SettlementOutcome::Committed
+    };
+    let mut settled = vec![SettlementOutcome::LeaseLost; items.len()];
     for row in &rows {
         let n = index_of(row)?;
         shown.set(items[n].0, row.column(1)?);

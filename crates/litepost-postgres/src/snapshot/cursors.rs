@@ -3,10 +3,10 @@
 use litepost_core::pipeline::{DeliveryCounters, LaneState};
 use litepost_core::{LaneAssignment, Seq, SeqRanges};
 use litepost_store::StoreError;
-use litepost_store::browse::{Position, Wait};
-use litepost_store::lanes::{CursorRow, FormerSplit};
+use litepost_store::browse::{WaitReason, WaitingListPosition};
+use litepost_store::lanes::{CursorRow, FormerAssignment};
 use litepost_store::locate::Receipt;
-use litepost_store::operations::Pause;
+use litepost_store::operations::PauseRecord;
 use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
 use tokio_postgres::Row;
 
@@ -36,14 +36,14 @@ impl CursorRead for PostgresSnapshot<'_> {
         lanes::split(&self.tx, destination)
     }
 
-    fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+    fn former_splits(&self, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
         lanes::former(&self.tx, destination)
     }
 
-    fn pauses(&self) -> Result<Vec<Pause>, StoreError> {
+    fn pauses(&self) -> Result<Vec<PauseRecord>, StoreError> {
         let sql = "SELECT destination, kind, name, paused_at, actor, reason FROM litepost_pause ORDER BY 1, 2, 3";
         self.rows("reading pauses", sql, &[], |row| {
-            Ok(Pause {
+            Ok(PauseRecord {
                 destination: row.column(0)?,
                 kind: row.column(1)?,
                 name: row.column(2)?,
@@ -100,7 +100,7 @@ impl CursorRead for PostgresSnapshot<'_> {
         self.tx.value(DOING, sql, &[&destination])
     }
 
-    fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
+    fn count_blocked(&self, wait: WaitReason, destination: Option<&str>) -> Result<i64, StoreError> {
         self.number(
             LISTING,
             &format!("SELECT count(*) FROM litepost_blocked WHERE {}", matching(&self.tx, wait)?),
@@ -110,12 +110,12 @@ impl CursorRead for PostgresSnapshot<'_> {
 
     fn blocked_after(
         &self,
-        wait: Wait,
+        wait: WaitReason,
         destination: Option<&str>,
-        after: &Position,
+        after: &WaitingListPosition,
         limit: i64,
     ) -> Result<Vec<BlockedKey>, StoreError> {
-        let due = if wait == Wait::Scheduled { "next_attempt" } else { "0::bigint" };
+        let due = if wait == WaitReason::Scheduled { "next_attempt" } else { "0::bigint" };
         let order = format!("{due}, first_seq, destination");
         let sql = format!(
             "{BLOCKED_KEYS} WHERE {} AND ({order}) > ($2, $3, $4) ORDER BY {order} LIMIT $5",
@@ -126,8 +126,8 @@ impl CursorRead for PostgresSnapshot<'_> {
 }
 
 /// The condition on `litepost_blocked`, with the destination or NULL as `$1`.
-fn matching(db: &Db, wait: Wait) -> Result<String, StoreError> {
-    let comparison = if wait == Wait::Scheduled { "=" } else { "<>" };
+fn matching(db: &Db, wait: WaitReason) -> Result<String, StoreError> {
+    let comparison = if wait == WaitReason::Scheduled { "=" } else { "<>" };
     Ok(format!("state {comparison} 'scheduled' AND ($1 IS NULL OR destination = $1) AND {}", not_cancelled(db)?))
 }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use litepost_core::Seq;
 use litepost_store::StoreError;
 use litepost_store::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
-use litepost_store::snapshot::{DeadError, DeadRead, Direction};
+use litepost_store::snapshot::{DeadError, DeadRead, ScanDirection};
 use tokio_postgres::Row;
 
 use super::{Conditions, PAYLOAD, PostgresSnapshot, order, payload};
@@ -34,7 +34,7 @@ impl DeadRead for PostgresSnapshot<'_> {
         &self,
         filter: &DeadFilter,
         before: i64,
-        direction: Direction,
+        direction: ScanDirection,
         visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         let selected = Conditions::of_dead(filter).and("dead_id < ?", Some(before));

@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 
 use litepost_core::{Event, EventRef, Seq};
 use litepost_store::StoreError;
-use litepost_store::search::{Body, Found};
-use litepost_store::snapshot::{Direction, EventRead, TopicCount, Visitor};
+use litepost_store::search::{EventWithBody, SearchHit};
+use litepost_store::snapshot::{EventRead, RowVisitor, ScanDirection, TopicCount};
 use tokio_postgres::Row;
 
 use super::{EVENTS, PAYLOAD, PostgresSnapshot, order, payload};
@@ -26,8 +26,8 @@ impl EventRead for PostgresSnapshot<'_> {
     fn each_event(
         &self,
         range: RangeInclusive<Seq>,
-        direction: Direction,
-        visit: Visitor<'_, Found>,
+        direction: ScanDirection,
+        visit: RowVisitor<'_, SearchHit>,
     ) -> Result<(), StoreError> {
         let sql = format!("SELECT {FOUND} FROM {EVENTS} WHERE seq BETWEEN $1 AND $2 ORDER BY seq {}", order(direction));
         self.tx.each(DOING, &sql, &[&range.start().0, &range.end().0], |row| found(row).map(&mut *visit))
@@ -46,12 +46,12 @@ impl EventRead for PostgresSnapshot<'_> {
         lanes::envelope(&self.tx, seq)
     }
 
-    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
+    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<EventWithBody>, StoreError> {
         let sql = format!(
             "SELECT {FOUND}, headers, version, source, deliver_after, expires_at, {PAYLOAD} FROM {EVENTS} WHERE seq = $1"
         );
         self.row(DOING, &sql, &[&seq.0, &i64::try_from(bytes_max).unwrap_or(i64::MAX)], |row| {
-            Ok(Body {
+            Ok(EventWithBody {
                 event: found(row)?,
                 payload: payload(row, 12)?.0,
                 headers: row.column(7)?,
@@ -80,8 +80,8 @@ pub(super) fn topic_count(row: &Row) -> Result<TopicCount, StoreError> {
     Ok(TopicCount { topic: row.column(0)?, events: row.column(1)?, since: row.optional_millis(2)? })
 }
 
-fn found(row: &Row) -> Result<Found, StoreError> {
-    Ok(Found {
+fn found(row: &Row) -> Result<SearchHit, StoreError> {
+    Ok(SearchHit {
         seq: row.seq(0)?,
         id: row.column(1)?,
         topic: row.column(2)?,

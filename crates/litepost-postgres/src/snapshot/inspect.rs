@@ -5,8 +5,10 @@ use std::ops::{ControlFlow, RangeInclusive};
 use litepost_core::Seq;
 use litepost_store::StoreError;
 use litepost_store::digest::RangeDigest;
-use litepost_store::snapshot::{BlockedKey, Inspect, StoredReceipt, Tally, TopicCount, VersionedEvent};
-use litepost_store::verify::Problem;
+use litepost_store::snapshot::{
+    BlockedKey, StoredReceipt, TopicCount, TopicCounters, VerifiableSnapshot, VersionedEvent,
+};
+use litepost_store::verify::VerifyProblem;
 use tokio_postgres::Row;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
@@ -16,17 +18,17 @@ use crate::{lanes, schema};
 
 const DOING: &str = "verifying the outbox";
 
-impl Inspect for PostgresSnapshot<'_> {
+impl VerifiableSnapshot for PostgresSnapshot<'_> {
     fn missing_object(&self) -> Result<Option<String>, StoreError> {
         schema::missing_object(&self.tx)
     }
 
-    fn check_storage(&self, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+    fn check_storage(&self, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError> {
         let sql = "SELECT t.tgname::text FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid \
             WHERE starts_with(t.tgname, 'litepost_') AND t.tgenabled NOT IN ('O', 'A') \
             AND c.relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'litepost_head'::regclass) \
             GROUP BY 1 ORDER BY 1";
-        problems.extend(self.rows(DOING, sql, &[], |row| Ok(Problem::GuardDiffers { object: row.column(0)? }))?);
+        problems.extend(self.rows(DOING, sql, &[], |row| Ok(VerifyProblem::GuardDiffers { object: row.column(0)? }))?);
         Ok(())
     }
 
@@ -46,10 +48,10 @@ impl Inspect for PostgresSnapshot<'_> {
         self.tx.each(DOING, BLOCKED_KEYS, &[], |row| blocked_key(row).map(&mut *visit).map(ControlFlow::Continue))
     }
 
-    fn tallies(&self) -> Result<Vec<Tally>, StoreError> {
+    fn tallies(&self) -> Result<Vec<TopicCounters>, StoreError> {
         let sql = "SELECT destination, topic, delivered, buried, purged, again FROM litepost_tally ORDER BY 1, 2";
         self.rows(DOING, sql, &[], |row| {
-            Ok(Tally {
+            Ok(TopicCounters {
                 destination: row.column(0)?,
                 topic: row.column(1)?,
                 delivered: row.column(2)?,

@@ -6,10 +6,10 @@ use litepost_core::pipeline::OperatorDecisions;
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::StoreError;
 use litepost_store::StoredState;
-use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
+use litepost_store::admin::{BlockedGroupInLane, KeyFilter, KeyTotals, SelectorField, StateRead};
 use litepost_store::dead::DeadSummary;
-use litepost_store::lanes::Wish;
-use litepost_store::operations::{AuditEntry, Scope};
+use litepost_store::lanes::HandoverRequest;
+use litepost_store::operations::{AuditEntry, OperationScope};
 use serde_json::Value as Json;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
@@ -42,7 +42,7 @@ impl StateRead for PostgresSnapshot<'_> {
     fn positions(
         &self,
         destination: &str,
-        scope: &Scope,
+        scope: &OperationScope,
         after: Seq,
         last: Seq,
         limit: u32,
@@ -79,7 +79,7 @@ impl StateRead for PostgresSnapshot<'_> {
         limits::free_bytes(&self.tx)
     }
 
-    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<Blocked>, StoreError> {
+    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<BlockedGroupInLane>, StoreError> {
         let selected = Conditions::of_keys(filter);
         let sql = format!("{BLOCKED_KEYS} WHERE {selected} ORDER BY first_seq, lane, line_kind, line LIMIT {limit}");
         self.rows(STATE, &sql, &selected.params(), |row| blocked_key(row)?.try_into())
@@ -106,7 +106,7 @@ impl StateRead for PostgresSnapshot<'_> {
         Ok(self.number(STATE, sql, &[&destination, &seq.0])? > 0)
     }
 
-    fn lane_requests(&self) -> Result<Vec<Wish>, StoreError> {
+    fn lane_requests(&self) -> Result<Vec<HandoverRequest>, StoreError> {
         lanes::wishes(&self.tx)
     }
 
@@ -160,16 +160,20 @@ impl StateRead for PostgresSnapshot<'_> {
         Ok(usize::try_from(rows).unwrap_or(usize::MAX))
     }
 
-    fn each_value(&self, field: Field, visit: &mut dyn FnMut(&str) -> ControlFlow<()>) -> Result<(), StoreError> {
+    fn each_value(
+        &self,
+        field: SelectorField,
+        visit: &mut dyn FnMut(&str) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
         let (dead, intake) = ("litepost_dead", "litepost_outbox");
         let (column, tables) = match field {
-            Field::Destination => ("destination", vec!["litepost_cursor", "litepost_audit", dead]),
-            Field::Topic => ("topic", vec!["litepost_pruned", EVENTS, intake]),
-            Field::Key => ("key", vec![EVENTS, intake]),
-            Field::DeadTopic => ("topic", vec![dead]),
-            Field::DeadKey => ("key", vec![dead]),
-            Field::DeadType => ("type", vec![dead]),
-            Field::DeadErrorCode => ("error_code", vec![dead]),
+            SelectorField::Destination => ("destination", vec!["litepost_cursor", "litepost_audit", dead]),
+            SelectorField::Topic => ("topic", vec!["litepost_pruned", EVENTS, intake]),
+            SelectorField::Key => ("key", vec![EVENTS, intake]),
+            SelectorField::DeadTopic => ("topic", vec![dead]),
+            SelectorField::DeadKey => ("key", vec![dead]),
+            SelectorField::DeadType => ("type", vec![dead]),
+            SelectorField::DeadErrorCode => ("error_code", vec![dead]),
         };
         let select = |table| format!("SELECT {column} FROM {table} WHERE {column} IS NOT NULL");
         let sql = tables.into_iter().map(select).collect::<Vec<_>>().join(" UNION ALL ");

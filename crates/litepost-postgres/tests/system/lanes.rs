@@ -3,7 +3,7 @@
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, Seq};
 use litepost_postgres::PostgresStore;
-use litepost_store::lanes::{Acquire, Lease, LeaseClaim, Retention, Settled, Start};
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseResponse, RetentionPolicy, SettlementOutcome, StartPosition};
 use litepost_store::{LaneWrite, Store as _, StoreError};
 use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::Postgres;
@@ -21,10 +21,10 @@ fn insert(outbox: &Outbox, events: i64) {
 }
 
 fn acquire(lanes: &mut dyn LaneWrite, destination: &str) -> Result<Lease, StoreError> {
-    lanes.register(destination, 1.into(), Start::Earliest)?;
+    lanes.register(destination, 1.into(), StartPosition::Earliest)?;
     let claim = LeaseClaim { owner: "relay".into(), holder_json: "{}".into(), lease_ms: 1_000 };
     match lanes.acquire(destination, 0, &claim, None)? {
-        Acquire::Granted(lease) => Ok(lease),
+        LeaseResponse::Granted(lease) => Ok(lease),
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -51,7 +51,7 @@ fn starting_now_passes_over_events_in_the_intake() {
     let outbox = Outbox::start();
     insert(&outbox, 5);
     let mut lanes = outbox.store.lanes().unwrap();
-    lanes.register(D, 2.into(), Start::Now).unwrap();
+    lanes.register(D, 2.into(), StartPosition::Now).unwrap();
     assert_eq!(outbox.sql("SELECT lane, start_after, acked FROM litepost_cursor ORDER BY lane"), "0|5|5\n1|5|5");
 }
 
@@ -86,7 +86,7 @@ fn error_texts_with_nul_are_stored_through_a_pooler() {
     let waits = BlockedGroup { first, waiting: 1, state, attempts: 1, error_code, error, blocked_at, next_attempt };
     let settlement =
         Settlement { dead: vec![letter], blocked: vec![(OrderingGroup::event(first), waits)], ..delivered(2, 0) };
-    assert_eq!(lanes.settle(&[(&lease, &settlement)], Millis(1)).unwrap(), [Settled::Committed]);
+    assert_eq!(lanes.settle(&[(&lease, &settlement)], Millis(1)).unwrap(), [SettlementOutcome::Committed]);
     for table in ["litepost_dead", "litepost_blocked"] {
         assert_eq!(outbox.sql(&format!("SELECT error_code, error FROM {table}")), "5\u{fffd}|a\u{fffd}'\"\\u0000");
     }
@@ -130,10 +130,10 @@ fn a_settlement_whose_answer_is_lost_is_counted_once() {
     proxy.away(true);
     assert!(lanes.settle(&[(&lease, &delivered(3, 3))], Millis(1)).unwrap_err().is_transient());
     proxy.away(false);
-    assert_eq!(lanes.settle(&[(&lease, &delivered(3, 3))], Millis(1)).unwrap(), [Settled::Committed]);
+    assert_eq!(lanes.settle(&[(&lease, &delivered(3, 3))], Millis(1)).unwrap(), [SettlementOutcome::Committed]);
 
     lose_answer("5|5|4", &mut || lanes.settle(&[(&lease, &delivered(5, 2))], Millis(1)).unwrap_err());
-    assert_eq!(lanes.settle(&[(&lease, &delivered(5, 2))], Millis(1)).unwrap(), [Settled::LeaseLost]);
+    assert_eq!(lanes.settle(&[(&lease, &delivered(5, 2))], Millis(1)).unwrap(), [SettlementOutcome::LeaseLost]);
     assert_eq!(cursor(), "5|5|4");
 }
 
@@ -160,7 +160,7 @@ fn no_lease_holds_on_a_copy() {
     outbox.store.claim().unwrap();
     let (mut lanes, lease) = holding(&outbox, &outbox.store, 2);
     outbox.sql("UPDATE litepost_meta SET value = 'another server' WHERE name = 'file_mark'");
-    assert_eq!(lanes.settle(&[(&lease, &delivered(2, 2))], Millis(1)).unwrap(), [Settled::LeaseLost]);
+    assert_eq!(lanes.settle(&[(&lease, &delivered(2, 2))], Millis(1)).unwrap(), [SettlementOutcome::LeaseLost]);
     assert_eq!(lanes.renew_all(&[&lease]).unwrap(), [false]);
     assert!(matches!(acquire(&mut *lanes, D), Err(StoreError::CopiedFile { .. })));
     assert_eq!(outbox.sql("SELECT acked, token, beat FROM litepost_cursor"), "0|1|1");
@@ -184,7 +184,7 @@ fn relays_that_write_receipts_and_prune_at_once_count_each_event_once() {
     lanes
         .settle(&[(&lease, &Settlement { blocked: vec![(line, blocked)], ..delivered(12_000, 11_880) })], Millis(1))
         .unwrap();
-    let keep = Retention { retain_receipts_ms: Some(1_000), ..Retention::default() };
+    let keep = RetentionPolicy { retain_receipts_ms: Some(1_000), ..RetentionPolicy::default() };
     let tend = || {
         let (mut lanes, mut pruned) = (outbox.store.lanes().unwrap(), 0);
         loop {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use litepost_core::{LaneAssignment, Seq};
 use litepost_postgres::{PostgresStore, schema};
 use litepost_store::Store as _;
-use litepost_store::lanes::{Acquire, LeaseClaim, Start};
+use litepost_store::lanes::{LeaseClaim, LeaseResponse, StartPosition};
 use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::Postgres;
 
@@ -56,8 +56,10 @@ fn idle_outboxes_poll_and_renew_in_one_transaction_and_a_locked_one_stops_no_oth
     let claim = |owner: &str| LeaseClaim { owner: owner.into(), holder_json: "{}".into(), lease_ms: 1_000 };
     let mut holders = stores.each_ref().map(|store| {
         let mut lanes = store.lanes().unwrap();
-        lanes.register("out", LaneAssignment::from(1), Start::Earliest).unwrap();
-        let Acquire::Granted(lease) = lanes.acquire("out", 0, &claim("holder"), None).unwrap() else { panic!("held") };
+        lanes.register("out", LaneAssignment::from(1), StartPosition::Earliest).unwrap();
+        let LeaseResponse::Granted(lease) = lanes.acquire("out", 0, &claim("holder"), None).unwrap() else {
+            panic!("held")
+        };
         (lanes, lease)
     });
     let renew = |(lanes, lease): &mut (Box<dyn litepost_store::LaneWrite>, _)| {
@@ -84,7 +86,8 @@ fn idle_outboxes_poll_and_renew_in_one_transaction_and_a_locked_one_stops_no_oth
 
     // A standby learns of a release from the polls.
     let mut standby = stores[1].lanes().unwrap();
-    let mut is_granted = || matches!(standby.acquire("out", 0, &claim("standby"), None).unwrap(), Acquire::Granted(_));
+    let mut is_granted =
+        || matches!(standby.acquire("out", 0, &claim("standby"), None).unwrap(), LeaseResponse::Granted(_));
     let mut asked = 0..40;
     eventually(|| !is_granted() && asked.next().is_none());
     assert!(free.0.release(&free.1).unwrap());

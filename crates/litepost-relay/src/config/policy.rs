@@ -3,7 +3,7 @@
 //! Called by `resolve.rs`. The rule: a key may stand at table, target or app level and the nearest wins; what nobody
 //! says has the documented default. Invariant: this is the only place with defaults, and the reference prints them.
 
-use litepost::lanes::Retention;
+use litepost::lanes::RetentionPolicy;
 use litepost_core::pipeline::OnDead;
 use litepost_core::{LaneAssignment, Ordering, RetryPolicy, TopicFilter};
 
@@ -173,8 +173,8 @@ impl FilePolicy {
     /// What the store is told. In the configuration no age means for ever; for the store it means that age keeps
     /// nothing.
     #[must_use]
-    pub fn retention(&self) -> Retention {
-        Retention {
+    pub fn retention(&self) -> RetentionPolicy {
+        RetentionPolicy {
             retain_ms: Some(self.retain_ms.unwrap_or(FOR_EVER_MS)),
             retain_rows: Some(self.retain_rows),
             retain_receipts_ms: (self.retain_log_days > 0).then(|| self.retain_log_days * 86_400_000),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use litepost::lanes::{Retention, Start};
+use litepost::lanes::{RetentionPolicy, StartPosition};
 use litepost_engine::DestinationConfig;
 use litepost_engine::extra::{ExtraSettings, OnCopy};
 use litepost_replicate::changes::Declaration;
@@ -43,7 +43,7 @@ pub struct SourceConfig {
     /// Whether a limit that the file has is taken away.
     pub unlimited: bool,
     /// What is kept although it is delivered.
-    pub retention: Retention,
+    pub retention: RetentionPolicy,
     /// Events settled after which a round of pruning is due before its time.
     pub cleanup_every: i64,
     /// Where its events go.
@@ -60,7 +60,7 @@ impl SourceConfig {
     /// The filters of its destinations, as the relay gives them to the outbox.
     #[doc(hidden)]
     #[must_use]
-    pub fn filters(&self) -> Arc<[litepost_store::routing::Configured]> {
+    pub fn filters(&self) -> Arc<[litepost_store::routing::ConfiguredDestination]> {
         litepost_engine::filters_of(&self.destinations, self.may_be_missing)
     }
 
@@ -121,8 +121,8 @@ impl SourceConfig {
 }
 
 pub(super) fn start_from_earliest(destinations: &mut [DestinationConfig]) {
-    for destination in destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
-        destination.start = Start::Earliest;
+    for destination in destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
+        destination.start = StartPosition::Earliest;
     }
 }
 
@@ -164,7 +164,7 @@ pub(crate) struct OutboxConfig {
     pub(super) durable_reads: bool,
     pub(super) max_pending: Option<i64>,
     pub(super) unlimited: bool,
-    pub(super) retention: Retention,
+    pub(super) retention: RetentionPolicy,
     pub(super) cleanup_every: i64,
     /// The file's name among those of its pattern.
     pub(crate) tenant: Option<Arc<str>>,

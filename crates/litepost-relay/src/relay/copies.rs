@@ -2,7 +2,7 @@
 
 use litepost::StoreError;
 use litepost_engine::extra::OnCopy;
-use litepost_store::operations::{Operator, Who};
+use litepost_store::operations::{AuditAttribution, Operator};
 
 use super::{OutboxConfig, SourceConfig};
 
@@ -27,7 +27,7 @@ impl OutboxConfig {
         let operator = |word: &str| {
             Operator::open(
                 &*location.store(),
-                Who { actor: "relay".into(), reason: Some(format!("on_copy = {word:?}")) },
+                AuditAttribution { actor: "relay".into(), reason: Some(format!("on_copy = {word:?}")) },
             )
         };
         match self.on_copy {

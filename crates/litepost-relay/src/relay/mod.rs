@@ -27,7 +27,7 @@ mod writer_journal;
 use std::future::Future;
 use std::time::Duration;
 
-pub use litepost::lanes::Start;
+pub use litepost::lanes::StartPosition;
 pub use litepost_engine::{DestinationConfig, Drained, LaneReport, Pace, Pulse, RunReport, meter, trace};
 #[doc(hidden)]
 pub use litepost_engine::{log_scope::OUTBOX_SPAN, running};
@@ -42,6 +42,10 @@ use reload::{Fleet, Inbox};
 pub use reload::{Reloaded, Reloader};
 pub(crate) use unrouted::Stored;
 pub use unrouted::UnroutedRetention;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::StartPosition as Start;
 
 /// A relay that is ready to run.
 pub struct Relay {

@@ -12,7 +12,7 @@ use litepost_engine::{
     WithdrawnSinks, Writer, explain,
 };
 use litepost_postgres::{Backlog, Limit, PostgresStore, Sequencer};
-use litepost_store::lanes::Start;
+use litepost_store::lanes::StartPosition;
 use litepost_store::{LaneWrite, Store, StoreError};
 use tokio_util::sync::CancellationToken;
 
@@ -53,7 +53,7 @@ pub(super) fn open(
     lanes.before_housekeeping()?;
 
     // A new destination may start at the head, so it must include every committed event.
-    if destinations.iter().any(|destination| destination.start != Start::Earliest) {
+    if destinations.iter().any(|destination| destination.start != StartPosition::Earliest) {
         store.sequence_all()?;
     }
     let log = store.log()?;

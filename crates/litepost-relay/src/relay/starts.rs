@@ -10,7 +10,7 @@ use litepost_core::Millis;
 use litepost_store::StoreError;
 use litepost_store::lineage::registered_at;
 
-use super::Start;
+use super::StartPosition;
 use super::config::SourceConfig;
 
 /// How many of a destination's files are asked.
@@ -19,7 +19,7 @@ const SAMPLES: usize = 16;
 /// Replaces `start = "now"` with the time at which the destination began, in the files that `is_running` does not name.
 pub(super) fn backdate(sources: &mut [SourceConfig], is_running: impl Fn(&Path) -> bool) {
     let starts_now =
-        |source: &SourceConfig| source.destinations.iter().any(|destination| destination.start == Start::Now);
+        |source: &SourceConfig| source.destinations.iter().any(|destination| destination.start == StartPosition::Now);
     let mut began = HashMap::<Arc<str>, Option<Millis>>::new();
     for index in 0..sources.len() {
         let source = &sources[index];
@@ -34,10 +34,10 @@ pub(super) fn backdate(sources: &mut [SourceConfig], is_running: impl Fn(&Path) 
         }
         for at in 0..source.destinations.len() {
             let destination = &sources[index].destinations[at];
-            if destination.start == Start::Now {
+            if destination.start == StartPosition::Now {
                 let time =
                     *began.entry(Arc::clone(&destination.name)).or_insert_with_key(|name| beginning(sources, name));
-                sources[index].destinations[at].start = time.map_or(Start::Now, Start::At);
+                sources[index].destinations[at].start = time.map_or(StartPosition::Now, StartPosition::At);
             }
         }
     }

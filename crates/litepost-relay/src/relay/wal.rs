@@ -140,7 +140,7 @@ impl Wal {
 #[cfg(test)]
 mod tests {
     use litepost::connection::{self, Access, Options};
-    use litepost::lanes::{Acquire, LeaseClaim, Start};
+    use litepost::lanes::{LeaseClaim, LeaseResponse, StartPosition};
     use litepost::schema;
     use litepost_store::LaneWrite;
 
@@ -181,9 +181,9 @@ mod tests {
         let (app, file) = (application(&database), OpenFile::new(&database));
         let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
         file.note_wal();
-        LaneWrite::register(&mut store, "shop.hook", 1.into(), Start::Earliest).unwrap();
+        LaneWrite::register(&mut store, "shop.hook", 1.into(), StartPosition::Earliest).unwrap();
         let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 15_000 };
-        let Ok(Acquire::Granted(lease)) = store.acquire("shop.hook", 0, &claim, None) else { unreachable!() };
+        let Ok(LeaseResponse::Granted(lease)) = store.acquire("shop.hook", 0, &claim, None) else { unreachable!() };
         let mut is_complete_at = |ms| {
             store.renew(&lease).unwrap();
             wal.complete_idle_file(&mut store, &file, Millis(ms));

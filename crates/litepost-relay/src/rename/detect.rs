@@ -10,9 +10,9 @@ use litepost::StoreError;
 use litepost_core::{HeaderFilter, Seq, TopicFilter, Unavailable, UnavailableKind};
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::operations::{Delivered, delivered_with_ledger};
+use litepost_store::operations::{RenameCandidate, delivered_with_ledger};
 use litepost_store::routing::first_era;
-use litepost_store::snapshot::Identity;
+use litepost_store::snapshot::OutboxIdentity;
 
 use crate::config::{Config, Destination, OutboxFile, Policy, Start};
 use crate::inspect::Finding;
@@ -51,7 +51,7 @@ struct Known {
     /// The destination's own lane assignments.
     splits: Vec<i64>,
     unfinished: Vec<(String, String)>,
-    candidates: Vec<Delivered>,
+    candidates: Vec<RenameCandidate>,
 }
 
 /// For each outbox file of `destination`, the rename that would keep a relay from delivering.
@@ -178,7 +178,7 @@ impl Detector {
     }
 
     /// Whether `old` has a ledger in this target, and has applied events that this destination takes.
-    async fn would_repeat(&self, known: &Known, old: &Delivered) -> Result<bool, Unavailable> {
+    async fn would_repeat(&self, known: &Known, old: &RenameCandidate) -> Result<bool, Unavailable> {
         let name = old.destination.clone();
         let first = self.in_file(move |this, _| first_era(&*this.outbox.store().stored_state()?, &name)).await?;
         // After `litepost adopt` its rows are those of an earlier epoch.
@@ -215,7 +215,7 @@ impl Detector {
     fn known(&self, snapshot: &dyn Snapshot) -> Result<Known, StoreError> {
         let mut candidates = delivered_with_ledger(snapshot)?;
         candidates.retain(|old| !self.configured.iter().any(|name| **name == old.destination));
-        let Identity { origin, epoch } = snapshot.identity()?;
+        let OutboxIdentity { origin, epoch } = snapshot.identity()?;
         let splits = LaneHistory::read(snapshot, &self.name)?.splits_that_count();
         Ok(Known { origin, epoch, splits, unfinished: snapshot.unfinished_renames()?, candidates })
     }

@@ -12,7 +12,7 @@ use litepost_core::{Seq, Unavailable};
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::Operator;
-use litepost_store::snapshot::Identity;
+use litepost_store::snapshot::OutboxIdentity;
 
 pub(crate) use detect::Detector;
 pub use detect::{findings, former_taker};
@@ -41,7 +41,7 @@ impl From<Unavailable> for RenameError {
 /// The last event that the ledger in the database of `successor` shows `old` to have applied; `None` if that database has no
 /// ledger of `old`.
 pub async fn last_applied(outbox: &OutboxFile, old: &str, successor: &Destination) -> Result<Option<Seq>, RenameError> {
-    let Identity { origin, epoch: newest } = outbox.location().store().read(|snapshot| snapshot.identity())?;
+    let OutboxIdentity { origin, epoch: newest } = outbox.location().store().read(|snapshot| snapshot.identity())?;
     let mut last = None;
     for epoch in 1..=newest {
         let who = LedgerOf { origin: origin.clone(), epoch, destination: old.to_owned() };
@@ -62,7 +62,7 @@ pub async fn rename(
     dry_run: bool,
 ) -> Result<(), RenameError> {
     let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
-    let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
+    let (OutboxIdentity { origin, epoch }, history) = outbox.location().store().read(read)?;
     let old = LedgerOf { origin, epoch, destination: from.to_owned() };
     let new = LedgerOf { destination: to.name.to_string(), ..old.clone() };
     let splits = history.splits_that_count();

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
-use litepost::locate::Routing;
+use litepost::locate::DestinationFilter;
 use litepost_core::{Event, OrderingGroup, Outcome, Rejection, RetryHint, Seq, StopReason, Unavailable};
 use litepost_store::earlier;
 
@@ -34,7 +34,7 @@ pub(crate) struct Checked {
     pub(crate) outbox: Location,
     pub(crate) renames: Detector,
     /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
-    pub(crate) others: Option<Arc<[Routing]>>,
+    pub(crate) others: Option<Arc<[DestinationFilter]>>,
     /// In a `db_dir`, the files of the tables that the destination lists before this one.
     pub(crate) earlier_files: Arc<[PathBuf]>,
     /// Whether sqloutbox would have sent this file's INSERTs as `INSERT OR IGNORE`.

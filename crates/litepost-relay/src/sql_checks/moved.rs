@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::locate::Routing;
+use litepost::locate::DestinationFilter;
 use litepost_core::{Event, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::clock;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::routing::{Predecessor, predecessors, undelivered};
+use litepost_store::routing::{PredecessorDestination, predecessors, undelivered};
 
 use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
 use crate::stores::Location;
@@ -46,14 +46,14 @@ pub(super) struct Found {
 pub(super) struct Moved {
     factory: Arc<dyn SinkFactory>,
     outbox: Location,
-    others: Arc<[Routing]>,
+    others: Arc<[DestinationFilter]>,
     context: SinkContext,
     /// `None` until the file is read.
     known: Option<Vec<Other>>,
 }
 
 struct Other {
-    predecessor: Predecessor,
+    predecessor: PredecessorDestination,
     /// Lane, lane assignment and position that its database has confirmed.
     confirmed: Vec<(u32, i64, Seq)>,
     /// Its rows in this database, read when an event needs them.
@@ -64,7 +64,7 @@ impl Moved {
     pub(super) fn new(
         factory: Arc<dyn SinkFactory>,
         outbox: Location,
-        others: Option<Arc<[Routing]>>,
+        others: Option<Arc<[DestinationFilter]>>,
         context: SinkContext,
     ) -> Self {
         let known = (!factory.remembers() || others.is_none()).then(Vec::new);
@@ -167,7 +167,7 @@ impl Moved {
         in_outbox(move || {
             let store = outbox.store();
             let found = predecessors(&*store.stored_state()?, &name, &others)?;
-            let other = |predecessor: Predecessor| {
+            let other = |predecessor: PredecessorDestination| {
                 let confirmed =
                     store.read(|snapshot| LaneHistory::read(snapshot, predecessor.destination()))?.confirmed();
                 Ok(Other { predecessor, confirmed, rows: None })
@@ -212,7 +212,7 @@ impl Other {
 async fn rows(
     factory: &dyn SinkFactory,
     context: &SinkContext,
-    other: &Predecessor,
+    other: &PredecessorDestination,
 ) -> Result<Vec<LedgerRow>, Unavailable> {
     for epoch in (1..=context.epoch).rev() {
         let who = LedgerOf { origin: context.origin.to_string(), epoch, destination: other.destination().to_owned() };

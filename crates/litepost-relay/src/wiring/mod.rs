@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::limits::ByteLimit;
-use litepost::locate::Routing;
+use litepost::locate::DestinationFilter;
 use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::Declaration;
@@ -132,9 +132,9 @@ fn source(config: &Config, file: &OutboxFile, changes: Option<Declaration>) -> S
 
 fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &Policy) -> DestinationConfig {
     let start = match policy.start {
-        Start::Earliest => relay::Start::Earliest,
-        Start::Now => relay::Start::Now,
-        Start::At(time) => relay::Start::At(litepost_core::Millis(time)),
+        Start::Earliest => relay::StartPosition::Earliest,
+        Start::Now => relay::StartPosition::Now,
+        Start::At(time) => relay::StartPosition::At(litepost_core::Millis(time)),
     };
     let topics = topics(file, destination);
     let LaneAssignment { lanes, ordering, priority } = policy.split();
@@ -206,7 +206,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     }
     let others = file.routes.iter().filter(|(other, _)| other.takes_statements() && other.name != destination.name);
     let others = others
-        .map(|(other, _)| Routing {
+        .map(|(other, _)| DestinationFilter {
             destination: other.name.to_string(),
             topics: topics(file, other),
             headers: other.header_filter(),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use litepost::connection::{self, Access};
 use litepost::incarnation;
-use litepost::operate::{Incarnated, Operator, Who};
+use litepost::operate::{AuditAttribution, EpochChangeReport, Operator};
 use litepost_core::{Outcome, Seq, Unavailable};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Drained, Relay, RunReport};
@@ -34,14 +34,16 @@ pub(crate) fn restore(desk: &mut Desk, name: &str) {
 }
 
 pub(crate) fn operator(path: &Path, dry_run: bool) -> Operator {
-    Operator::open(path, Who { actor: "test".into(), reason: Some("a drill".into()) }).unwrap().dry_run(dry_run)
+    Operator::open(path, AuditAttribution { actor: "test".into(), reason: Some("a drill".into()) })
+        .unwrap()
+        .dry_run(dry_run)
 }
 
-pub(crate) fn adopt(path: &Path, dry_run: bool) -> Incarnated {
+pub(crate) fn adopt(path: &Path, dry_run: bool) -> EpochChangeReport {
     operator(path, dry_run).adopt().unwrap()
 }
 
-pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> Incarnated {
+pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> EpochChangeReport {
     operator(path, dry_run).fast_forward(None, None).unwrap()
 }
 

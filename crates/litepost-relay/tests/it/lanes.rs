@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::lanes::FormerSplit;
+use litepost::lanes::FormerAssignment;
 use litepost::operate::RewindTo;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Ordering, Outcome, Seq, UnavailableKind};
@@ -264,7 +264,7 @@ async fn a_rewound_ledger_applies_again_what_was_asked_for_and_nothing_else() {
 }
 
 /// A lane of a split, as a relay opens it.
-pub(crate) fn context(generation: i64, lane: Lane, token: i64, former: &[FormerSplit]) -> SinkContext {
+pub(crate) fn context(generation: i64, lane: Lane, token: i64, former: &[FormerAssignment]) -> SinkContext {
     SinkContext {
         destination: "shop.copy".into(),
         origin: "o".into(),
@@ -302,7 +302,7 @@ async fn only_the_newest_split_commits(desk: Desk, target: &dyn Target) {
     configure(&desk, target, "");
     let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
     let factory = config.apps[0].destinations[0].factory.clone();
-    let before = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
+    let before = [FormerAssignment { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
     let mut old = factory.connect(&context(0, Lane::ONLY, 1, &[])).await.unwrap();
     assert!(old.deliver(&batch(1..=3)).await.iter().all(|o| *o == Outcome::Delivered));
     // All the events have one topic and no key: they are of one lane, whichever it is.
@@ -330,8 +330,8 @@ async fn only_the_newest_split_commits(desk: Desk, target: &dyn Target) {
     assert_eq!(target.rows(), [1, 2, 3, 4, 5]);
     // After a rewind it does not count.
     let rewound = [
-        FormerSplit { generation: 0, split: 1.into(), counts: false, reached: Vec::new() },
-        FormerSplit { generation: 1, split: 2.into(), counts: false, reached: Vec::new() },
+        FormerAssignment { generation: 0, split: 1.into(), counts: false, reached: Vec::new() },
+        FormerAssignment { generation: 1, split: 2.into(), counts: false, reached: Vec::new() },
     ];
     let mut newest = factory.connect(&context(2, Lane::ONLY, 3, &rewound)).await.unwrap();
     assert!(newest.deliver(&batch(1..=2)).await.iter().all(|o| *o == Outcome::Delivered));

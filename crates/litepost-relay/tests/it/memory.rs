@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use litepost::lanes::FormerSplit;
+use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, Purpose};
@@ -69,7 +69,7 @@ async fn a_ledger_is_believed_only_beside_the_log_that_it_speaks_of() {
         let lane = SinkContext { log: log(9, 7), ..context(0, Lane::ONLY, 2, &[]) };
         let refused = connect(&factory, &lane).await.err().map(|refused| refused.message);
         assert!(refused.is_some_and(|said| said.contains(other)), "{}", target.kind());
-        let former = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
+        let former = [FormerAssignment { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
         // By the lane itself, then by the one that follows it in another split and goes by its mark.
         for (generation, former) in [(0, &[][..]), (1, &former[..])] {
             for (acked, log, says) in [
@@ -171,7 +171,7 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
 async fn the_token_of_an_earlier_split_never_falls() {
     for (target, factory) in targets() {
         connect(&factory, &context(0, Lane::ONLY, 9, &[])).await.unwrap();
-        let former = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
+        let former = [FormerAssignment { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
         connect(&factory, &context(1, Lane::ONLY, 3, &former)).await.unwrap();
         let tokens = target.rows("SELECT token FROM litepost_ledger ORDER BY generation");
         assert_eq!(tokens, "9 3", "{}", target.kind());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::dead::{self, DeadFilter};
-use litepost::operate::{NewBody, Operator, RewindTo, Scope, Who};
+use litepost::operate::{AuditAttribution, NewBody, OperationScope, Operator, RewindTo};
 use litepost_core::Seq;
 use litepost_relay::relay::Drained;
 use rusqlite::Connection;
@@ -21,7 +21,7 @@ const IMPATIENT: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts 
 const INSERT: &str = "INSERT INTO stock VALUES (?, ?)";
 
 pub(crate) fn operator(path: &Path) -> Operator {
-    let who = Who { actor: "test".into(), reason: Some("a reason".into()) };
+    let who = AuditAttribution { actor: "test".into(), reason: Some("a reason".into()) };
     Operator::open(path, who).unwrap().patience(Duration::from_secs(30))
 }
 
@@ -208,26 +208,29 @@ async fn paused_topics_keys_and_destinations_wait_until_they_are_resumed() {
     let relay = desk.start();
     desk.event("orders", "a", "1");
     desk.until("it flows", |d| d.audit() == ["1"]).await;
-    assert!(desk.deed(|o| o.pause("shop.audit", &Scope::Topic("orders".into()))).await.unwrap());
-    assert!(!desk.deed(|o| o.pause("shop.audit", &Scope::Topic("orders".into()))).await.unwrap(), "it was paused");
-    desk.deed(|o| o.pause("shop.audit", &Scope::Key("b".into()))).await.unwrap();
+    assert!(desk.deed(|o| o.pause("shop.audit", &OperationScope::Topic("orders".into()))).await.unwrap());
+    assert!(
+        !desk.deed(|o| o.pause("shop.audit", &OperationScope::Topic("orders".into()))).await.unwrap(),
+        "it was paused"
+    );
+    desk.deed(|o| o.pause("shop.audit", &OperationScope::Key("b".into()))).await.unwrap();
     desk.event("orders", "a", "2");
     desk.event("mail", "a", "3");
     desk.event("mail", "b", "4");
     desk.event("mail", "c", "5");
     desk.until("what is not paused flows", |d| d.audit() == ["1", "5"]).await;
     desk.until("the rest waits", |d| d.number("SELECT sum(waiting) FROM litepost_blocked") == 3).await;
-    desk.deed(|o| o.resume("shop.audit", &Scope::Topic("orders".into()))).await.unwrap();
+    desk.deed(|o| o.resume("shop.audit", &OperationScope::Topic("orders".into()))).await.unwrap();
     desk.until("the key's events follow in order", |d| d.audit() == ["1", "5", "2", "3"]).await;
-    desk.deed(|o| o.pause("shop.audit", &Scope::Destination)).await.unwrap();
-    desk.deed(|o| o.resume("shop.audit", &Scope::Key("b".into()))).await.unwrap();
+    desk.deed(|o| o.pause("shop.audit", &OperationScope::Destination)).await.unwrap();
+    desk.deed(|o| o.resume("shop.audit", &OperationScope::Key("b".into()))).await.unwrap();
     desk.event("mail", "a", "6");
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert_eq!(desk.audit(), ["1", "5", "2", "3"], "a paused destination gets nothing");
     assert!(matches!(only(&desk.drain().await), Drained::Paused));
-    desk.deed(|o| o.resume("shop.audit", &Scope::Destination)).await.unwrap();
+    desk.deed(|o| o.resume("shop.audit", &OperationScope::Destination)).await.unwrap();
     desk.until("all is there", |d| d.audit().len() == 6).await;
-    assert!(desk.deed(|o| o.resume("shop.audit", &Scope::Destination)).await.is_err());
+    assert!(desk.deed(|o| o.resume("shop.audit", &OperationScope::Destination)).await.is_err());
     relay.stop().await;
     desk.verify();
 }
@@ -315,11 +318,11 @@ async fn a_lane_that_is_not_handed_over_is_taken_only_by_force_and_a_dead_operat
     relay.kill().await;
     let begun = tokio::time::Instant::now();
     let mut impatient = desk.operator().patience(Duration::from_millis(300));
-    let held = impatient.pause("shop.audit", &Scope::Destination).unwrap_err();
+    let held = impatient.pause("shop.audit", &OperationScope::Destination).unwrap_err();
     assert!(matches!(held, StoreError::LaneHeld { .. }) && begun.elapsed() >= Duration::from_millis(300), "{held}");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_wanted"), 0, "the wish is taken back");
     let mut forceful = desk.operator().patience(Duration::from_millis(100)).force(true);
-    assert!(forceful.pause("shop.audit", &Scope::Topic("x".into())).unwrap());
+    assert!(forceful.pause("shop.audit", &OperationScope::Topic("x".into())).unwrap());
     assert!(desk.text("SELECT detail FROM litepost_audit").contains("\"taken_by_force\":1"));
     // An operator that crashed in the middle: its wish stays, for half a second of the relay's clock.
     let holder = litepost::lanes::HolderInfo::current().to_json();
@@ -402,7 +405,7 @@ mod system {
         write(&mut desk);
         desk.until("it flows", |_| receiver.requests() > 20).await;
         // A paused key waits in a line that changes its lane.
-        desk.deed(|o| o.pause("shop.hook", &Scope::Key("3".into()))).await.unwrap();
+        desk.deed(|o| o.pause("shop.hook", &OperationScope::Key("3".into()))).await.unwrap();
         for count in [5, 1, 2] {
             write(&mut desk);
             lanes(&desk, count);
@@ -415,7 +418,7 @@ mod system {
             relay.stop().await;
             relay = newer;
         }
-        desk.deed(|o| o.resume("shop.hook", &Scope::Key("3".into()))).await.unwrap();
+        desk.deed(|o| o.resume("shop.hook", &OperationScope::Key("3".into()))).await.unwrap();
         desk.until("all is settled", |d| {
             d.number("SELECT count(*) FROM litepost_blocked") == 0
                 && d.number("SELECT min(acked) FROM litepost_cursor")

@@ -9,7 +9,7 @@ use std::time::Duration;
 use litepost::StoreError;
 use litepost::connection::{Access, Options};
 use litepost::dead::{self, DeadFilter};
-use litepost::operate::{Operator, Scope};
+use litepost::operate::{OperationScope, Operator};
 use litepost::{NewEvent, enqueue};
 use litepost_core::{BindValue, Seq};
 use rusqlite::Connection;
@@ -63,12 +63,12 @@ fn deed(operator: &mut Operator, dice: &mut Dice) -> Result<(), StoreError> {
     let recent = |dice: &mut Dice| Seq((head.0 - dice.below(60)).max(1));
     let of_key = DeadFilter { destination: Some(COPY.into()), key: Some(key.clone()), ..DeadFilter::default() };
     match dice.below(10) {
-        0 => operator.pause(destination, &Scope::Destination).map(drop),
-        1 => operator.pause(destination, &Scope::Key(key)).map(drop),
-        2 => operator.pause(destination, &Scope::Topic("stock".into())).map(drop),
-        3 => operator.resume(destination, &Scope::Destination).map(drop),
-        4 => operator.resume(destination, &Scope::Topic("stock".into())).map(drop),
-        5 => operator.resume(destination, &Scope::Key(key)).map(drop),
+        0 => operator.pause(destination, &OperationScope::Destination).map(drop),
+        1 => operator.pause(destination, &OperationScope::Key(key)).map(drop),
+        2 => operator.pause(destination, &OperationScope::Topic("stock".into())).map(drop),
+        3 => operator.resume(destination, &OperationScope::Destination).map(drop),
+        4 => operator.resume(destination, &OperationScope::Topic("stock".into())).map(drop),
+        5 => operator.resume(destination, &OperationScope::Key(key)).map(drop),
         6 => operator.skip(destination, &[recent(dice)]).map(drop),
         7 => operator.replay(&DeadFilter { limit: 3, ..of_key }).map(drop),
         8 => operator.replay_in_order(COPY, &key).map(drop),
@@ -81,16 +81,16 @@ fn settle(operator: &mut Operator, path: &Path) {
     for destination in [AUDIT, COPY] {
         for pause in litepost::operate::pauses(operator.connection()).unwrap() {
             let scope = match pause.kind.as_str() {
-                "topic" => Scope::Topic(pause.name),
-                "key" => Scope::Key(pause.name),
-                _ => Scope::Destination,
+                "topic" => OperationScope::Topic(pause.name),
+                "key" => OperationScope::Key(pause.name),
+                _ => OperationScope::Destination,
             };
             if pause.destination == destination {
                 operator.resume(destination, &scope).unwrap();
             }
         }
         for key in 0..KEYS {
-            match operator.resume(destination, &Scope::Key(key.to_string())) {
+            match operator.resume(destination, &OperationScope::Key(key.to_string())) {
                 Ok(_) | Err(StoreError::Refused { .. }) => {}
                 Err(error) => panic!("{error}"),
             }
@@ -105,7 +105,7 @@ fn settle(operator: &mut Operator, path: &Path) {
             .and_then(|mut s| s.query_map([], |row| row.get(0))?.collect())
             .unwrap();
         for key in held {
-            let _ = operator.resume(COPY, &Scope::Key(key));
+            let _ = operator.resume(COPY, &OperationScope::Key(key));
         }
         let left: i64 = look
             .query_row(

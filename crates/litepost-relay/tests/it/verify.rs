@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
-use litepost::lanes::Retention;
-use litepost::{LedgerProblem, NewEvent, Problem, enqueue, verify_file};
+use litepost::lanes::RetentionPolicy;
+use litepost::{LedgerProblem, NewEvent, VerifyProblem, enqueue, verify_file};
 use litepost_core::{Millis, Seq};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::remote;
@@ -36,7 +36,7 @@ async fn the_books_are_kept_by_topic_through_pruning_replays_rewinds_and_changes
     assert_eq!(books(&desk, "shop.audit", "orders"), "60 0 0");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_tally"), 3, "what is for others is in no book");
     desk.until("the log is pruned", |d| {
-        let keep = Retention { retain_rows: Some(5), ..Retention::default() };
+        let keep = RetentionPolicy { retain_rows: Some(5), ..RetentionPolicy::default() };
         litepost_of(d).prune(keep, Millis(i64::MAX / 2), 500).unwrap();
         d.number("SELECT count(*) FROM litepost_outbox") == 5
     })
@@ -111,7 +111,7 @@ async fn a_ledger_that_disagrees_is_named() {
         let told: Vec<LedgerProblem> = found
             .into_iter()
             .map(|problem| match problem {
-                Problem::Ledger { found, .. } => found,
+                VerifyProblem::Ledger { found, .. } => found,
                 other => panic!("{other}"),
             })
             .collect();

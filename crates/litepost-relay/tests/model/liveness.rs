@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use litepost_core::Ordering;
 use litepost_store::clock;
-use litepost_store::health::Problem;
+use litepost_store::health::HealthProblem;
 
 use crate::layout::{Presence, place};
 use crate::observe;
@@ -44,18 +44,18 @@ fn needs_operator(world: &World<'_>, slot: usize, topic: usize) -> bool {
     // A move waits for the destination that gives the table up.
     let waits_for_paused = |error: &str| {
         let givers = all.iter().filter(|other| error.starts_with(&format!("{} may still", other.destination)));
-        givers.flat_map(|other| &other.problems).any(|problem| matches!(problem, Problem::Paused(_)))
+        givers.flat_map(|other| &other.problems).any(|problem| matches!(problem, HealthProblem::Paused(_)))
     };
     let own = all.iter().filter(|status| status.destination == name);
     own.flat_map(|status| &status.problems).any(|problem| match problem {
-        Problem::Stopped { .. } | Problem::Copied => true,
-        Problem::Unavailable { error } => {
+        HealthProblem::Stopped { .. } | HealthProblem::Copied => true,
+        HealthProblem::Unavailable { error } => {
             waits_for_paused(error) || NEEDS_OPERATOR.iter().any(|part| error.contains(part))
         }
-        Problem::Paused(pauses) => {
+        HealthProblem::Paused(pauses) => {
             is_strict || pauses.iter().any(|pause| pause.name.is_empty() || pause.name == TOPICS[topic])
         }
-        Problem::Held { .. } => is_strict,
+        HealthProblem::Held { .. } => is_strict,
         _ => false,
     })
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use litepost_core::Seq;
 use litepost_store::dead::{DeadFilter, DeadSummary};
-use litepost_store::lanes::Routing;
-use litepost_store::locate::{State, locate};
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::locate::{DeliveryState, locate};
 use litepost_store::status::{self, DestinationStatus};
 use litepost_store::{clock, verify};
 
@@ -20,9 +20,9 @@ pub(crate) fn status(world: &World<'_>) -> Vec<DestinationStatus> {
 }
 
 /// The configured filters.
-pub(crate) fn routing(world: &World<'_>) -> Vec<Routing> {
+pub(crate) fn routing(world: &World<'_>) -> Vec<DestinationFilter> {
     let destinations = world.config().relay().sources.remove(0).destinations;
-    let of = |name: &str, filter: litepost_core::PipelineConfig| Routing {
+    let of = |name: &str, filter: litepost_core::PipelineConfig| DestinationFilter {
         destination: name.into(),
         topics: filter.topics,
         headers: filter.headers,
@@ -46,10 +46,10 @@ pub(crate) fn note_dead_letters(world: &mut World<'_>) -> Vec<(usize, usize)> {
 }
 
 /// Whether the event, or its replay, has a row among the blocked keys.
-fn is_blocked(state: &State) -> bool {
+fn is_blocked(state: &DeliveryState) -> bool {
     match state {
-        State::Dead { replay: Some(replay), .. } => is_blocked(replay),
-        state => matches!(state, State::Blocked { .. }),
+        DeliveryState::Dead { replay: Some(replay), .. } => is_blocked(replay),
+        state => matches!(state, DeliveryState::Blocked { .. }),
     }
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn everything(world: &mut World<'_>) -> Seen {
             let at = (place(world.layout.slot_of(&fate.destination)), number);
             match fate.state {
                 _ if event.kind == Kind::Later && is_blocked(&fate.state) => drop(seen.scheduled.insert(at)),
-                State::Delivered { routed: true, .. } => {
+                DeliveryState::Delivered { routed: true, .. } => {
                     let is_there = seen.received[at.0].contains(&number)
                         || world.oracle.ever_dead.contains(&at)
                         || world.oracle.given_up.contains(&at);

@@ -7,8 +7,8 @@ use litepost_relay::relay::{Drained, RunReport};
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::rename::rename;
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::Routing;
-use litepost_store::operations::{NewBody, Operation, OperationError, Operator, RewindTo, Scope};
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::operations::{NewBody, Operation, OperationError, OperationScope, Operator, RewindTo};
 use litepost_store::routing::is_taking_over;
 use litepost_store::{StoreError, clock};
 
@@ -42,12 +42,12 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
     observe::note_dead_letters(world);
     note_releases(world, step);
     let layout = world.layout.clone();
-    let (name, key) = (|slot| layout.name(slot), |key| Scope::Key(key_of(key)));
+    let (name, key) = (|slot| layout.name(slot), |key| OperationScope::Key(key_of(key)));
     match step {
-        Step::Pause(slot) => drop(unless_refused(operator(world).pause(&name(slot), &Scope::Destination))),
+        Step::Pause(slot) => drop(unless_refused(operator(world).pause(&name(slot), &OperationScope::Destination))),
         Step::PauseKey(slot, k) => drop(unless_refused(operator(world).pause(&name(slot), &key(k)))),
         Step::PauseTopic(slot, topic) => {
-            unless_refused(operator(world).pause(&name(slot), &Scope::Topic(TOPICS[topic].into())));
+            unless_refused(operator(world).pause(&name(slot), &OperationScope::Topic(TOPICS[topic].into())));
         }
         Step::Resume => resume(world),
         Step::Retry(slot) => drop(unless_refused(operator(world).retry(&name(slot)))),
@@ -140,7 +140,7 @@ fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
     };
     // Only the events that were confirmed in this epoch and under the current filter, are applied again.
     let is_exact = !world.oracle.has_new_epoch && !world.oracle.by_topic.contains(&slot);
-    let reapply = |loss: litepost::operate::Lost| {
+    let reapply = |loss: litepost::operate::DestinationLoss| {
         loss.is_empty() || unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some()
     };
     let is_reapplied = reapplies && loss.is_some_and(reapply);
@@ -156,15 +156,15 @@ fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
 fn resume(world: &World<'_>) {
     for pause in world.read(|state| state.pauses()) {
         let scope = match &*pause.kind {
-            "topic" => Scope::Topic(pause.name),
-            "key" => Scope::Key(pause.name),
-            _ => Scope::Destination,
+            "topic" => OperationScope::Topic(pause.name),
+            "key" => OperationScope::Key(pause.name),
+            _ => OperationScope::Destination,
         };
         operator(world).resume(&pause.destination, &scope).unwrap();
     }
     for held in observe::status(world).iter().filter(|status| status.held_keys > 0) {
-        let topics = TOPICS.iter().map(|topic| Scope::Topic((*topic).into()));
-        for scope in (0..KEYS).map(|key| Scope::Key(key_of(key))).chain(topics) {
+        let topics = TOPICS.iter().map(|topic| OperationScope::Topic((*topic).into()));
+        for scope in (0..KEYS).map(|key| OperationScope::Key(key_of(key))).chain(topics) {
             unless_refused(operator(world).resume(&held.destination, &scope));
         }
     }
@@ -187,7 +187,7 @@ pub(crate) fn free_removed_ledgers(world: &World<'_>) {
     let lanes = world.read(|state| state.cursors());
     for name in removed.map(|slot| world.layout.name(slot)) {
         if lanes.iter().any(|lane| lane.destination == name && lane.owner.is_some()) {
-            operator(world).pause(&name, &Scope::Destination).unwrap();
+            operator(world).pause(&name, &OperationScope::Destination).unwrap();
         }
     }
 }
@@ -235,7 +235,8 @@ fn give_new_name(world: &mut World<'_>, slot: usize) {
 /// Forgets a removed destination, unless `litepost forget` would refuse.
 pub(crate) fn forget(world: &mut World<'_>, slot: usize) -> bool {
     let name = world.layout.name(slot);
-    let is_heir = |routing: &&Routing| twin(slot).is_some_and(|twin| routing.destination == world.layout.name(twin));
+    let is_heir =
+        |routing: &&DestinationFilter| twin(slot).is_some_and(|twin| routing.destination == world.layout.name(twin));
     let state = world.store.stored_state().unwrap();
     if observe::routing(world)
         .iter()

@@ -8,8 +8,8 @@ use litepost_core::{BreakerPolicy, RetryPolicy};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Drained, Relay, RelayConfig, RunReport};
 use litepost_relay::stores;
-use litepost_store::operations::{Operator, Who};
-use litepost_store::{Reader, Snapshot, Store, StoreError, clock};
+use litepost_store::operations::{AuditAttribution, Operator};
+use litepost_store::{Snapshot, Store, StoreError, StoreReader, clock};
 use tempfile::TempDir;
 
 use crate::layout::{Layout, Presence, RESCUE, place};
@@ -29,7 +29,7 @@ pub(crate) struct World<'a> {
     pub(crate) outbox: Outbox,
     pub(crate) store: Box<dyn Store>,
     /// Connecting takes longer than most commands, so these connections are kept.
-    pub(crate) reader: RefCell<Box<dyn Reader>>,
+    pub(crate) reader: RefCell<Box<dyn StoreReader>>,
     pub(crate) operator: RefCell<Operator>,
     /// Whether the configuration is known to be in effect.
     pub(crate) is_confirmed: bool,
@@ -48,7 +48,7 @@ impl<'a> World<'a> {
             oracle: Oracle::new(plan),
             places: Places::new(folder.path()),
             reader: store.reader().unwrap().into(),
-            operator: Operator::open(&*store, Who::default()).unwrap().into(),
+            operator: Operator::open(&*store, AuditAttribution::default()).unwrap().into(),
             store,
             outbox,
             is_confirmed: false,

@@ -9,7 +9,7 @@ use litepost::SqliteStore;
 use litepost::connection::{self, Access};
 use litepost_core::{DeliveryStop, Millis, Seq};
 use litepost_store::meta;
-use litepost_store::operations::{Operator, Recopy, Who};
+use litepost_store::operations::{AuditAttribution, Operator, RecopyRecord};
 use litepost_store::{breaker, clock};
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
@@ -43,8 +43,10 @@ pub fn stored_max_backlog(database: &Path, destination: &str) -> Result<Option<M
 }
 
 /// The record of a replica that has lost its backlog, until it has caught up.
-pub(super) fn pending_recopy(source: &Connection, destination: &str) -> Result<Option<Recopy>, Error> {
-    let Some(recopy) = settings::get::<Recopy>(source, &meta::replica_recopy(destination))? else { return Ok(None) };
+pub(super) fn pending_recopy(source: &Connection, destination: &str) -> Result<Option<RecopyRecord>, Error> {
+    let Some(recopy) = settings::get::<RecopyRecord>(source, &meta::replica_recopy(destination))? else {
+        return Ok(None);
+    };
     Ok(cursor(source, destination)?.is_some_and(|(acked, _)| acked < recopy.marker.0).then_some(recopy))
 }
 
@@ -88,7 +90,8 @@ impl Backlogs {
                 continue;
             }
             let since = Millis(clock::wall().0 - progress::lag(&self.source, &destination)?.1);
-            let who = Who { actor: "relay".into(), reason: Some("the backlog exceeds max_backlog".into()) };
+            let who =
+                AuditAttribution { actor: "relay".into(), reason: Some("the backlog exceeds max_backlog".into()) };
             let mut operator = Operator::open(&SqliteStore::new(&self.database), who)?;
             operator.drop_backlog(&destination, Seq(log::commit_marker(&self.source)?), since)?;
             let database = self.database.display();

@@ -42,7 +42,7 @@ use litepost::schema::{self, SchemaState};
 use litepost_core::{HeaderFilter, Ordering, TopicFilter};
 use litepost_engine::DestinationConfig;
 use litepost_engine::sink::SinkFactory;
-use litepost_store::lanes::Start;
+use litepost_store::lanes::StartPosition;
 use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
@@ -263,7 +263,7 @@ impl Replication {
 
     /// Overrides the settings that a replica's destination cannot choose.
     pub fn configure(destination: &mut DestinationConfig) {
-        (destination.lanes, destination.start) = (1, Start::Earliest);
+        (destination.lanes, destination.start) = (1, StartPosition::Earliest);
         let pipeline = &mut destination.pipeline;
         (pipeline.topics, pipeline.priority) = (TopicFilter::exact([TOPIC]), TopicFilter::default());
         (pipeline.headers, pipeline.statements_only) = (HeaderFilter::default(), false);

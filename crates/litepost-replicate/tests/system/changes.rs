@@ -2,7 +2,7 @@
 
 mod debezium;
 
-use litepost::lanes::{LaneStore, Retention, Start};
+use litepost::lanes::{LaneStore, RetentionPolicy, StartPosition};
 use litepost::limits::{self, ByteLimit};
 use litepost::log::LogReader;
 use litepost_core::{Event, Millis, Seq};
@@ -258,14 +258,14 @@ fn pruning_does_not_hide_a_replaced_column() {
     let mut shop =
         Shop::capturing("CREATE TABLE t (id INTEGER PRIMARY KEY, last); INSERT INTO t VALUES (1, 1), (2, 2)");
     let mut lanes = LaneStore::open(shop.folder.path().join("shop.db")).unwrap();
-    lanes.register("shop.sink", 1, Start::Earliest).unwrap();
+    lanes.register("shop.sink", 1, StartPosition::Earliest).unwrap();
     let mut notices_after = |migration: &str| {
         shop.events(&format!(
             "{migration}; UPDATE t SET last = 3 WHERE id = 1;
             INSERT INTO litepost_outbox (topic, payload) VALUES ('other', '1');
             UPDATE litepost_cursor SET acked = (SELECT max(seq) FROM litepost_outbox)"
         ));
-        assert!(lanes.prune(Retention::default(), Millis(0), 500).unwrap() > 0);
+        assert!(lanes.prune(RetentionPolicy::default(), Millis(0), 500).unwrap() > 0);
         shop.follower(&[]).poll().unwrap();
         shop.changes("")
     };

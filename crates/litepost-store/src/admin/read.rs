@@ -8,10 +8,10 @@ use litepost_core::{Event, Millis, OrderingGroup, OrderingGroupKind, Seq};
 use crate::StoreError;
 use crate::StoredState;
 use crate::dead::DeadSummary;
-use crate::lanes::{Routing, Wish};
-use crate::ledger::CarriedOver;
+use crate::lanes::{DestinationFilter, HandoverRequest};
+use crate::ledger::EpochCarryover;
 use crate::meta;
-use crate::operations::{AuditEntry, Scope};
+use crate::operations::{AuditEntry, OperationScope};
 use crate::routing::{self, FilterChange};
 use crate::snapshot::BlockedKey;
 
@@ -27,7 +27,7 @@ pub trait StateRead {
     fn positions(
         &self,
         destination: &str,
-        scope: &Scope,
+        scope: &OperationScope,
         after: Seq,
         last: Seq,
         limit: u32,
@@ -59,13 +59,13 @@ pub trait StateRead {
     fn free_bytes(&self) -> Result<Option<i64>, StoreError>;
 
     /// The first `limit` selected keys, by their first event.
-    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<Blocked>, StoreError>;
+    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<BlockedGroupInLane>, StoreError>;
 
     /// Adds up the selected keys.
     fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError>;
 
     /// The filter that a lane applies, if it has recorded one.
-    fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
+    fn routing(&self, destination: &str, lane: u32) -> Result<Option<DestinationFilter>, StoreError> {
         routing::filter(self.stored(), destination, lane)
     }
 
@@ -73,7 +73,7 @@ pub trait StateRead {
     fn filter_change(
         &self,
         destination: &str,
-        configured: Option<&Routing>,
+        configured: Option<&DestinationFilter>,
     ) -> Result<Option<FilterChange>, StoreError> {
         routing::filter_change(self.stored(), destination, configured)
     }
@@ -83,9 +83,9 @@ pub trait StateRead {
         crate::loss::is_stopped(self.stored(), &self.state_name(destination)?)
     }
 
-    /// See [`CarriedOver::read`].
-    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
-        CarriedOver::read(self.stored(), &self.state_name(destination)?)
+    /// See [`EpochCarryover::read`].
+    fn carried_over(&self, destination: &str) -> Result<Option<EpochCarryover>, StoreError> {
+        EpochCarryover::read(self.stored(), &self.state_name(destination)?)
     }
 
     /// What operators have decided for a destination.
@@ -95,7 +95,7 @@ pub trait StateRead {
     fn is_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError>;
 
     /// The open requests for lanes.
-    fn lane_requests(&self) -> Result<Vec<Wish>, StoreError>;
+    fn lane_requests(&self) -> Result<Vec<HandoverRequest>, StoreError>;
 
     /// A dead letter without its body, and the size of its payload and headers in bytes.
     fn dead_summary(&self, dead_id: i64) -> Result<Option<(DeadSummary, i64)>, StoreError>;
@@ -135,12 +135,16 @@ pub trait StateRead {
     fn count_state(&self, destination: &str) -> Result<usize, StoreError>;
 
     /// Visits the stored values of `field`, with repetitions, until `visit` breaks.
-    fn each_value(&self, field: Field, visit: &mut dyn FnMut(&str) -> ControlFlow<()>) -> Result<(), StoreError>;
+    fn each_value(
+        &self,
+        field: SelectorField,
+        visit: &mut dyn FnMut(&str) -> ControlFlow<()>,
+    ) -> Result<(), StoreError>;
 }
 
 /// A blocked key, topic or single event of one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocked {
+pub struct BlockedGroupInLane {
     /// The lane.
     pub lane: u32,
     /// The ordering group.
@@ -149,7 +153,7 @@ pub struct Blocked {
     pub row: BlockedGroup,
 }
 
-impl TryFrom<BlockedKey> for Blocked {
+impl TryFrom<BlockedKey> for BlockedGroupInLane {
     type Error = StoreError;
 
     fn try_from(key: BlockedKey) -> Result<Self, StoreError> {
@@ -228,7 +232,7 @@ pub struct KeyTotals {
 
 /// A value that an operator can select by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Field {
+pub enum SelectorField {
     /// The destination of a cursor, an audit entry or a dead letter.
     Destination,
     /// The topic of a stored or pruned event.

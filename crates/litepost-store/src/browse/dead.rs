@@ -10,7 +10,7 @@ use litepost_core::Millis;
 use serde::Serialize;
 
 use crate::dead::{DeadFilter, DeadSummary};
-use crate::snapshot::{DeadError, Direction};
+use crate::snapshot::{DeadError, ScanDirection};
 use crate::{Snapshot, StoreError};
 
 /// Only this many of the newest dead letters are grouped.
@@ -66,7 +66,7 @@ impl DeadSelection {
         let mut signature = Vec::new();
         // The store can count by filter, but not by error.
         let countable = self.same_error_as.is_none();
-        self.each(snapshot, i64::MAX, Direction::Descending, |row| {
+        self.each(snapshot, i64::MAX, ScanDirection::Descending, |row| {
             found.total += 1;
             if found.grouped == GROUPED_MAX {
                 return if countable { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
@@ -91,7 +91,7 @@ impl DeadSelection {
 
     /// The selected dead letters whose ids are below `before`, newest first.
     pub fn newest(&self, snapshot: &dyn Snapshot, before: i64) -> Result<Vec<DeadSummary>, StoreError> {
-        let ids = self.ids(snapshot, before, Direction::Descending)?;
+        let ids = self.ids(snapshot, before, ScanDirection::Descending)?;
         if ids.is_empty() {
             return Ok(Vec::new());
         }
@@ -102,10 +102,10 @@ impl DeadSelection {
 
     /// The ids of the oldest selected dead letters, ascending.
     pub fn oldest_ids(&self, snapshot: &dyn Snapshot) -> Result<Vec<i64>, StoreError> {
-        self.ids(snapshot, i64::MAX, Direction::Ascending)
+        self.ids(snapshot, i64::MAX, ScanDirection::Ascending)
     }
 
-    fn ids(&self, snapshot: &dyn Snapshot, before: i64, direction: Direction) -> Result<Vec<i64>, StoreError> {
+    fn ids(&self, snapshot: &dyn Snapshot, before: i64, direction: ScanDirection) -> Result<Vec<i64>, StoreError> {
         let (mut ids, limit) = (Vec::new(), self.filter.limit as usize);
         self.each(snapshot, before, direction, |row| {
             ids.push(row.dead_id);
@@ -124,7 +124,7 @@ impl DeadSelection {
         &self,
         snapshot: &dyn Snapshot,
         before: i64,
-        direction: Direction,
+        direction: ScanDirection,
         mut visit: impl FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         let mut filter = self.conditions();
@@ -165,7 +165,7 @@ fn message_of(error: &[u8]) -> &[u8] {
 fn error_of(snapshot: &dyn Snapshot, dead_id: i64) -> Result<(DeadGroup, Vec<u8>), StoreError> {
     let (mut group, mut signature) = (None, Vec::new());
     let filter = DeadFilter { ids: vec![dead_id], ..DeadFilter::default() };
-    snapshot.each_dead_error(&filter, i64::MAX, Direction::Ascending, &mut |row| {
+    snapshot.each_dead_error(&filter, i64::MAX, ScanDirection::Ascending, &mut |row| {
         write_signature(row, &mut signature);
         group = Some(group_of(row));
         ControlFlow::Break(())

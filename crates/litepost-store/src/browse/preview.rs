@@ -2,9 +2,9 @@
 
 use litepost_core::Seq;
 
-use super::Waiting;
+use super::WaitingEvent;
 use crate::dead::DeadSummary;
-use crate::{Snapshot, StoreError, Value, search, text};
+use crate::{Snapshot, StoreError, StoredValue, search, text};
 
 /// Characters of a payload that a list shows.
 const SHOWN_CHARS: usize = 100;
@@ -14,7 +14,7 @@ const READ_BYTES: usize = 4 * (SHOWN_CHARS + 1);
 /// The start of an event's payload, and its attempts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Preview {
+pub struct EventPreview {
     /// The start of a text payload, or the size of a binary one.
     pub payload_start: String,
     /// The destination's limit on attempts; `None` if it is unknown or there is none.
@@ -22,9 +22,13 @@ pub struct Preview {
     attempts: i64,
 }
 
-impl Preview {
+impl EventPreview {
     /// Of the first event of a blocked key. `max_attempts` is that of the configuration.
-    pub fn of_waiting(snapshot: &dyn Snapshot, row: &Waiting, max_attempts: Option<u32>) -> Result<Self, StoreError> {
+    pub fn of_waiting(
+        snapshot: &dyn Snapshot,
+        row: &WaitingEvent,
+        max_attempts: Option<u32>,
+    ) -> Result<Self, StoreError> {
         let start = if row.events > 0 { payload_start(snapshot, row.seq)? } else { String::new() };
         Ok(Self::new(start, row.attempts, max_attempts.map(i64::from)))
     }
@@ -53,13 +57,14 @@ impl Preview {
 
 fn payload_start(snapshot: &dyn Snapshot, seq: Seq) -> Result<String, StoreError> {
     let body = search::body(snapshot, seq, READ_BYTES)?;
-    let start = |body: search::Body| start_of(&body.payload, usize::try_from(body.event.payload_bytes).unwrap_or(0));
+    let start =
+        |body: search::EventWithBody| start_of(&body.payload, usize::try_from(body.event.payload_bytes).unwrap_or(0));
     Ok(body.map(start).unwrap_or_default())
 }
 
-fn start_of(payload: &Value, bytes: usize) -> String {
+fn start_of(payload: &StoredValue, bytes: usize) -> String {
     match payload {
-        Value::Text(start) => text::clip(start, SHOWN_CHARS),
+        StoredValue::Text(start) => text::clip(start, SHOWN_CHARS),
         _ => format!("(binary, {})", text::size(bytes as u64)),
     }
 }

@@ -14,7 +14,7 @@ use crate::{Snapshot, StoreError};
 /// Some rows of a list.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Page<Item, Next> {
+pub struct ListPage<Item, Next> {
     /// The rows of this page.
     pub rows: Vec<Item>,
     /// The number of rows on all pages.
@@ -25,7 +25,7 @@ pub struct Page<Item, Next> {
 
 /// Why events wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub enum WaitReason {
     /// An event failed, or its key is held or paused. Listed in log order.
     Blocked,
     /// An event's `deliver_after` is in the future. Listed by that time.
@@ -34,7 +34,7 @@ pub enum Wait {
 
 /// A place in the list that [`waiting`] returns, which is sorted by these fields. The default is its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Position {
+pub struct WaitingListPosition {
     /// The time of the next attempt for scheduled events; 0 for blocked keys.
     pub due: i64,
     /// The position of the first waiting event.
@@ -43,13 +43,13 @@ pub struct Position {
     pub destination: String,
 }
 
-impl Default for Position {
+impl Default for WaitingListPosition {
     fn default() -> Self {
         Self { due: i64::MIN, seq: 0, destination: String::new() }
     }
 }
 
-impl Position {
+impl WaitingListPosition {
     /// Reads the text that `Display` writes.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
@@ -59,7 +59,7 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for WaitingListPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}.{}", self.due, self.seq, self.destination)
     }
@@ -68,7 +68,7 @@ impl fmt::Display for Position {
 /// The first event of a blocked key, or a scheduled event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Waiting {
+pub struct WaitingEvent {
     /// The destination's full name.
     pub destination: String,
     /// The event's position.
@@ -106,7 +106,7 @@ pub struct Waiting {
 /// An event that no destination takes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Unrouted {
+pub struct UnroutedListEntry {
     /// Its position.
     pub seq: Seq,
     /// Its topic.
@@ -122,31 +122,31 @@ pub struct Unrouted {
 /// Lists at most `limit` blocked keys or scheduled events after `after`, of one destination or of all.
 pub fn waiting(
     snapshot: &dyn Snapshot,
-    wait: Wait,
+    wait: WaitReason,
     destination: Option<&str>,
-    after: &Position,
+    after: &WaitingListPosition,
     limit: u32,
-) -> Result<Page<Waiting, Position>, StoreError> {
+) -> Result<ListPage<WaitingEvent, WaitingListPosition>, StoreError> {
     let total = snapshot.count_blocked(wait, destination)?;
     // Finding no rows would take a second pass over those of the other kind.
     let mut keys =
         if total == 0 { Vec::new() } else { snapshot.blocked_after(wait, destination, after, i64::from(limit) + 1)? };
-    let next = end_page(&mut keys, limit).map(|last| Position {
-        due: if wait == Wait::Scheduled { last.next_attempt.0 } else { 0 },
+    let next = end_page(&mut keys, limit).map(|last| WaitingListPosition {
+        due: if wait == WaitReason::Scheduled { last.next_attempt.0 } else { 0 },
         seq: last.first.0,
         destination: last.destination.clone(),
     });
     let rows = keys.into_iter().map(|key| describe(snapshot, key)).collect::<Result<_, _>>()?;
-    Ok(Page { rows, total, next })
+    Ok(ListPage { rows, total, next })
 }
 
-fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<Waiting, StoreError> {
+fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<WaitingEvent, StoreError> {
     // The position of a held key without events is that of some other event.
     let event = snapshot.envelope(key.first)?.filter(|_| key.events > 0);
     let found = event_from(snapshot, key.first)?.filter(|event| event.seq == key.first && key.events > 0);
     let name_of = |kind: &str| (key.kind == kind).then(|| key.name.clone());
     let held = key.state == "held";
-    Ok(Waiting {
+    Ok(WaitingEvent {
         destination: key.destination,
         seq: key.first,
         kind: found.as_ref().map(|event| event.kind.clone()).unwrap_or_default(),
@@ -172,16 +172,16 @@ pub fn unrouted(
     topic: Option<&str>,
     after: Seq,
     limit: u32,
-) -> Result<Page<Unrouted, Seq>, StoreError> {
+) -> Result<ListPage<UnroutedListEntry, Seq>, StoreError> {
     let (total, keep_ms) = (snapshot.count_unrouted(topic)?, snapshot.unrouted_retention()?);
     let mut events = snapshot.unrouted_after(topic, after, i64::from(limit) + 1)?;
     let next = end_page(&mut events, limit).map(|last| last.seq);
     let mut rows = Vec::new();
     for UnroutedEvent { seq, topic, since } in events {
         let key = snapshot.envelope(seq)?.and_then(|event| event.key.as_deref().map(str::to_owned));
-        rows.push(Unrouted { seq, topic, key, since, expires_at: expiry(since, keep_ms) });
+        rows.push(UnroutedListEntry { seq, topic, key, since, expires_at: expiry(since, keep_ms) });
     }
-    Ok(Page { rows, total, next })
+    Ok(ListPage { rows, total, next })
 }
 
 /// Removes the row that was read past the page. Returns the page's last row if there was one.

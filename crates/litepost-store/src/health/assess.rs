@@ -5,11 +5,11 @@ use std::collections::HashMap;
 
 use litepost_core::{DeliveryStop, Millis, StopReason, Unavailable};
 
-use super::{DISK_FULL_BELOW, Problem};
+use super::{DISK_FULL_BELOW, HealthProblem};
 use crate::breaker::{BreakerState, split_next_attempt};
 use crate::lanes::{HolderInfo, holder_is_gone};
-use crate::operations::Pause;
-use crate::relays::{Registration, registered};
+use crate::operations::PauseRecord;
+use crate::relays::{RelayRegistration, registered};
 use crate::snapshot::{BlockedTotals, Cursor};
 use crate::status::DestinationStatus;
 use crate::{Snapshot, StoreError};
@@ -19,18 +19,18 @@ const RETAKEN_WITHIN_MS: i64 = 10_000;
 
 /// Which processes are alive. Each is looked up once, however many outboxes name it.
 #[derive(Debug, Default)]
-pub struct Holders(RefCell<HashMap<String, Life>>);
+pub struct ProcessLivenessCache(RefCell<HashMap<String, ProcessLiveness>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Life {
+struct ProcessLiveness {
     is_gone: bool,
     /// Its id, if it runs on this machine.
     pid: Option<u32>,
 }
 
-impl Holders {
-    fn life(&self, holder: &str) -> Life {
-        let look = || Life {
+impl ProcessLivenessCache {
+    fn life(&self, holder: &str) -> ProcessLiveness {
+        let look = || ProcessLiveness {
             is_gone: holder_is_gone(holder),
             pid: HolderInfo::of(holder).filter(HolderInfo::runs_here).map(|holder| holder.pid),
         };
@@ -40,14 +40,14 @@ impl Holders {
 
 /// What an outbox records for all of its destinations.
 #[derive(Debug)]
-pub(crate) struct Evidence {
+pub(crate) struct HealthEvidence {
     pub(crate) copied: bool,
-    pub(crate) pauses: Vec<Pause>,
+    pub(crate) pauses: Vec<PauseRecord>,
     pub(crate) free_disk_bytes: Option<u64>,
-    relays: Vec<Registration>,
+    relays: Vec<RelayRegistration>,
 }
 
-impl Evidence {
+impl HealthEvidence {
     pub(crate) fn read(snapshot: &dyn Snapshot) -> Result<Self, StoreError> {
         Ok(Self {
             relays: registered(snapshot)?,
@@ -57,22 +57,22 @@ impl Evidence {
         })
     }
 
-    pub(crate) fn at<'a>(&'a self, now: Millis, holders: &'a Holders) -> Moment<'a> {
+    pub(crate) fn at<'a>(&'a self, now: Millis, holders: &'a ProcessLivenessCache) -> HealthAssessor<'a> {
         let relays = self.relays.iter().filter(|relay| !holders.life(&relay.process.to_json()).is_gone).collect();
-        Moment { evidence: self, relays, holders, now }
+        HealthAssessor { evidence: self, relays, holders, now }
     }
 }
 
-/// The evidence at one time.
-pub(crate) struct Moment<'a> {
-    evidence: &'a Evidence,
+/// Assesses the evidence at one time.
+pub(crate) struct HealthAssessor<'a> {
+    evidence: &'a HealthEvidence,
     /// The relays that have registered, and are not known to have ended.
-    relays: Vec<&'a Registration>,
-    holders: &'a Holders,
+    relays: Vec<&'a RelayRegistration>,
+    holders: &'a ProcessLivenessCache,
     pub(crate) now: Millis,
 }
 
-impl Moment<'_> {
+impl HealthAssessor<'_> {
     /// A killed relay leaves its name in the lease, so the owner alone proves nothing.
     fn is_served(&self, lane: &Cursor, is_caught_up: bool) -> bool {
         let silent_ms = self.now.since(lane.renewed_at.unwrap_or_default().max(lane.updated_at));
@@ -90,24 +90,24 @@ impl Moment<'_> {
     }
 
     /// Why no relay serves `lanes`.
-    fn absence(&self, found: &DestinationStatus, lanes: &[Cursor]) -> Problem {
+    fn absence(&self, found: &DestinationStatus, lanes: &[Cursor]) -> HealthProblem {
         let sleeps = self.relays.iter().filter_map(|relay| relay.sleep.as_ref());
         let sleeps = sleeps.filter(|sleep| sleep.destinations.contains(&found.destination));
         let left_ms = sleeps.map(|sleep| sleep.until - self.now.0).filter(|left| *left > -RETAKEN_WITHIN_MS).min();
         if let Some(left_ms) = left_ms {
-            Problem::Asleep { left_ms: left_ms.max(0) }
+            HealthProblem::Asleep { left_ms: left_ms.max(0) }
         } else if let Some(pid) = lanes.iter().find_map(|lane| self.holders.life(lane.holder.as_deref()?).pid) {
-            Problem::SilentRelay { pid }
+            HealthProblem::SilentRelay { pid }
         } else {
-            Problem::NoRelay { is_needed: found.oldest_age_ms.is_some() }
+            HealthProblem::NoRelay { is_needed: found.oldest_age_ms.is_some() }
         }
     }
 }
 
 /// The pause of the lane that waits longest.
-fn waiting(lanes: &[Cursor], now: Millis) -> Option<Problem> {
+fn waiting(lanes: &[Cursor], now: Millis) -> Option<HealthProblem> {
     let until = lanes.iter().filter_map(|lane| split_next_attempt(lane.state_error.as_deref()?).1).max()?;
-    (until > now).then(|| Problem::Waiting { until, left_ms: until.since(now) })
+    (until > now).then(|| HealthProblem::Waiting { until, left_ms: until.since(now) })
 }
 
 /// The problems of a destination, causes before their consequences.
@@ -116,43 +116,44 @@ pub(crate) fn problems(
     lanes: &[Cursor],
     blocked: &BlockedTotals,
     has_lost_data: bool,
-    moment: &Moment<'_>,
-) -> Vec<Problem> {
+    moment: &HealthAssessor<'_>,
+) -> Vec<HealthProblem> {
     let evidence = moment.evidence;
     let error = found.error.clone().unwrap_or_default();
     let state = BreakerState::of(&found.state);
     let is_outage = matches!(state, BreakerState::Open | BreakerState::HalfOpen);
     let is_stopped = state == BreakerState::Stalled || (is_outage && DeliveryStop::read(&error).is_some());
     let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
-    let pauses: Vec<Pause> = pauses.cloned().collect();
+    let pauses: Vec<PauseRecord> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");
     let is_served = lanes.iter().any(|lane| moment.is_served(lane, found.pending == blocked.events));
 
     let mut problems = Vec::new();
     if evidence.copied {
-        problems.push(Problem::Copied);
+        problems.push(HealthProblem::Copied);
     } else if is_stopped {
-        problems.push(Problem::Stopped { error });
+        problems.push(HealthProblem::Stopped { error });
     } else if has_lost_data {
         // A later error has replaced the message of the stop.
         let outage = if is_outage { format!(", and is now unavailable: {error}") } else { String::new() };
         let remedy = "Let a relay reach the destination; `litepost status` then shows how to recover";
         let cause = format!("the destination has lost data{outage}");
         let error = Unavailable::stopped(StopReason::DestinationBehind, &cause, remedy).message;
-        problems.push(Problem::Stopped { error });
+        problems.push(HealthProblem::Stopped { error });
     } else if !is_paused {
-        problems.extend(evidence.free_disk_bytes.filter(|free| *free < DISK_FULL_BELOW).map(|_| Problem::DiskFull));
+        problems
+            .extend(evidence.free_disk_bytes.filter(|free| *free < DISK_FULL_BELOW).map(|_| HealthProblem::DiskFull));
         problems.extend((!is_served).then(|| moment.absence(found, lanes)));
-        problems.extend(is_outage.then_some(Problem::Unavailable { error }));
+        problems.extend(is_outage.then_some(HealthProblem::Unavailable { error }));
         problems.extend(waiting(lanes, moment.now).filter(|_| is_outage && is_served));
     }
     let is_flowing = problems.is_empty() && !is_paused;
-    problems.extend((!pauses.is_empty()).then_some(Problem::Paused(pauses)));
-    problems.extend((blocked.held > 0).then_some(Problem::Held { keys: blocked.held }));
+    problems.extend((!pauses.is_empty()).then_some(HealthProblem::Paused(pauses)));
+    problems.extend((blocked.held > 0).then_some(HealthProblem::Held { keys: blocked.held }));
     let (keys, errors_differ) = (blocked.retrying, blocked.errors_differ);
-    problems.extend(found.blocked_error.clone().map(|error| Problem::Rejected { keys, error, errors_differ }));
-    problems.extend((found.dead > 0).then_some(Problem::DeadLetters { count: found.dead }));
+    problems.extend(found.blocked_error.clone().map(|error| HealthProblem::Rejected { keys, error, errors_differ }));
+    problems.extend((found.dead > 0).then_some(HealthProblem::DeadLetters { count: found.dead }));
     let keys = blocked.catching_up;
-    problems.extend((is_flowing && keys > 0).then_some(Problem::CatchingUp { keys }));
+    problems.extend((is_flowing && keys > 0).then_some(HealthProblem::CatchingUp { keys }));
     problems
 }

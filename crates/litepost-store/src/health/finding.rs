@@ -5,15 +5,15 @@ use std::fmt;
 use litepost_core::DeliveryStop;
 use serde::Serialize;
 
-use super::{Problem, Severity};
-use crate::operations::Pause;
+use super::{HealthProblem, Severity};
+use crate::operations::PauseRecord;
 use crate::text::{age, agreeing, quoted};
 
 /// A problem as it is shown. The text may contain anything that a producer or a destination wrote.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Finding {
-    /// See [`Problem::kind`].
+pub struct HealthFinding {
+    /// See [`HealthProblem::kind`].
     pub kind: &'static str,
     /// How urgent it is.
     pub severity: Severity,
@@ -28,21 +28,21 @@ pub struct Finding {
     pub next_step: String,
 }
 
-impl Finding {
+impl HealthFinding {
     /// A warning from outside the outbox, such as one about the configuration.
     pub const fn warning(kind: &'static str, summary: String, next_step: String) -> Self {
         Self { kind, severity: Severity::Warning, summary, cause: None, is_example: false, next_step }
     }
 
     /// Describes a problem of the destination `name`.
-    pub fn of(problem: &Problem, name: &str) -> Self {
+    pub fn of(problem: &HealthProblem, name: &str) -> Self {
         let (summary, cause, next_step) = describe(problem, name);
         let cause = cause.filter(|cause| !cause.is_empty()).map(str::to_owned);
-        let is_example = matches!(problem, Problem::Rejected { errors_differ: true, .. });
+        let is_example = matches!(problem, HealthProblem::Rejected { errors_differ: true, .. });
         Self { kind: problem.kind(), severity: problem.severity(), summary, cause, is_example, next_step }
     }
 
-    /// The summary of [`Problem::Copied`], for a caller that knows the database's name.
+    /// The summary of [`HealthProblem::Copied`], for a caller that knows the database's name.
     pub fn copy_summary(database: &str) -> String {
         format!("{database} is a copy of another outbox, so delivery is stopped")
     }
@@ -54,68 +54,68 @@ impl Finding {
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for HealthFinding {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{}; {}", self.statement(), self.next_step)
     }
 }
 
-fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, String) {
+fn describe<'a>(problem: &'a HealthProblem, name: &str) -> (String, Option<&'a str>, String) {
     let (summary, cause, next_step) = match problem {
-        Problem::Copied => (
-            Finding::copy_summary("its database"),
+        HealthProblem::Copied => (
+            HealthFinding::copy_summary("its database"),
             None,
             "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost fast-forward` \
              to mark them delivered without sending them",
         ),
-        Problem::Stopped { error } => {
+        HealthProblem::Stopped { error } => {
             let (cause, remedy) =
                 DeliveryStop::read(error).map_or((&**error, "see `litepost verify`"), |stop| (stop.cause, stop.remedy));
             ("has stopped".into(), Some(cause), remedy)
         }
-        Problem::DiskFull => (
+        HealthProblem::DiskFull => (
             "is unavailable".into(),
             Some("the disk of its database is full, so the application cannot write"),
             "free some space, or let a relay deliver and prune the backlog",
         ),
-        Problem::SilentRelay { pid } => (
+        HealthProblem::SilentRelay { pid } => (
             format!("the relay (process {pid}) has not renewed its lease"),
             Some("it waits for a long write transaction, cannot write, or is frozen"),
             "see its log",
         ),
-        Problem::Paused(pauses) => return paused(pauses, name),
-        Problem::NoRelay { .. } => ("no relay is running".into(), None, "start one with `litepost run`"),
-        Problem::Unavailable { error } => {
+        HealthProblem::Paused(pauses) => return paused(pauses, name),
+        HealthProblem::NoRelay { .. } => ("no relay is running".into(), None, "start one with `litepost run`"),
+        HealthProblem::Unavailable { error } => {
             ("is unavailable".into(), Some(&**error), "events remain pending and use no attempts")
         }
-        Problem::Held { keys } => (
+        HealthProblem::Held { keys } => (
             format!("{} held behind a dead letter", agreeing(keys, "key is", "keys are")),
             None,
             "run `litepost status` for the commands that release them",
         ),
-        Problem::Rejected { keys, error, .. } => (
+        HealthProblem::Rejected { keys, error, .. } => (
             format!("has {}", agreeing(keys, "blocked key", "blocked keys")),
             Some(&**error),
             "they are retried automatically, and `litepost blocked` shows their attempts; skip an event only if it cannot succeed",
         ),
-        Problem::DeadLetters { count } => (
+        HealthProblem::DeadLetters { count } => (
             format!("has {}", agreeing(count, "dead letter", "dead letters")),
             None,
             "run `litepost dead list` to see them",
         ),
-        Problem::Overdue { age_ms, limit_ms } => (
+        HealthProblem::Overdue { age_ms, limit_ms } => (
             format!("the oldest event has waited {}, and the limit is {}", age(*age_ms), age(*limit_ms)),
             None,
             "remove the cause of the delay, or raise freshness",
         ),
-        Problem::CatchingUp { keys } => {
+        HealthProblem::CatchingUp { keys } => {
             (format!("{} catching up on a backlog", agreeing(keys, "key is", "keys are")), None, "no action is needed")
         }
-        Problem::Waiting { left_ms, .. } => {
+        HealthProblem::Waiting { left_ms, .. } => {
             let next_step = format!("run `litepost retry {name}` to try it now");
             return (format!("is tried again in {}", age(*left_ms)), None, next_step);
         }
-        Problem::Asleep { left_ms } => (
+        HealthProblem::Asleep { left_ms } => (
             format!("the relay is asleep, and wakes within {}", age(*left_ms)),
             None,
             "run `litepost reload` on its machine to wake it now",
@@ -124,12 +124,12 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
     (summary, cause, next_step.to_owned())
 }
 
-fn paused(pauses: &[Pause], name: &str) -> (String, Option<&'static str>, String) {
+fn paused(pauses: &[PauseRecord], name: &str) -> (String, Option<&'static str>, String) {
     if let Some(pause) = pauses.iter().find(|pause| pause.is_unfinished_command()) {
         return ("is paused by an unfinished command".into(), None, pause.reason.clone().unwrap_or_default());
     }
     let (what, scope) = match pauses.iter().min_by_key(|pause| pause.kind != "destination") {
-        Some(Pause { kind, name: part, actor, .. }) if kind != "destination" => {
+        Some(PauseRecord { kind, name: part, actor, .. }) if kind != "destination" => {
             (format!("has {kind} {part} paused by {actor}"), format!(" --{kind}={}", quoted(part)))
         }
         whole => (format!("is paused by {}", whole.map_or("an operator", |pause| &pause.actor)), String::new()),

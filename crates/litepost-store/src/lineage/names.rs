@@ -19,18 +19,18 @@ pub struct FormerName {
 }
 
 /// A ledger row: its generation, lane, position and hash.
-pub type Watermark = (i64, u32, i64, String);
+pub type LedgerWatermark = (i64, u32, i64, String);
 
 /// A rename to a name that was in use before. An older backup of the ledger has the earlier owner's rows under the name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Takeover {
+pub struct NameTakeover {
     /// The lane assignment that began with the rename. Only the renamed destination writes rows from this one on.
     pub generation: i64,
     /// The rows of its newest epoch then, in order.
-    pub rows: Vec<Watermark>,
+    pub rows: Vec<LedgerWatermark>,
 }
 
-impl Takeover {
+impl NameTakeover {
     fn setting(store: &dyn StoredState, destination: &str) -> Result<String, StoreError> {
         Ok(meta::name_takeover(&state_name(store, destination)?))
     }

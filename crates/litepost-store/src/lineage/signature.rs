@@ -5,12 +5,12 @@
 
 use std::fmt;
 
-use super::Lineage;
+use super::OutboxLineage;
 
 /// Identifies an adoption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Signature {
+pub struct AdoptionSignature {
     /// The epoch that it began.
     pub epoch: i64,
     /// Where the log ended. No other copy of the outbox has the later events.
@@ -19,7 +19,7 @@ pub struct Signature {
     branch: i64,
 }
 
-impl Signature {
+impl AdoptionSignature {
     /// Reads what [`fmt::Display`] has written to the ledger.
     #[must_use]
     pub fn read(epoch: i64, text: &str) -> Self {
@@ -35,7 +35,7 @@ impl Signature {
     }
 }
 
-impl fmt::Display for Signature {
+impl fmt::Display for AdoptionSignature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.head, self.at, self.branch)
     }
@@ -56,27 +56,28 @@ pub struct UnknownEpochs {
     pub is_same_branch: bool,
 }
 
-impl Lineage {
+impl OutboxLineage {
     /// The adoption that began `epoch`, if it is recorded.
     #[must_use]
-    pub fn signature(&self, epoch: i64) -> Option<Signature> {
+    pub fn signature(&self, epoch: i64) -> Option<AdoptionSignature> {
         let end = self.ends.iter().find(|end| end.epoch == epoch - 1)?;
-        Some(Signature { epoch, head: end.head, at: end.at.0, branch: end.branch })
+        Some(AdoptionSignature { epoch, head: end.head, at: end.at.0, branch: end.branch })
     }
 
     /// Whether the adoption is part of the outbox's history.
     #[must_use]
-    pub fn knows(&self, signature: &Signature) -> bool {
+    pub fn knows(&self, signature: &AdoptionSignature) -> bool {
         self.signature(signature.epoch) == Some(*signature)
     }
 
     /// Judges a ledger's signatures from `epoch` on, which is the outbox's.
     #[must_use]
-    pub fn unknown_epochs(&self, epoch: i64, signatures: &[Signature]) -> Option<UnknownEpochs> {
+    pub fn unknown_epochs(&self, epoch: i64, signatures: &[AdoptionSignature]) -> Option<UnknownEpochs> {
         let branch = self.ends.last().map_or(epoch, |end| end.branch);
         let unknown = || signatures.iter().filter(|signature| !self.knows(signature));
-        let shared =
-            |other: &Signature| if other.epoch == epoch || other.branch == branch { i64::MAX } else { other.head };
+        let shared = |other: &AdoptionSignature| {
+            if other.epoch == epoch || other.branch == branch { i64::MAX } else { other.head }
+        };
         let newest = unknown().max_by_key(|other| other.at)?;
         Some(UnknownEpochs {
             last: unknown().map(|other| other.epoch).max()?,

@@ -5,7 +5,7 @@
 
 use litepost_core::{Millis, Seq};
 
-use super::Found;
+use super::LookupMethod;
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
 
@@ -20,7 +20,7 @@ pub(super) fn find(
     snapshot: &dyn Snapshot,
     id: &str,
     progress: &mut dyn FnMut(i64, i64),
-) -> Result<(Option<Seq>, Found, i64), StoreError> {
+) -> Result<(Option<Seq>, LookupMethod, i64), StoreError> {
     let (mut seq, found, read) = find_any(snapshot, id, progress)?;
     // A replay has the id of its original, which may be set aside and still pending at other destinations.
     if let Some(at) = seq
@@ -35,8 +35,8 @@ fn find_any(
     snapshot: &dyn Snapshot,
     id: &str,
     progress: &mut dyn FnMut(i64, i64),
-) -> Result<(Option<Seq>, Found, i64), StoreError> {
-    let Some((Seq(first), Seq(last))) = snapshot.bounds()? else { return Ok((None, Found::Nowhere, 0)) };
+) -> Result<(Option<Seq>, LookupMethod, i64), StoreError> {
+    let Some((Seq(first), Seq(last))) = snapshot.bounds()? else { return Ok((None, LookupMethod::Nowhere, 0)) };
     let within = |from, to| snapshot.position_of(id, Seq(from)..=Seq(to));
     let (mut read, rows) = (0, last - first + 1);
     let written = time_of(id);
@@ -46,7 +46,7 @@ fn find_any(
             let to = bisect(snapshot, first, last, Millis(written + slack + 1), &mut read)?;
             read += to - from;
             if let Some(seq) = within(from, to)? {
-                return Ok((Some(seq), Found::ByTime, read));
+                return Ok((Some(seq), LookupMethod::ByTime, read));
             }
         }
     }
@@ -54,18 +54,18 @@ fn find_any(
     while from <= last {
         let to = last.min(from + SCAN_ROWS - 1);
         if let Some(seq) = within(from, to)? {
-            return Ok((Some(seq), Found::ByScan, read + seq.0 - first + 1));
+            return Ok((Some(seq), LookupMethod::ByScan, read + seq.0 - first + 1));
         }
         progress(to - first + 1, rows);
         from = to + 1;
     }
     // Events that were set aside precede the log.
     if let Some(seq) = within(0, first - 1)? {
-        return Ok((Some(seq), Found::ByScan, read + rows));
+        return Ok((Some(seq), LookupMethod::ByScan, read + rows));
     }
     let oldest = event_from(snapshot, Seq(first))?;
     let pruned = first > 1 && written.zip(oldest).is_some_and(|(written, oldest)| written < oldest.created_at.0);
-    Ok((None, if pruned { Found::PrunedOrNever } else { Found::Nowhere }, read + rows))
+    Ok((None, if pruned { LookupMethod::PrunedOrNever } else { LookupMethod::Nowhere }, read + rows))
 }
 
 /// The position of the event that replaced the one at `seq`, if that was cancelled and enqueued again under its id.

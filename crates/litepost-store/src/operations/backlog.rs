@@ -4,20 +4,20 @@ use litepost_core::pipeline::BlockedState;
 use litepost_core::{Millis, Seq};
 use serde::Serialize;
 
-use super::{Progress, progress};
+use super::{DeliveryProgress, progress};
 use crate::admin::KeyFilter;
-use crate::browse::{Position, Wait};
-use crate::lanes::Routing;
+use crate::browse::{WaitReason, WaitingListPosition};
+use crate::lanes::DestinationFilter;
 use crate::routing::FilterChange;
 use crate::{Snapshot, StoreError};
 
 /// What a destination has yet to deliver up to a position.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[non_exhaustive]
-pub struct Backlog {
+pub struct DestinationBacklog {
     /// Its cursors and blocked keys.
     #[serde(flatten)]
-    pub progress: Progress,
+    pub progress: DeliveryProgress,
     /// The events that are paused or held, and so need an operator.
     pub held: i64,
     /// Whether a scheduled event is due.
@@ -26,7 +26,7 @@ pub struct Backlog {
     pub is_changing: bool,
 }
 
-impl Backlog {
+impl DestinationBacklog {
     /// Whether everything is settled that is due and needs no operator.
     #[must_use]
     pub fn is_done(&self) -> bool {
@@ -39,15 +39,15 @@ pub fn backlog(
     state: &dyn Snapshot,
     destination: &str,
     (until, due_by): (Seq, Millis),
-    configured: &[Routing],
-) -> Result<Backlog, StoreError> {
+    configured: &[DestinationFilter],
+) -> Result<DestinationBacklog, StoreError> {
     let held = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
     let (progress, held) = (progress(state, destination, until)?, state.key_totals(&held)?.events);
     let has_due = progress.waiting > held && {
-        let next = state.blocked_after(Wait::Scheduled, Some(destination), &Position::default(), 1)?;
+        let next = state.blocked_after(WaitReason::Scheduled, Some(destination), &WaitingListPosition::default(), 1)?;
         next.iter().any(|event| event.next_attempt <= due_by)
     };
     let configured = configured.iter().find(|routing| routing.destination == destination);
     let is_changing = state.filter_change(destination, configured)? == Some(FilterChange::MayGain);
-    Ok(Backlog { progress, held, has_due, is_changing })
+    Ok(DestinationBacklog { progress, held, has_due, is_changing })
 }

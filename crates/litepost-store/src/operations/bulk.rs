@@ -9,19 +9,19 @@ use std::time::Duration;
 use litepost_core::{Millis, Seq};
 use serde_json::{Value as Json, json};
 
-use super::chunks::Chunk;
-use super::operator::Tx;
-use super::replay::{self, Appender};
-use super::{NewBody, Operator, Replayed};
-use crate::admin::Commit;
+use super::chunks::TransactionBudget;
+use super::operator::OperationTx;
+use super::replay::{self, ReplayAppender};
+use super::{NewBody, Operator, ReplayedDeadLetter};
+use crate::admin::CommitOrder;
 use crate::dead::{DeadFilter, DeadSummary};
-use crate::routing::undelivered::Undelivered;
+use crate::routing::undelivered::UndeliveredReason;
 use crate::{StoreError, clock};
 
 impl Operator {
     /// Replays the unresolved dead letters that `filter` selects, at most `filter.limit`, in the order of the log.
     /// After an error, earlier chunks stay replayed.
-    pub fn replay(&mut self, filter: &DeadFilter) -> Result<Vec<Replayed>, StoreError> {
+    pub fn replay(&mut self, filter: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
         let mut all = Vec::new();
         self.replay_each(filter, None, |chunk| all.extend(chunk))?;
         Ok(all)
@@ -33,9 +33,9 @@ impl Operator {
         &mut self,
         filter: &DeadFilter,
         interval: Option<Duration>,
-        mut each: impl FnMut(Vec<Replayed>),
+        mut each: impl FnMut(Vec<ReplayedDeadLetter>),
     ) -> Result<(), StoreError> {
-        let (mut filter, mut appender) = (unresolved(filter), Appender::default());
+        let (mut filter, mut appender) = (unresolved(filter), ReplayAppender::default());
         let in_order = self.replay_doubts(&filter)?;
         let done: HashSet<i64> = in_order.iter().map(|letter| letter.dead_id).collect();
         if !done.is_empty() {
@@ -49,8 +49,9 @@ impl Operator {
                 return Ok(());
             }
         }
-        let replay = |tx: Tx<'_>, letter: DeadSummary, bytes| appender.append(tx, &letter, bytes, &NewBody::default());
-        let others = |mut chunk: Vec<Replayed>| {
+        let replay =
+            |tx: OperationTx<'_>, letter: DeadSummary, bytes| appender.append(tx, &letter, bytes, &NewBody::default());
+        let others = |mut chunk: Vec<ReplayedDeadLetter>| {
             chunk.retain(|letter| !done.contains(&letter.dead_id));
             each(chunk);
         };
@@ -67,8 +68,9 @@ impl Operator {
     /// As [`Operator::discard`], in constant memory: `each` receives every chunk once it is committed.
     pub fn discard_each(&mut self, filter: &DeadFilter, each: impl FnMut(Vec<DeadSummary>)) -> Result<(), StoreError> {
         let now = clock::wall();
-        let discard =
-            |tx: Tx<'_>, letter: DeadSummary, _| tx.write(|tx| tx.discard(letter.dead_id, now)).map(|()| letter);
+        let discard = |tx: OperationTx<'_>, letter: DeadSummary, _| {
+            tx.write(|tx| tx.discard(letter.dead_id, now)).map(|()| letter)
+        };
         let detail =
             |done: &[DeadSummary]| json!({ "dead_ids": done.iter().map(|letter| letter.dead_id).collect::<Vec<_>>() });
         self.in_chunks("discard", &unresolved(filter), None, discard, detail, each)?;
@@ -84,14 +86,14 @@ impl Operator {
             ..filter.clone()
         };
         let mut purged = 0;
-        let purge = |tx: Tx<'_>, letter: DeadSummary, _| {
+        let purge = |tx: OperationTx<'_>, letter: DeadSummary, _| {
             tx.write(|tx| {
                 // After a rewind, only the mark shows that a replay replaces the event.
                 if letter.replayed_as > Some(letter.seq) {
                     tx.mark_replaced(&letter.destination, letter.seq)?;
                 }
                 if letter.replayed_as != Some(letter.seq) {
-                    tx.record_undelivered(&letter.destination, Undelivered::Purged, letter.seq..=letter.seq)?;
+                    tx.record_undelivered(&letter.destination, UndeliveredReason::Purged, letter.seq..=letter.seq)?;
                 }
                 tx.purge(&letter.destination, letter.dead_id)
             })?;
@@ -108,7 +110,7 @@ impl Operator {
         action: &'static str,
         filter: &DeadFilter,
         interval: Option<Duration>,
-        mut apply: impl FnMut(Tx<'_>, DeadSummary, i64) -> Result<T, StoreError>,
+        mut apply: impl FnMut(OperationTx<'_>, DeadSummary, i64) -> Result<T, StoreError>,
         detail: impl Fn(&[T]) -> Json,
         mut each: impl FnMut(Vec<T>),
     ) -> Result<(), StoreError> {
@@ -122,29 +124,30 @@ impl Operator {
         let (mut rows, mut seen) = (selection.peekable(), 0);
         loop {
             // A relay syncs the log before it delivers a replay, so nothing depends on an unsynced chunk.
-            let (done, chunk) = self.transact(action, filter.destination.as_deref(), Commit::VisibleFirst, |tx| {
-                let (mut done, mut chunk, mut destinations) = (Vec::new(), Chunk::start(), Vec::new());
-                for row in rows.by_ref() {
-                    let (dead_id, seq) = row?;
-                    seen += 1;
-                    chunk.add(1, 0);
-                    let found =
-                        if named { Some(replay::unresolved(&*tx, dead_id)?) } else { tx.dead_summary(dead_id)? };
-                    if let Some((letter, bytes)) = found.filter(|(letter, _)| is_unchanged(letter, seq, filter)) {
-                        if !destinations.contains(&letter.destination) {
-                            destinations.push(letter.destination.clone());
+            let (done, chunk) =
+                self.transact(action, filter.destination.as_deref(), CommitOrder::VisibleFirst, |tx| {
+                    let (mut done, mut chunk, mut destinations) = (Vec::new(), TransactionBudget::start(), Vec::new());
+                    for row in rows.by_ref() {
+                        let (dead_id, seq) = row?;
+                        seen += 1;
+                        chunk.add(1, 0);
+                        let found =
+                            if named { Some(replay::unresolved(&*tx, dead_id)?) } else { tx.dead_summary(dead_id)? };
+                        if let Some((letter, bytes)) = found.filter(|(letter, _)| is_unchanged(letter, seq, filter)) {
+                            if !destinations.contains(&letter.destination) {
+                                destinations.push(letter.destination.clone());
+                            }
+                            done.push(apply(tx, letter, bytes)?);
+                            chunk.add(0, bytes);
                         }
-                        done.push(apply(tx, letter, bytes)?);
-                        chunk.add(0, bytes);
+                        if chunk.is_full() || interval.is_some() {
+                            break;
+                        }
                     }
-                    if chunk.is_full() || interval.is_some() {
-                        break;
-                    }
-                }
-                let mut detail = detail(&done);
-                detail["destination"] = json!(destinations.first().filter(|_| destinations.len() == 1));
-                Ok(((done, chunk), detail))
-            })?;
+                    let mut detail = detail(&done);
+                    detail["destination"] = json!(destinations.first().filter(|_| destinations.len() == 1));
+                    Ok(((done, chunk), detail))
+                })?;
             each(done);
             self.report(seen, total);
             if rows.peek().is_none() {

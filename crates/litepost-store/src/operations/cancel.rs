@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::operator::commit;
 use super::{Operator, refused};
-use crate::admin::Commit;
+use crate::admin::CommitOrder;
 use crate::{Cancellation, StoreError};
 
 const DOING: &str = "cancel";
@@ -21,7 +21,7 @@ impl Operator {
                 "give one of the two; no value can be empty or contain NUL",
             ));
         }
-        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
         let Some(cancelled) = tx.cancel(cancellation)? else {
             return Err(refused(
                 "the storage format of this outbox cannot cancel events",

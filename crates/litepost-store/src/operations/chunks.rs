@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::pause::find_pause;
 use super::types::UNFINISHED_COMMAND;
-use super::{Operator, Pause, Scope};
+use super::{OperationScope, Operator, PauseRecord};
 use crate::admin::AdminTx;
 use crate::{StoreError, clock};
 
@@ -22,13 +22,13 @@ const PAUSE_MARGIN: Duration = Duration::from_millis(3);
 const PAUSE_MAX: Duration = Duration::from_millis(110);
 
 /// The work done in one transaction. Start it after taking the write lock.
-pub(super) struct Chunk {
+pub(super) struct TransactionBudget {
     began: Instant,
     rows: usize,
     bytes: i64,
 }
 
-impl Chunk {
+impl TransactionBudget {
     pub(super) fn start() -> Self {
         Self { began: clock::instant(), rows: 0, bytes: 0 }
     }
@@ -49,7 +49,7 @@ impl Operator {
     }
 
     /// Leaves the write lock to others after `chunk` was committed.
-    pub(super) fn pause_after(&self, chunk: &Chunk) {
+    pub(super) fn pause_after(&self, chunk: &TransactionBudget) {
         if !self.dry_run {
             std::thread::sleep((clock::instant().duration_since(chunk.began) + PAUSE_MARGIN).min(PAUSE_MAX));
         }
@@ -65,10 +65,10 @@ pub(super) fn pause_while(
     unfinished: bool,
 ) -> Result<(), StoreError> {
     let reason = Some(format!("if `{command}` was interrupted, run it again"));
-    match find_pause(tx, destination, &Scope::Destination)? {
-        None if unfinished => tx.save_pause(&Pause {
+    match find_pause(tx, destination, &OperationScope::Destination)? {
+        None if unfinished => tx.save_pause(&PauseRecord {
             destination: destination.into(),
-            kind: Scope::Destination.kind().into(),
+            kind: OperationScope::Destination.kind().into(),
             name: String::new(),
             paused_at: clock::wall(),
             actor: UNFINISHED_COMMAND.into(),

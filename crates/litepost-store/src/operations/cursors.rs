@@ -3,9 +3,9 @@
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{Event, LaneAssignment, OrderingGroup, Seq, SeqRanges};
 
-use super::{Progress, Scope};
+use super::{DeliveryProgress, OperationScope};
 use crate::StoreError;
-use crate::admin::{Blocked, KeyFilter};
+use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// The registered destinations, sorted.
@@ -21,13 +21,13 @@ pub fn head(state: &dyn Snapshot) -> Result<Seq, StoreError> {
 }
 
 /// How close a destination is to `until`.
-pub fn progress(state: &dyn Snapshot, destination: &str, until: Seq) -> Result<Progress, StoreError> {
+pub fn progress(state: &dyn Snapshot, destination: &str, until: Seq) -> Result<DeliveryProgress, StoreError> {
     let Some(acked) = of(state, Some(destination))?.iter().map(|lane| lane.acked).min() else {
         return Err(StoreError::UnknownDestination { destination: destination.into() });
     };
     let keys = KeyFilter { last: Some(until), ..KeyFilter::of(destination) };
     let events = |wanted| state.key_totals(&keys.in_state(wanted)).map(|totals| totals.events);
-    Ok(Progress {
+    Ok(DeliveryProgress {
         until,
         acked,
         retrying: events(BlockedState::Backoff)? + events(BlockedState::Releasing)?,
@@ -95,9 +95,9 @@ pub fn each_pending(
     visit: &mut dyn FnMut(Event) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     const PAGE: u32 = 5_000;
-    let (pending, routing) = (Pending::read(state, destination)?, state.routing(destination, 0)?);
+    let (pending, routing) = (PendingEventFilter::read(state, destination)?, state.routing(destination, 0)?);
     loop {
-        let page = state.positions(destination, &Scope::Destination, after, last, PAGE)?;
+        let page = state.positions(destination, &OperationScope::Destination, after, last, PAGE)?;
         let Some(&end) = page.last() else { return Ok(()) };
         for seq in page {
             if let Some(event) = state.envelope(seq)?
@@ -112,14 +112,14 @@ pub fn each_pending(
 }
 
 /// Decides which events a destination may still deliver.
-pub(super) struct Pending<'a> {
+pub(super) struct PendingEventFilter<'a> {
     destination: &'a str,
     lanes: Vec<Cursor>,
     split: LaneAssignment,
     settled_in_keys: Vec<Seq>,
 }
 
-impl<'a> Pending<'a> {
+impl<'a> PendingEventFilter<'a> {
     pub(super) fn read(state: &dyn Snapshot, destination: &'a str) -> Result<Self, StoreError> {
         Ok(Self {
             destination,
@@ -140,7 +140,11 @@ impl<'a> Pending<'a> {
     }
 
     /// The blocked key that the event waits in: its own, or else that of its ordering group.
-    pub(super) fn blocked_key(&self, state: &dyn Snapshot, event: &Event) -> Result<Option<Blocked>, StoreError> {
+    pub(super) fn blocked_key(
+        &self,
+        state: &dyn Snapshot,
+        event: &Event,
+    ) -> Result<Option<BlockedGroupInLane>, StoreError> {
         let keys =
             KeyFilter { last: Some(event.seq), ..KeyFilter::of(self.destination) }.in_lane(self.split.lane_of(event));
         match state.keys(&keys.in_line(&OrderingGroup::event(event.seq)), 1)?.pop() {

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::lost::clear_confirmed;
 use super::{Operator, cursors};
 use crate::StoreError;
-use crate::admin::{AdminTx, Commit};
+use crate::admin::{AdminTx, CommitOrder};
 use crate::{clock, meta};
 
 impl Operator {
@@ -20,7 +20,7 @@ impl Operator {
         if !self.read(|state| Ok(state.is_copy()))? {
             return Ok(None);
         }
-        self.transact("detach", None, Commit::DurableFirst, |tx| {
+        self.transact("detach", None, CommitOrder::DurableFirst, |tx| {
             // Another relay may have been faster.
             let Some(tx) = tx.writer().filter(|tx| tx.is_copy()) else { return Ok((None, json!({}))) };
             let former = tx.identity()?;

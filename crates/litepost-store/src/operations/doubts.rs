@@ -6,17 +6,17 @@ use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde_json::json;
 
 use super::in_order::{filter, scope_of};
-use super::{Operator, Replayed, Scope, cursors, refused};
-use crate::admin::{Blocked, KeyFilter};
+use super::{OperationScope, Operator, ReplayedDeadLetter, cursors, refused};
+use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::DeadFilter;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock, routing};
 
 /// A held key, with the ids of its unresolved dead letters of that kind.
-struct Doubt {
+struct InDoubtKey {
     destination: String,
-    key: Blocked,
-    scope: Scope,
+    key: BlockedGroupInLane,
+    scope: OperationScope,
     letters: Vec<i64>,
 }
 
@@ -28,7 +28,7 @@ fn held_keys(destination: &str) -> KeyFilter<'_> {
 }
 
 /// With `on_dead = "hold"`, the operator releases keys.
-fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<Doubt>, StoreError> {
+fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<InDoubtKey>, StoreError> {
     let mut doubts = Vec::new();
     for destination in cursors::destinations(state)?.into_iter().filter(|name| only.is_none_or(|only| only == name)) {
         let keys = state.keys(&held_keys(&destination), u32::MAX)?;
@@ -40,10 +40,10 @@ fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<Doubt>, StoreErr
             let (scope, error_code) = (scope_of(&key.line), Some(OperatorDecisions::MAY_BE_APPLIED.into()));
             let letters =
                 state.dead_letters(&DeadFilter { done: Some(false), error_code, ..filter(&destination, &scope) })?;
-            let has_own_key = is_by_key && matches!(scope, Scope::Topic(_));
+            let has_own_key = is_by_key && matches!(scope, OperationScope::Topic(_));
             let letters =
                 letters.iter().filter(|letter| !has_own_key || letter.key.is_none()).map(|letter| letter.dead_id);
-            doubts.push(Doubt { destination: destination.clone(), key, scope, letters: letters.collect() });
+            doubts.push(InDoubtKey { destination: destination.clone(), key, scope, letters: letters.collect() });
         }
     }
     Ok(doubts)
@@ -51,14 +51,14 @@ fn find(state: &dyn Snapshot, only: Option<&str>) -> Result<Vec<Doubt>, StoreErr
 
 impl Operator {
     /// Replays in order the keys whose dead letters `selection` includes, and returns those replays.
-    pub(super) fn replay_doubts(&self, selection: &DeadFilter) -> Result<Vec<Replayed>, StoreError> {
+    pub(super) fn replay_doubts(&self, selection: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
         let doubts = self.read(|state| find(state, selection.destination.as_deref()))?;
         if doubts.is_empty() {
             return Ok(Vec::new());
         }
         let selected = self.admin.select_dead(selection)?.0.map(|row| row.map(|(id, _)| id));
         let selected = selected.collect::<Result<std::collections::HashSet<_>, _>>()?;
-        let chosen: Vec<&Doubt> =
+        let chosen: Vec<&InDoubtKey> =
             doubts.iter().filter(|doubt| doubt.letters.iter().any(|id| selected.contains(id))).collect();
         if let Some(doubt) = chosen.iter().find(|doubt| !doubt.letters.iter().all(|id| selected.contains(id))) {
             return Err(refused(
@@ -85,7 +85,7 @@ impl Operator {
             self.with_lanes("resume", destination, |tx| {
                 let mut doubts = find(&*tx, Some(destination))?;
                 doubts.retain(|doubt| doubt.letters.is_empty());
-                for Doubt { key, .. } in &doubts {
+                for InDoubtKey { key, .. } in &doubts {
                     tx.write(|tx| {
                         tx.release_keys(&held_keys(destination).in_lane(key.lane).in_line(&key.line), clock::wall())
                     })?;

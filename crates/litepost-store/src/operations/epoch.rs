@@ -11,28 +11,28 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::lost::without_stop;
-use super::operator::Tx;
+use super::operator::OperationTx;
 use super::{Operator, cursors, refused};
-use crate::admin::{AdminTx, Commit, KeyFilter};
+use crate::admin::{AdminTx, CommitOrder, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::ledger::LaneHistory;
 use crate::lineage;
-use crate::routing::undelivered::Undelivered;
+use crate::routing::undelivered::UndeliveredReason;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
 /// What [`Operator::adopt`] or [`Operator::fast_forward`] did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Incarnated {
+pub struct EpochChangeReport {
     /// The new epoch.
     pub epoch: i64,
     /// The lanes whose cursors were set.
-    pub lanes: Vec<Moved>,
+    pub lanes: Vec<CursorMove>,
 }
 
-/// One lane before and after.
+/// One lane's cursor before and after.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Moved {
+pub struct CursorMove {
     /// The destination.
     pub destination: String,
     /// The lane.
@@ -48,7 +48,7 @@ pub struct Moved {
 impl Operator {
     /// Starts a new epoch that is delivered from the saved cursors on. A ledger that agrees with the log still
     /// prevents repeats.
-    pub fn adopt(&mut self) -> Result<Incarnated, StoreError> {
+    pub fn adopt(&mut self) -> Result<EpochChangeReport, StoreError> {
         self.start_epoch("adopt", |_, lanes, head| Ok(beyond(lanes, head).collect()))
     }
 
@@ -56,7 +56,7 @@ impl Operator {
     pub fn adopt_if(
         &mut self,
         is_needed: impl Fn(&dyn Snapshot) -> Result<bool, StoreError>,
-    ) -> Result<Option<Incarnated>, StoreError> {
+    ) -> Result<Option<EpochChangeReport>, StoreError> {
         if !self.read(&is_needed)? {
             return Ok(None);
         }
@@ -74,7 +74,11 @@ impl Operator {
 
     /// Starts a new epoch, and counts the events up to `to` (or all) as delivered, including blocked ones, for `destination` or
     /// for all destinations.
-    pub fn fast_forward(&mut self, destination: Option<&str>, to: Option<Seq>) -> Result<Incarnated, StoreError> {
+    pub fn fast_forward(
+        &mut self,
+        destination: Option<&str>,
+        to: Option<Seq>,
+    ) -> Result<EpochChangeReport, StoreError> {
         self.start_epoch("fast-forward", |_, lanes, head| {
             let (chosen, others): (Vec<_>, Vec<_>) =
                 lanes.into_iter().partition(|lane| destination.is_none_or(|name| lane.destination == name));
@@ -95,15 +99,15 @@ impl Operator {
         &self,
         action: &'static str,
         targets: impl Fn(&dyn Snapshot, Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
-    ) -> Result<Incarnated, StoreError> {
-        let operation = |tx: Tx<'_>| {
+    ) -> Result<EpochChangeReport, StoreError> {
+        let operation = |tx: OperationTx<'_>| {
             let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
             let epoch = former.max(self.admin.disputed_epoch()?) + 1;
             tx.write(carry_over)?;
             let lanes = targets(&*tx, cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| {
                 move_to(tx, Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane }, to)
             });
-            let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch };
+            let done = EpochChangeReport { lanes: lanes.collect::<Result<_, _>>()?, epoch };
             tx.write(|tx| {
                 // The epochs that a stopped destination has from another history are passed without delivering.
                 for next in former + 1..=epoch {
@@ -122,7 +126,7 @@ impl Operator {
             Ok((done, detail))
         };
         if self.read(|state| Ok(state.is_copy() || (state.has_failed_over()? && !state.is_original()?)))? {
-            return self.transact(action, None, Commit::DurableFirst, operation);
+            return self.transact(action, None, CommitOrder::DurableFirst, operation);
         }
         self.with_lanes_of(action, None, operation)
     }
@@ -135,7 +139,7 @@ fn carry_over(tx: &dyn AdminTx) -> Result<(), StoreError> {
     destinations.iter().try_for_each(|destination| {
         let is_stopped = tx.has_lost_data(destination)?;
         if is_stopped {
-            crate::out_of_order::Record::read(tx.stored(), destination)?.keep_stop(tx.stored(), epoch)?;
+            crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?.keep_stop(tx.stored(), epoch)?;
         }
         let record = LaneHistory::read(tx, destination)?.carry_over(epoch, is_stopped);
         tx.save_carried_over(destination, record.as_ref())
@@ -148,7 +152,7 @@ fn beyond(lanes: Vec<Cursor>, head: Seq) -> impl Iterator<Item = (Cursor, Seq)> 
 }
 
 /// Sets a lane's cursor to `to`, with nothing settled after it and nothing blocked. What this settles counts as delivered.
-pub(super) fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, StoreError> {
+pub(super) fn move_to(tx: OperationTx<'_>, mut lane: Cursor, to: Seq) -> Result<CursorMove, StoreError> {
     let (from, before) = (lane.acked, lane.counters.delivered);
     lane.start_after = lane.start_after.min(to);
     let remainder = to.0 - lane.start_after.0 + lane.adjusted - (lane.counters.total() - before);
@@ -158,10 +162,10 @@ pub(super) fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, St
     tx.write(|tx| {
         let keys = KeyFilter::of(&lane.destination).in_lane(lane.lane);
         let first = tx.key_totals(&keys)?.first.map_or(from.next(), |blocked| blocked.min(from.next()));
-        tx.record_undelivered(&lane.destination, Undelivered::FastForwarded, first..=to)?;
+        tx.record_undelivered(&lane.destination, UndeliveredReason::FastForwarded, first..=to)?;
         tx.delete_keys(&keys)?;
         tx.save_cursor(&lane)
     })?;
     let taken_for_delivered = (lane.counters.delivered - before).max(0);
-    Ok(Moved { destination: lane.destination, lane: lane.lane, from, to, taken_for_delivered })
+    Ok(CursorMove { destination: lane.destination, lane: lane.lane, from, to, taken_for_delivered })
 }

@@ -10,20 +10,20 @@ use litepost_core::{Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use super::chunks::{Chunk, ROWS_MIN, pause_while};
-use super::cursors::{self, Pending, settled_up_to};
-use super::lanes::{Moved, Write, batches, forget_applied};
+use super::chunks::{ROWS_MIN, TransactionBudget, pause_while};
+use super::cursors::{self, PendingEventFilter, settled_up_to};
+use super::lanes::{BlockedCountDeltas, LaneChangeWrite, batches, forget_applied};
 use super::{Operator, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
 use crate::remedy::Remedy;
-use crate::routing::{self, FinalState, Unsettled, blocked_events, settled_in_lane};
+use crate::routing::{self, FinalLaneState, UnsettledLedgerRows, blocked_events, settled_in_lane};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a forgotten destination left behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Forgotten {
+pub struct ForgetReport {
     /// Up to where it had settled everything.
     pub acked: Seq,
     /// Later events, which it will never receive.
@@ -35,19 +35,19 @@ pub struct Forgotten {
 impl Operator {
     /// Removes all state of a destination. A relay that still has it in its configuration registers it again. Dead letters and
     /// blocked keys are deleted in chunks; the destination is paused until the last one, also after an interruption.
-    pub fn forget(&mut self, destination: &str) -> Result<Forgotten, StoreError> {
+    pub fn forget(&mut self, destination: &str) -> Result<ForgetReport, StoreError> {
         let (mut answer, mut lanes) =
-            self.read(|state| Ok((survey(state, destination)?, Some(Lanes::read(state, destination)?))))?;
+            self.read(|state| Ok((survey(state, destination)?, Some(LanesToForget::read(state, destination)?))))?;
         let mut deletions = Vec::new();
         let (total, mut done) = (i64::try_from(answer.letters).unwrap_or(i64::MAX), 0);
         loop {
             let unfinished = self.with_lanes("forget", destination, |tx| {
                 let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
-                let mut chunk = Chunk::start();
+                let mut chunk = TransactionBudget::start();
                 if let Some(mut lanes) = lanes.take() {
                     // A relay may have settled more events before it handed over its lanes.
                     if progress(tx, destination)? != lanes.progress {
-                        lanes = Lanes::read(tx, destination)?;
+                        lanes = LanesToForget::read(tx, destination)?;
                         let acked = settled_up_to(tx, destination)?;
                         answer.events += tx.count_events(destination, acked, answer.acked)?;
                         answer.events -= tx.count_events(destination, answer.acked, acked)?;
@@ -80,14 +80,14 @@ impl Operator {
 }
 
 /// What is read of a destination's lanes before the write lock is taken. They can have millions of scheduled events.
-struct Lanes {
-    progress: Vec<Progress>,
-    states: Vec<FinalState>,
+struct LanesToForget {
+    progress: Vec<LaneProgressMark>,
+    states: Vec<FinalLaneState>,
     /// The writes that delete their blocked keys.
-    deletions: Vec<Write>,
+    deletions: Vec<LaneChangeWrite>,
 }
 
-impl Lanes {
+impl LanesToForget {
     fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
         let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
         let (split, former) = (state.split(destination)?, state.former_splits(destination)?);
@@ -98,36 +98,36 @@ impl Lanes {
         all.sort_unstable();
         let of_lane = |(lane, blocked): (Cursor, &Vec<Seq>)| {
             let own = keys.iter().filter(|key| key.lane == lane.lane).map(|key| (&key.line, &key.row));
-            FinalState {
+            FinalLaneState {
                 lane: lane.lane,
-                unsettled: lane.ledger.then(|| Unsettled::new((lane.generation, &split), &former, own)),
+                unsettled: lane.ledger.then(|| UnsettledLedgerRows::new((lane.generation, &split), &former, own)),
                 settled: settled_in_lane(lane.acked, &lane.acked_above.unwrap_or_default(), blocked, &all),
             }
         };
         Ok(Self {
             progress: progress(state, destination)?,
             states: lanes.into_iter().zip(&blocked).map(of_lane).collect(),
-            deletions: batches(keys, Write::Delete),
+            deletions: batches(keys, LaneChangeWrite::Delete),
         })
     }
 }
 
 /// A lane's generation, cursor and counters. One of them changes whenever an event is settled, blocked or pending again.
-type Progress = (i64, Seq, Option<SeqRanges>, DeliveryCounters, i64);
+type LaneProgressMark = (i64, Seq, Option<SeqRanges>, DeliveryCounters, i64);
 
-fn progress(state: &dyn Snapshot, destination: &str) -> Result<Vec<Progress>, StoreError> {
+fn progress(state: &dyn Snapshot, destination: &str) -> Result<Vec<LaneProgressMark>, StoreError> {
     let of_lane = |lane: Cursor| (lane.generation, lane.acked, lane.acked_above, lane.counters, lane.adjusted);
     Ok(cursors::of(state, Some(destination))?.into_iter().map(of_lane).collect())
 }
 
-fn survey(state: &dyn Snapshot, destination: &str) -> Result<Forgotten, StoreError> {
+fn survey(state: &dyn Snapshot, destination: &str) -> Result<ForgetReport, StoreError> {
     state.split(destination)?;
     require_resolved(state, destination)?;
     let acked = settled_up_to(state, destination)?;
     require_no_replays(state, destination, acked)?;
     let events = state.count_events(destination, acked, Seq(i64::MAX))?;
     let letters = state.count_dead(&DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() })?;
-    Ok(Forgotten { acked, events, letters: usize::try_from(letters).unwrap_or(usize::MAX) })
+    Ok(ForgetReport { acked, events, letters: usize::try_from(letters).unwrap_or(usize::MAX) })
 }
 
 fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
@@ -145,7 +145,7 @@ fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), Store
 
 /// A replay is addressed to one destination, so no other would take it, and its dead letter counts as resolved.
 fn require_no_replays(state: &dyn Snapshot, destination: &str, settled: Seq) -> Result<(), StoreError> {
-    let (mut replays, pending) = (Vec::new(), Pending::read(state, destination)?);
+    let (mut replays, pending) = (Vec::new(), PendingEventFilter::read(state, destination)?);
     state.each_envelope(settled, Seq(i64::MAX), &mut |event| {
         replays.extend((event.only_for.as_deref() == Some(destination)).then_some(event));
     })?;
@@ -162,7 +162,12 @@ fn require_no_replays(state: &dyn Snapshot, destination: &str, settled: Seq) -> 
 }
 
 /// Purges dead letters until the chunk is full. True when none is left.
-fn delete_letters(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk, done: &mut i64) -> Result<bool, StoreError> {
+fn delete_letters(
+    tx: &dyn AdminTx,
+    destination: &str,
+    chunk: &mut TransactionBudget,
+    done: &mut i64,
+) -> Result<bool, StoreError> {
     loop {
         let mut letters = Vec::new();
         tx.each_dead_before(destination, Seq(i64::MAX), &mut |letter| {
@@ -187,7 +192,7 @@ fn delete_letters(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk, done: 
 }
 
 /// Deletes skip marks until the chunk is full. True when none is left.
-fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk) -> Result<bool, StoreError> {
+fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut TransactionBudget) -> Result<bool, StoreError> {
     loop {
         let deleted = tx.delete_marks(destination, 500)?;
         chunk.add(deleted, 0);
@@ -201,10 +206,10 @@ fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk) -> Resul
 fn delete_keys(
     tx: &dyn AdminTx,
     destination: &str,
-    chunk: &mut Chunk,
-    deletions: &mut Vec<Write>,
+    chunk: &mut TransactionBudget,
+    deletions: &mut Vec<LaneChangeWrite>,
 ) -> Result<bool, StoreError> {
-    let mut moved = Moved::default();
+    let mut moved = BlockedCountDeltas::default();
     while deletions.len() > 1
         && !chunk.is_full()
         && let Some(write) = deletions.pop()

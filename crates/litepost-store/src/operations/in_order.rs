@@ -13,11 +13,11 @@ use litepost_core::{OrderingGroup, OrderingGroupKind};
 use serde::Serialize;
 use serde_json::json;
 
-use self::groups::Group;
-use super::chunks::{Chunk, ROWS_MIN};
-use super::operator::Tx;
-use super::replay::{Appender, missing, unresolved};
-use super::{NewBody, Operator, Replayed, Scope, refused};
+use self::groups::InOrderReplayGroup;
+use super::chunks::{ROWS_MIN, TransactionBudget};
+use super::operator::OperationTx;
+use super::replay::{ReplayAppender, missing, unresolved};
+use super::{NewBody, OperationScope, Operator, ReplayedDeadLetter, refused};
 use crate::StoreError;
 use crate::admin::KeyFilter;
 use crate::dead::{DeadFilter, DeadSummary};
@@ -25,25 +25,24 @@ use crate::snapshot::Snapshot;
 
 /// What [`Operator::replay_in_order`] did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct InOrder {
+pub struct InOrderReplayReport {
     /// The dead letters, in order.
-    pub replayed: Vec<Replayed>,
+    pub replayed: Vec<ReplayedDeadLetter>,
     /// Whether they go before held events, which were released. Otherwise they follow the pending events.
     pub put_back: bool,
 }
 
-/// The arguments of one replay in order.
 #[derive(Clone, Copy)]
-struct Request<'a> {
+struct InOrderReplayRequest<'a> {
     destination: &'a str,
-    scope: &'a Scope,
+    scope: &'a OperationScope,
     /// Limits it to the dead letters with this error code.
     error_code: Option<&'a str>,
     /// The id and the new body of the dead letter that is edited.
     edit: Option<(i64, &'a NewBody)>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> InOrderReplayRequest<'a> {
     fn body_of(self, letter: &DeadSummary) -> Option<&'a NewBody> {
         self.edit.filter(|(dead_id, _)| *dead_id == letter.dead_id).map(|(_, body)| body)
     }
@@ -52,38 +51,56 @@ impl<'a> Request<'a> {
 impl Operator {
     /// Replays the unresolved dead letters of a key in their original order. If the key is held (`on_dead = "hold"`), they go
     /// before its held events and it is released.
-    pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrder, StoreError> {
-        self.replay_scope_in_order(destination, &Scope::Key(key.into()))
+    pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrderReplayReport, StoreError> {
+        self.replay_scope_in_order(destination, &OperationScope::Key(key.into()))
     }
 
     /// As [`Operator::replay_in_order`], for a key or for the ordering group of a topic.
-    pub(super) fn replay_scope_in_order(&self, destination: &str, scope: &Scope) -> Result<InOrder, StoreError> {
-        self.run_in_order("replay in order", Request { destination, scope, error_code: None, edit: None })
+    pub(super) fn replay_scope_in_order(
+        &self,
+        destination: &str,
+        scope: &OperationScope,
+    ) -> Result<InOrderReplayReport, StoreError> {
+        self.run_in_order("replay in order", InOrderReplayRequest { destination, scope, error_code: None, edit: None })
     }
 
     /// The same for its dead letters with one error code.
     pub(super) fn replay_code_in_order(
         &self,
         destination: &str,
-        scope: &Scope,
+        scope: &OperationScope,
         code: &str,
-    ) -> Result<InOrder, StoreError> {
-        self.run_in_order("replay in order", Request { destination, scope, error_code: Some(code), edit: None })
+    ) -> Result<InOrderReplayReport, StoreError> {
+        self.run_in_order(
+            "replay in order",
+            InOrderReplayRequest { destination, scope, error_code: Some(code), edit: None },
+        )
     }
 
     /// Replays in order the key of a dead letter, or its topic if it has no key, and gives that dead letter another body.
-    pub(super) fn edit_in_order(&self, letter: &DeadSummary, body: &NewBody) -> Result<InOrder, StoreError> {
-        let scope = letter.key.clone().map_or_else(|| Scope::Topic(letter.topic.clone()), Scope::Key);
+    pub(super) fn edit_in_order(
+        &self,
+        letter: &DeadSummary,
+        body: &NewBody,
+    ) -> Result<InOrderReplayReport, StoreError> {
+        let scope = letter.key.clone().map_or_else(|| OperationScope::Topic(letter.topic.clone()), OperationScope::Key);
         let edit = Some((letter.dead_id, body));
-        self.run_in_order("edit", Request { destination: &letter.destination, scope: &scope, error_code: None, edit })
+        self.run_in_order(
+            "edit",
+            InOrderReplayRequest { destination: &letter.destination, scope: &scope, error_code: None, edit },
+        )
     }
 
-    fn run_in_order(&self, action: &'static str, request: Request<'_>) -> Result<InOrder, StoreError> {
+    fn run_in_order(
+        &self,
+        action: &'static str,
+        request: InOrderReplayRequest<'_>,
+    ) -> Result<InOrderReplayReport, StoreError> {
         let mut left = self.read(|state| groups::select(state, request))?;
         let is_long = count(&left) > ROWS_MIN;
         if (is_long || left.len() > 1) && !self.dry_run {
             // A refusal must come before the first chunk.
-            self.read(|state| replay_chunk(Tx::DryRun(state), request, &mut left.clone()))?;
+            self.read(|state| replay_chunk(OperationTx::DryRun(state), request, &mut left.clone()))?;
         }
         let newest = left.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
         let mut newer = Some(DeadFilter {
@@ -91,7 +108,7 @@ impl Operator {
             done: Some(false),
             ..filter(request.destination, request.scope)
         });
-        let mut all = InOrder { replayed: Vec::new(), put_back: false };
+        let mut all = InOrderReplayReport { replayed: Vec::new(), put_back: false };
         loop {
             let (done, chunk) = self.with_lanes(action, request.destination, |tx| {
                 // The relay may save more dead letters when it hands over its lanes.
@@ -126,9 +143,9 @@ impl Operator {
 /// An ordering group that is held behind a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Hold {
+pub struct HeldGroup {
     /// Its key or topic.
-    pub scope: Scope,
+    pub scope: OperationScope,
     /// Why a replay in order would fail, if it would.
     pub refusal: Option<String>,
     /// Whether the destination may have applied its dead letters.
@@ -136,58 +153,63 @@ pub struct Hold {
 }
 
 /// The oldest hold of a destination, with the result of a dry run of its replay in order.
-pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<Hold>, StoreError> {
+pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<HeldGroup>, StoreError> {
     let held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
     let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(OperatorDecisions::PAUSED));
     let Some(key) = oldest else { return Ok(None) };
     let (scope, is_in_doubt) =
         (scope_of(&key.line), key.row.error_code.as_deref() == Some(OperatorDecisions::MAY_BE_APPLIED));
-    let request = Request { destination, scope: &scope, error_code: None, edit: None };
-    let dry_run = groups::select(state, request).and_then(|mut all| replay_chunk(Tx::DryRun(state), request, &mut all));
+    let request = InOrderReplayRequest { destination, scope: &scope, error_code: None, edit: None };
+    let dry_run =
+        groups::select(state, request).and_then(|mut all| replay_chunk(OperationTx::DryRun(state), request, &mut all));
     let refusal = match dry_run {
         Ok((done, _)) => (!done.put_back).then(|| "its dead letters are already resolved".to_owned()),
         Err(error) => Some(error.to_string()),
     };
-    Ok(Some(Hold { scope, refusal, is_in_doubt }))
+    Ok(Some(HeldGroup { scope, refusal, is_in_doubt }))
 }
 
 /// Whether a key or topic has unresolved dead letters at a destination.
-pub fn has_dead_letters(state: &dyn Snapshot, destination: &str, scope: &Scope) -> Result<bool, StoreError> {
+pub fn has_dead_letters(state: &dyn Snapshot, destination: &str, scope: &OperationScope) -> Result<bool, StoreError> {
     Ok(state.count_dead(&DeadFilter { done: Some(false), ..filter(destination, scope) })? > 0)
 }
 
 /// The dead letters of a key or topic, resolved or not.
-pub(super) fn filter(destination: &str, scope: &Scope) -> DeadFilter {
+pub(super) fn filter(destination: &str, scope: &OperationScope) -> DeadFilter {
     let all = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
     match scope {
-        Scope::Key(key) => DeadFilter { key: Some(key.clone()), ..all },
-        Scope::Topic(topic) => DeadFilter { topic: Some(topic.clone()), ..all },
-        Scope::Destination => all,
+        OperationScope::Key(key) => DeadFilter { key: Some(key.clone()), ..all },
+        OperationScope::Topic(topic) => DeadFilter { topic: Some(topic.clone()), ..all },
+        OperationScope::Destination => all,
     }
 }
 
 /// The events that may be in a key's or a topic's ordering group.
-pub(super) fn scope_of(line: &OrderingGroup) -> Scope {
+pub(super) fn scope_of(line: &OrderingGroup) -> OperationScope {
     let name = line.name.to_string();
-    if line.kind == OrderingGroupKind::Key { Scope::Key(name) } else { Scope::Topic(name) }
+    if line.kind == OrderingGroupKind::Key { OperationScope::Key(name) } else { OperationScope::Topic(name) }
 }
 
-fn count(groups: &[Group]) -> usize {
+fn count(groups: &[InOrderReplayGroup]) -> usize {
     groups.iter().map(|group| group.letters.len()).sum()
 }
 
 /// Replays dead letters and removes them from `left`, until the chunk is full. A dry run covers all of them.
-fn replay_chunk(tx: Tx<'_>, request: Request<'_>, left: &mut Vec<Group>) -> Result<(InOrder, Chunk), StoreError> {
+fn replay_chunk(
+    tx: OperationTx<'_>,
+    request: InOrderReplayRequest<'_>,
+    left: &mut Vec<InOrderReplayGroup>,
+) -> Result<(InOrderReplayReport, TransactionBudget), StoreError> {
     if left.is_empty() {
-        let Request { destination, scope, .. } = request;
+        let InOrderReplayRequest { destination, scope, .. } = request;
         return Err(refused(
             format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name()),
             "run `litepost dead list` to see the dead letters",
         ));
     }
-    let (mut chunk, mut appender) = (Chunk::start(), Appender::default());
+    let (mut chunk, mut appender) = (TransactionBudget::start(), ReplayAppender::default());
     let step = if tx.writer().is_some() { ROWS_MIN } else { usize::MAX };
-    let mut done = InOrder { replayed: Vec::new(), put_back: false };
+    let mut done = InOrderReplayReport { replayed: Vec::new(), put_back: false };
     while let Some(group) = left.first_mut().filter(|_| tx.writer().is_none() || !chunk.is_full()) {
         // Dead letters are appended oldest first, and put back newest first.
         let newest = group.letters.len().saturating_sub(step);
@@ -217,12 +239,12 @@ fn replay_chunk(tx: Tx<'_>, request: Request<'_>, left: &mut Vec<Group>) -> Resu
 
 /// Appends the replays of `letters` to the log.
 fn append(
-    tx: Tx<'_>,
-    request: Request<'_>,
+    tx: OperationTx<'_>,
+    request: InOrderReplayRequest<'_>,
     letters: &[DeadSummary],
-    appender: &mut Appender,
-    chunk: &mut Chunk,
-) -> Result<Vec<Replayed>, StoreError> {
+    appender: &mut ReplayAppender,
+    chunk: &mut TransactionBudget,
+) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     let (mut replayed, unchanged) = (Vec::new(), NewBody::default());
     for letter in letters {
         let bytes = claim(&*tx, letter, chunk)?;
@@ -232,7 +254,7 @@ fn append(
 }
 
 /// Adds a dead letter to the chunk, and returns its size.
-fn claim(state: &dyn Snapshot, letter: &DeadSummary, chunk: &mut Chunk) -> Result<i64, StoreError> {
+fn claim(state: &dyn Snapshot, letter: &DeadSummary, chunk: &mut TransactionBudget) -> Result<i64, StoreError> {
     // Another operator may have resolved or purged it since the selection, and its id may have been reused.
     let (current, bytes) = unresolved(state, letter.dead_id)?;
     if current != *letter {
@@ -243,7 +265,7 @@ fn claim(state: &dyn Snapshot, letter: &DeadSummary, chunk: &mut Chunk) -> Resul
 }
 
 /// A malformed event becomes a dead letter that holds nothing, so the held events would be delivered without it.
-fn check_readable(state: &dyn Snapshot, replay: &Replayed) -> Result<(), StoreError> {
+fn check_readable(state: &dyn Snapshot, replay: &ReplayedDeadLetter) -> Result<(), StoreError> {
     match state.event(replay.replayed_as)?.and_then(|event| event.defect.clone()) {
         Some(defect) => Err(malformed(replay.dead_id, &defect)),
         None => Ok(()),

@@ -12,13 +12,13 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use self::old::OldLanes;
-pub(super) use self::plan::{Moved, Write, batches};
-use super::chunks::Chunk;
+pub(super) use self::plan::{BlockedCountDeltas, LaneChangeWrite, batches};
+use super::chunks::TransactionBudget;
 use super::operator::commit;
 use super::types::UNFINISHED_COMMAND;
-use super::{Operator, Pause, Scope, cursors, refused};
-use crate::admin::{AdminTx, Blocked, Commit, KeyFilter};
-use crate::lanes::FormerSplit;
+use super::{OperationScope, Operator, PauseRecord, cursors, refused};
+use crate::admin::{AdminTx, BlockedGroupInLane, CommitOrder, KeyFilter};
+use crate::lanes::FormerAssignment;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
@@ -35,7 +35,7 @@ const FEW_KEYS: usize = 1_000;
 
 /// What [`Operator::change_lanes`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct LanesChanged {
+pub struct LaneChangeReport {
     /// The old number of lanes.
     pub from: u32,
     /// The new number of lanes.
@@ -52,7 +52,7 @@ impl Operator {
         &mut self,
         destination: &str,
         to: impl Into<LaneAssignment>,
-    ) -> Result<LanesChanged, StoreError> {
+    ) -> Result<LaneChangeReport, StoreError> {
         let to = to.into();
         crate::lease::check_lanes(&to)?;
         let is_small = |state: &dyn Snapshot| {
@@ -62,7 +62,7 @@ impl Operator {
             return self.with_lanes(ACTION, destination, |tx| {
                 let (answer, mut writes) = plan::next(&*tx, destination, &to)?;
                 while let Some(tx) = tx.writer().filter(|_| !writes.is_empty()) {
-                    let mut moved = Moved::default();
+                    let mut moved = BlockedCountDeltas::default();
                     writes.into_iter().try_for_each(|write| write.apply(tx, destination, &mut moved).map(drop))?;
                     moved.save(tx, destination)?;
                     writes = plan::next(tx, destination, &to)?.1;
@@ -77,7 +77,7 @@ impl Operator {
         changed
     }
 
-    fn change_in_chunks(&self, destination: &str, to: &LaneAssignment) -> Result<LanesChanged, StoreError> {
+    fn change_in_chunks(&self, destination: &str, to: &LaneAssignment) -> Result<LaneChangeReport, StoreError> {
         let mut answer = None;
         loop {
             if (self.is_cancelled)() {
@@ -96,9 +96,9 @@ impl Operator {
                 continue;
             };
             let is_last = writes.is_empty();
-            answer = writes.last().is_some_and(Write::is_switch).then_some(changed).or(answer);
+            answer = writes.last().is_some_and(LaneChangeWrite::is_switch).then_some(changed).or(answer);
             let answer = answer.unwrap_or(changed);
-            writes.extend(is_last.then_some(Write::Resume));
+            writes.extend(is_last.then_some(LaneChangeWrite::Resume));
             if self.write_chunks(destination, tokens, writes, &changed)? && is_last {
                 return Ok(answer);
             }
@@ -110,17 +110,17 @@ impl Operator {
         &self,
         destination: &str,
         mut planned: Vec<(i64, i64)>,
-        writes: Vec<Write>,
-        changed: &LanesChanged,
+        writes: Vec<LaneChangeWrite>,
+        changed: &LaneChangeReport,
     ) -> Result<bool, StoreError> {
         let mut writes = writes.into_iter().peekable();
         while writes.peek().is_some() {
-            let tx = self.admin.begin(ACTION, Commit::VisibleFirst)?;
+            let tx = self.admin.begin(ACTION, CommitOrder::VisibleFirst)?;
             if tokens(&*tx, destination)? != planned || (self.is_cancelled)() {
                 return Ok(false);
             }
             tx.fence(Some(destination))?;
-            let (mut chunk, mut moved) = (Chunk::start(), Moved::default());
+            let (mut chunk, mut moved) = (TransactionBudget::start(), BlockedCountDeltas::default());
             while let Some(write) = writes.next_if(|_| !chunk.is_full()) {
                 if write.is_switch() {
                     tx.audit(&self.who, ACTION, Some(destination), &json!(changed))?;
@@ -141,10 +141,10 @@ fn tokens(state: &dyn Snapshot, destination: &str) -> Result<Vec<(i64, i64)>, St
     Ok(cursors::of(state, Some(destination))?.iter().map(|lane| (lane.generation, lane.token)).collect())
 }
 
-fn pause(destination: &str) -> Pause {
-    Pause {
+fn pause(destination: &str) -> PauseRecord {
+    PauseRecord {
         destination: destination.into(),
-        kind: Scope::Destination.kind().into(),
+        kind: OperationScope::Destination.kind().into(),
         name: PAUSE_NAME.into(),
         paused_at: clock::wall(),
         actor: UNFINISHED_COMMAND.into(),
@@ -153,7 +153,7 @@ fn pause(destination: &str) -> Pause {
 }
 
 fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
-    let wanted = (destination, Scope::Destination.kind(), PAUSE_NAME);
+    let wanted = (destination, OperationScope::Destination.kind(), PAUSE_NAME);
     Ok(state.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
 }
 
@@ -169,7 +169,7 @@ pub(super) fn require_unblocked(
         && from.priority == to.priority
         && !cursors::of(state, Some(destination))?.iter().any(|lane| lane.ledger);
     let stands_alone = |event: Event| event.deliver_after.is_some() || (allows_keyless && event.key.is_none());
-    for Blocked { line, row, .. } in state.keys(&KeyFilter::of(destination), u32::MAX)? {
+    for BlockedGroupInLane { line, row, .. } in state.keys(&KeyFilter::of(destination), u32::MAX)? {
         // A change of lanes deletes the row of a single event that is settled.
         let is_harmless = line.kind == OrderingGroupKind::Event
             && (row.state == BlockedState::Scheduled
@@ -189,23 +189,23 @@ pub(super) fn require_unblocked(
 }
 
 /// The destination's lane assignment, as one whose ledger rows do not count.
-pub(super) fn ended_split(state: &dyn Snapshot, destination: &str) -> Result<FormerSplit, StoreError> {
-    Ok(FormerSplit { counts: false, ..OldLanes::read(state, destination)?.as_former() })
+pub(super) fn ended_split(state: &dyn Snapshot, destination: &str) -> Result<FormerAssignment, StoreError> {
+    Ok(FormerAssignment { counts: false, ..OldLanes::read(state, destination)?.as_former() })
 }
 
 /// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
 pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     super::lost::give_up_lost(tx, destination)?;
-    crate::lineage::Takeover::delete(tx.stored(), destination)?;
+    crate::lineage::NameTakeover::delete(tx.stored(), destination)?;
     tx.save_carried_over(destination, None)?;
-    crate::out_of_order::Record::read(tx.stored(), destination)?.delete(tx.stored())?;
+    crate::out_of_order::OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
     let old = OldLanes::read(tx, destination)?;
     if !old.has_ledger() {
         return Ok(());
     }
     renumber(tx, destination, old.generation() + 1)?;
     let mut splits = tx.former_splits(destination)?.into_iter();
-    splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { counts: false, ..former }))
+    splits.try_for_each(|former| tx.save_split(destination, &FormerAssignment { counts: false, ..former }))
 }
 
 /// Starts the lane assignment `generation` with the same lanes.

@@ -13,21 +13,21 @@ use serde_json::json;
 
 use super::lanes::forget_applied;
 use super::rewind::{first_event, move_back};
-use super::{Operator, RewindTo, Rewound, cursors, refused};
+use super::{Operator, RewindReport, RewindTo, cursors, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
-use crate::lanes::{CursorRow, FormerSplit};
-use crate::ledger::{CarriedOver, LaneHistory};
+use crate::lanes::{CursorRow, FormerAssignment};
+use crate::ledger::{EpochCarryover, LaneHistory};
 use crate::lineage::record_recovery;
-use crate::out_of_order::{Comparison, Record, Stamp};
-use crate::routing::undelivered::Undelivered;
+use crate::out_of_order::{LedgerStamp, OutOfOrderComparison, OutOfOrderRecord};
+use crate::routing::undelivered::UndeliveredReason;
 use crate::routing::{common, lost_after, queue_lost, span, top};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a destination has lost, according to its ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Lost {
+pub struct DestinationLoss {
     /// The lanes that lack events.
     pub lanes: Vec<LostLane>,
     /// The ledger's watermarks: lane assignment, lane and position. Entries with a negative lane assignment describe the events
@@ -37,17 +37,17 @@ pub struct Lost {
     pub all_up_to: Seq,
 }
 
-impl Lost {
+impl DestinationLoss {
     /// Whether the destination has everything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.stamps().iter().all(|kept| kept.at == Stamp::COMPLETE)
+        self.lanes.is_empty() && self.stamps().iter().all(|kept| kept.at == LedgerStamp::COMPLETE)
     }
 
-    /// Adds the result of [`Record::compare`]. It goes into `marks`, because another field would break this struct's literals.
+    /// Adds the result of [`OutOfOrderRecord::compare`]. It goes into `marks`, because another field would break this struct's literals.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_stamps(mut self, kept: &[Stamp]) -> Self {
+    pub fn with_stamps(mut self, kept: &[LedgerStamp]) -> Self {
         self.marks.extend(kept.iter().map(|kept| (-(kept.epoch << 32 | kept.generation), kept.lane, Seq(kept.at))));
         self
     }
@@ -56,10 +56,10 @@ impl Lost {
         self.marks.iter().copied().filter(|mark| mark.0 >= 0).collect()
     }
 
-    fn stamps(&self) -> Vec<Stamp> {
+    fn stamps(&self) -> Vec<LedgerStamp> {
         let stamp = |&(both, lane, at): &(i64, u32, Seq)| {
             let both = both.checked_neg().filter(|both| *both > 0)?;
-            Some(Stamp { epoch: both >> 32, generation: both & i64::from(u32::MAX), lane, at: at.0 })
+            Some(LedgerStamp { epoch: both >> 32, generation: both & i64::from(u32::MAX), lane, at: at.0 })
         };
         self.marks.iter().filter_map(stamp).collect()
     }
@@ -84,24 +84,24 @@ struct LaneLoss {
     kept: Seq,
     furthest: Seq,
     state: LaneState,
-    former: Vec<FormerSplit>,
+    former: Vec<FormerAssignment>,
     split: LaneAssignment,
 }
 
 /// How a destination gets its lost events again.
-struct Recovery {
-    answer: Rewound,
+struct LossRecoveryPlan {
+    answer: RewindReport,
     /// The lanes that move back.
     lanes: Vec<LaneLoss>,
     /// The events that were applied out of log order.
-    out_of_order: Comparison,
+    out_of_order: OutOfOrderComparison,
     /// The events up to here are left out.
     least: Seq,
 }
 
 /// What is not read again although it follows the position that a lane moves back to.
 #[derive(Default)]
-struct PassedOver {
+struct PassedOverEvents {
     events: SeqRanges,
     /// The blocked keys that are read again instead.
     unblocked: BTreeSet<OrderingGroup>,
@@ -119,7 +119,7 @@ impl Operator {
             let mut reached =
                 former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
             let is_foreign = lanes.iter().filter_map(Cursor::stop).any(|stop| stop.reason == StopReason::ForeignLedger);
-            if is_foreign || !Record::read(tx.stored(), destination)?.is_empty() {
+            if is_foreign || !OutOfOrderRecord::read(tx.stored(), destination)?.is_empty() {
                 reached = lanes.iter().map(Cursor::furthest).fold(reached, Seq::max);
             }
             if reached == Seq::ZERO && !is_foreign {
@@ -132,7 +132,7 @@ impl Operator {
             if is_foreign {
                 tx.write(|tx| forget_applied(tx, destination))?;
             }
-            tx.write(|tx| tx.record_undelivered(destination, Undelivered::PossiblyLost, Seq(1)..=reached))?;
+            tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=reached))?;
             Ok((reached, json!({ "confirmed": reached })))
         })
     }
@@ -141,16 +141,17 @@ impl Operator {
     pub fn reapply_lost(
         &mut self,
         destination: &str,
-        lost: &Lost,
+        lost: &DestinationLoss,
         from: Option<RewindTo>,
-    ) -> Result<Rewound, StoreError> {
+    ) -> Result<RewindReport, StoreError> {
         if self.dry_run {
             return self.read(|state| plan(state, destination, lost, from, Seq::ZERO)).map(|recovery| recovery.answer);
         }
         let (mut scanned, mut letters, mut search_from) = (BTreeMap::new(), BTreeSet::new(), Seq::ZERO);
         let preview = self.read(|state| {
             // A refusal may no longer apply once the relay has saved its progress.
-            let Ok(Recovery { answer, lanes, out_of_order, .. }) = plan(state, destination, lost, from, Seq::ZERO)
+            let Ok(LossRecoveryPlan { answer, lanes, out_of_order, .. }) =
+                plan(state, destination, lost, from, Seq::ZERO)
             else {
                 return Ok(None);
             };
@@ -164,7 +165,8 @@ impl Operator {
         })?;
         let counts = self.count_topics(preview)?;
         self.with_lanes("rewind", destination, |tx| {
-            let Recovery { answer, lanes, out_of_order, least } = plan(&*tx, destination, lost, from, search_from)?;
+            let LossRecoveryPlan { answer, lanes, out_of_order, least } =
+                plan(&*tx, destination, lost, from, search_from)?;
             let current = undelivered_letters(&*tx, destination, &lanes)?;
             let (moves_back, mut unblocks) = (!lanes.is_empty(), false);
             for loss in lanes {
@@ -178,13 +180,13 @@ impl Operator {
             tx.write(|tx| queue_out_of_order(tx, destination, &out_of_order, least))?;
             tx.write(|tx| {
                 record_recovery(tx.stored(), destination)?;
-                let record = Record::read(tx.stored(), destination)?;
+                let record = OutOfOrderRecord::read(tx.stored(), destination)?;
                 record.truncate(tx.stored(), (&lost.watermarks(), &lost.stamps()), unblocks)?;
                 lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))
             })?;
             if from.is_some() && moves_back {
                 let left_out = lost.all_up_to.next()..=answer.first.prev();
-                tx.write(|tx| tx.record_undelivered(destination, Undelivered::PossiblyLost, left_out))?;
+                tx.write(|tx| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, left_out))?;
             }
             Ok((answer, json!({ "first": answer.first, "from": answer.from, "lost": lost })))
         })
@@ -193,7 +195,7 @@ impl Operator {
 
 /// What the destination confirmed in an earlier epoch, unless it has confirmed something in this one.
 fn carried_over(state: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
-    Ok(LaneHistory::read(state, destination)?.carried_over().map(CarriedOver::confirmed).unwrap_or_default())
+    Ok(LaneHistory::read(state, destination)?.carried_over().map(EpochCarryover::confirmed).unwrap_or_default())
 }
 
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
@@ -211,7 +213,7 @@ pub(super) fn give_up_lost(tx: &dyn AdminTx, destination: &str) -> Result<(), St
         return Ok(());
     }
     let last = cursors::of(tx, Some(destination))?.iter().map(Cursor::furthest).max().unwrap_or_default();
-    tx.record_undelivered(destination, Undelivered::PossiblyLost, Seq(1)..=last)?;
+    tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, Seq(1)..=last)?;
     tx.clear_loss(destination)
 }
 
@@ -222,23 +224,23 @@ pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(),
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
     tx.save_carried_over(destination, None)?;
-    Record::read(tx.stored(), destination)?.delete(tx.stored())?;
+    OutOfOrderRecord::read(tx.stored(), destination)?.delete(tx.stored())?;
     let mut splits = tx.former_splits(destination)?.into_iter();
-    splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { reached: Vec::new(), ..former }))
+    splits.try_for_each(|former| tx.save_split(destination, &FormerAssignment { reached: Vec::new(), ..former }))
 }
 
 /// Checks the rewind and plans it.
 fn plan(
     state: &dyn Snapshot,
     destination: &str,
-    lost: &Lost,
+    lost: &DestinationLoss,
     from: Option<RewindTo>,
     search_from: Seq,
-) -> Result<Recovery, StoreError> {
+) -> Result<LossRecoveryPlan, StoreError> {
     let least = start(state, from, search_from)?.prev();
     let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
     let (earlier, oldest) = (carried_over(state, destination)?, bounds.map_or(Seq::ZERO, |(oldest, _)| oldest));
-    let record = Record::read(state.stored(), destination)?;
+    let record = OutOfOrderRecord::read(state.stored(), destination)?;
     let mut out_of_order = record.divide(state.stored(), &lost.watermarks(), &lost.stamps())?;
     let highest_mark = lost.watermarks().iter().map(|mark| mark.2).max();
     // An empty ledger gets every event again, so it does not matter which ones it had.
@@ -284,7 +286,7 @@ fn plan(
             "run `litepost migrate` first",
         ));
     }
-    Ok(Recovery { answer: extent(&lanes, owed, least), lanes, out_of_order, least })
+    Ok(LossRecoveryPlan { answer: extent(&lanes, owed, least), lanes, out_of_order, least })
 }
 
 /// The first event that may be applied again. It follows the log if the destination has the newest one.
@@ -304,18 +306,18 @@ fn pruned(missing: &str, oldest: Seq) -> StoreError {
 }
 
 /// What is read again: the events after the position to which `lanes` move back, and `owed`.
-fn extent(lanes: &[LaneLoss], mut owed: SeqRanges, least: Seq) -> Rewound {
+fn extent(lanes: &[LaneLoss], mut owed: SeqRanges, least: Seq) -> RewindReport {
     let (kept, furthest) = (lanes.iter().map(|lane| lane.kept).min(), lanes.iter().map(|lane| lane.furthest).max());
     if let Some((kept, furthest)) = kept.zip(furthest).filter(|(kept, furthest)| kept < furthest) {
         owed.insert_range(kept.next(), furthest);
     }
     let first = owed.as_slice().first().map_or(kept.unwrap_or(least).next(), |range| range.0);
-    Rewound { first, from: top(&owed).max(furthest.unwrap_or(least)), events: owed.count(), reapplied: false }
+    RewindReport { first, from: top(&owed).max(furthest.unwrap_or(least)), events: owed.count(), reapplied: false }
 }
 
 /// Up to where the destination has everything of a lane; `None` if it has lost nothing. The losses of earlier lane assignments
 /// may belong to any current lane.
-fn kept_up_to(row: &CursorRow, lane: u32, lost: &Lost) -> Option<Seq> {
+fn kept_up_to(row: &CursorRow, lane: u32, lost: &DestinationLoss) -> Option<Seq> {
     // A lane that has confirmed nothing yet depends on the same rows as those that have lost theirs.
     let own = |lost: &&LostLane| {
         let is_behind = match lost.remembered {
@@ -354,12 +356,12 @@ fn undelivered_letters(
 fn passed_over(
     state: &dyn Snapshot,
     destination: &str,
-    (lost, out_of_order): (&Lost, &Comparison),
+    (lost, out_of_order): (&DestinationLoss, &OutOfOrderComparison),
     loss: &LaneLoss,
     letters: &BTreeSet<Seq>,
-) -> Result<PassedOver, StoreError> {
+) -> Result<PassedOverEvents, StoreError> {
     let events = common(&out_of_order.kept, &span(loss.kept, loss.furthest));
-    let (mut passed, blocked) = (PassedOver { events, ..PassedOver::default() }, &loss.state.blocked);
+    let (mut passed, blocked) = (PassedOverEvents { events, ..PassedOverEvents::default() }, &loss.state.blocked);
     let former = former_lanes(&loss.former, lost);
     if letters.is_empty() && blocked.is_empty() && (former.is_empty() || out_of_order.lost.is_empty()) {
         return Ok(passed);
@@ -395,8 +397,8 @@ fn passed_over(
 }
 
 /// The ledger's watermarks for the earlier lane assignments that still count.
-fn former_lanes(former: &[FormerSplit], lost: &Lost) -> Vec<FormerLaneWatermarks> {
-    let marks = |former: &FormerSplit| {
+fn former_lanes(former: &[FormerAssignment], lost: &DestinationLoss) -> Vec<FormerLaneWatermarks> {
+    let marks = |former: &FormerAssignment| {
         let mark =
             |lane| lost.marks.iter().find(|mark| (mark.0, mark.1) == (former.generation, lane)).map(|mark| mark.2);
         (0..former.split.lanes).map(|lane| mark(lane).unwrap_or_default()).collect()
@@ -408,7 +410,7 @@ fn former_lanes(former: &[FormerSplit], lost: &Lost) -> Vec<FormerLaneWatermarks
         .collect()
 }
 
-fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: PassedOver) -> Result<(), StoreError> {
+fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: PassedOverEvents) -> Result<(), StoreError> {
     let mut unblocked = 0;
     for line in &passed.unblocked {
         unblocked += loss.state.blocked.get(line).map_or(0, |row| row.waiting);
@@ -419,7 +421,12 @@ fn move_lane(tx: &dyn AdminTx, destination: &str, loss: &LaneLoss, passed: Passe
 }
 
 /// Queues the lost events after `least` that the lanes do not read again, and records the others as possibly lost.
-fn queue_out_of_order(tx: &dyn AdminTx, destination: &str, found: &Comparison, least: Seq) -> Result<(), StoreError> {
+fn queue_out_of_order(
+    tx: &dyn AdminTx,
+    destination: &str,
+    found: &OutOfOrderComparison,
+    least: Seq,
+) -> Result<(), StoreError> {
     let owed = common(&found.lost, &span(least, Seq(i64::MAX)));
     let mut left_out = span(Seq::ZERO, least);
     if !found.has_pruned_loss {
@@ -438,12 +445,12 @@ fn queue_out_of_order(tx: &dyn AdminTx, destination: &str, found: &Comparison, l
         tx.save_cursor(&Cursor { adjusted, counters: before.counters, ..after })?;
     }
     let record =
-        |&(first, last): &(Seq, Seq)| tx.record_undelivered(destination, Undelivered::PossiblyLost, first..=last);
+        |&(first, last): &(Seq, Seq)| tx.record_undelivered(destination, UndeliveredReason::PossiblyLost, first..=last);
     left_out.as_slice().iter().try_for_each(record)
 }
 
 /// Lowers the confirmed positions to what is left, so that an even older backup is noticed too.
-fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(), StoreError> {
+fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &DestinationLoss) -> Result<(), StoreError> {
     let lower = |generation: i64, lane: u32, reached: Seq| {
         let losses = lost.lanes.iter().filter(|lost| (lost.generation, lost.lane) == (generation, lane));
         losses.map(|lost| lost.remembered.unwrap_or_default()).fold(reached, Seq::min)
@@ -459,13 +466,13 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
     // The lanes that have no row continue from those of an earlier epoch, if there is one.
     if lost.lanes.iter().any(|lane| lane.remembered.is_none()) {
         let epoch = tx.identity()?.epoch - 1;
-        earlier = (epoch > 0).then(|| CarriedOver::restored(epoch, &lost.watermarks()));
+        earlier = (epoch > 0).then(|| EpochCarryover::restored(epoch, &lost.watermarks()));
     }
     tx.save_carried_over(destination, earlier.as_ref())?;
     for former in tx.former_splits(destination)? {
         let reached =
             former.reached.iter().zip(0..).map(|(reached, lane)| lower(former.generation, lane, *reached)).collect();
-        tx.save_split(destination, &FormerSplit { reached, ..former })?;
+        tx.save_split(destination, &FormerAssignment { reached, ..former })?;
     }
     Ok(())
 }

@@ -35,30 +35,41 @@ mod take;
 mod timeline;
 mod types;
 
-pub use backlog::{Backlog, backlog};
+pub use backlog::{DestinationBacklog, backlog};
 pub use cursors::{destinations, each_pending, head, progress};
-pub use epoch::{Incarnated, Moved};
-pub use forget::Forgotten;
-pub use in_order::{Hold, InOrder, has_dead_letters, oldest_hold};
+pub use epoch::{CursorMove, EpochChangeReport};
+pub use forget::ForgetReport;
+pub use in_order::{HeldGroup, InOrderReplayReport, has_dead_letters, oldest_hold};
 pub(crate) use lanes::PAUSE_NAME as LANES_PAUSE;
-pub use lanes::{LanesChanged, MAX_LANES};
-pub use lost::{Lost, LostLane};
-pub use occurrence::Occurrence;
-pub use operation::{DeadLetters, Edited, Operation, OperationError, Outcome};
+pub use lanes::{LaneChangeReport, MAX_LANES};
+pub use lost::{DestinationLoss, LostLane};
+pub use occurrence::RecurringOccurrence;
+pub use operation::{DeadLetters, EditReport, Operation, OperationError, OperationOutcome};
 pub use operator::{DEFAULT_PATIENCE, Operator};
-pub use outlook::{Outlook, outlook};
-pub use pause::Resumed;
+pub use outlook::{RoutingForecast, outlook};
+pub use pause::ResumeReport;
 pub use positions::positions_of;
-pub use recopy::Recopy;
-pub use rename::{Delivered, delivered_with_ledger};
-pub use replay::{NewBody, Replayed};
-pub use retry::Retried;
-pub use rewind::{RewindTo, Rewound};
-pub use selector::Selector;
+pub use recopy::RecopyRecord;
+pub use rename::{RenameCandidate, delivered_with_ledger};
+pub use replay::{NewBody, ReplayedDeadLetter};
+pub use retry::RetryReport;
+pub use rewind::{RewindReport, RewindTo};
+pub use selector::CommandSelector;
 pub use timeline::journeys;
-pub use types::{AuditEntry, Journey, Moment, Pause, Progress, Scope, Who};
+pub use types::{
+    AuditAttribution, AuditEntry, DeliveryHistory, DeliveryProgress, HistoryEntry, OperationScope, PauseRecord,
+};
 
 use crate::StoreError;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AuditAttribution as Who, CursorMove as Moved, DeliveryHistory as Journey, DeliveryProgress as Progress,
+    DestinationLoss as Lost, EpochChangeReport as Incarnated, ForgetReport as Forgotten, HistoryEntry as Moment,
+    InOrderReplayReport as InOrder, LaneChangeReport as LanesChanged, OperationScope as Scope, PauseRecord as Pause,
+    RenameCandidate as Delivered, ReplayedDeadLetter as Replayed, ResumeReport as Resumed, RewindReport as Rewound,
+};
 
 fn refused(message: impl Into<String>, way_out: &'static str) -> StoreError {
     StoreError::Refused { message: message.into(), way_out }

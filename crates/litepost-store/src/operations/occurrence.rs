@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::operator::commit;
 use super::{Operator, refused};
-use crate::admin::{AdminTx, Commit, OwnEvent};
+use crate::admin::{AdminTx, CommitOrder, RelayEvent};
 use crate::{StoreError, clock};
 
 const ACTION: &str = "run recurring";
@@ -16,7 +16,7 @@ const ACTION: &str = "run recurring";
 /// The event of one occurrence. Its JSON is a preview, without the payload, which may contain a variable's value.
 #[derive(Clone, Debug, Default, Serialize)]
 #[allow(missing_docs, reason = "the other fields are the event's columns")]
-pub struct Occurrence {
+pub struct RecurringOccurrence {
     /// The name of the recurring event, which is also the key.
     pub name: String,
     #[serde(skip)]
@@ -31,7 +31,7 @@ pub struct Occurrence {
     pub time: String,
 }
 
-impl Occurrence {
+impl RecurringOccurrence {
     /// Fails on a copy of an outbox, where no occurrence may be enqueued.
     pub fn require_original(tx: &dyn AdminTx) -> Result<(), StoreError> {
         if tx.is_copy() { Err(refused("the outbox is a copy", "see `litepost adopt`")) } else { Ok(()) }
@@ -41,7 +41,7 @@ impl Occurrence {
     pub fn append(&self, tx: &dyn AdminTx, now: Millis) -> Result<Seq, StoreError> {
         let Self { name, id, topic, kind, payload, time } = self;
         let headers = &json!({ "occurrence": time }).to_string();
-        tx.append_event(OwnEvent { id, topic, key: name, kind, payload, headers }, now)?.ok_or_else(|| {
+        tx.append_event(RelayEvent { id, topic, key: name, kind, payload, headers }, now)?.ok_or_else(|| {
             refused("the outbox is full", "deliver the pending events, or raise max_pending or max_pending_bytes")
         })
     }
@@ -49,9 +49,9 @@ impl Occurrence {
 
 impl Operator {
     /// Enqueues an extra occurrence, and leaves its schedule alone. Returns its position, except in a dry run.
-    pub fn run_recurring(&mut self, occurrence: &Occurrence) -> Result<Option<Seq>, StoreError> {
-        let tx = self.admin.begin(ACTION, Commit::DurableFirst)?;
-        Occurrence::require_original(&*tx)?;
+    pub fn run_recurring(&mut self, occurrence: &RecurringOccurrence) -> Result<Option<Seq>, StoreError> {
+        let tx = self.admin.begin(ACTION, CommitOrder::DurableFirst)?;
+        RecurringOccurrence::require_original(&*tx)?;
         let seq = occurrence.append(&*tx, clock::wall())?;
         if self.dry_run {
             return Ok(None);

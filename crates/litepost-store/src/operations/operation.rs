@@ -5,11 +5,11 @@ use std::time::Duration;
 use litepost_core::Seq;
 
 use super::{
-    Forgotten, InOrder, Incarnated, Lost, NewBody, Occurrence, Replayed, Resumed, Retried, RewindTo, Rewound, Scope,
-    Selector,
+    CommandSelector, DestinationLoss, EpochChangeReport, ForgetReport, InOrderReplayReport, NewBody, OperationScope,
+    RecurringOccurrence, ReplayedDeadLetter, ResumeReport, RetryReport, RewindReport, RewindTo,
 };
 use crate::dead::{DeadFilter, DeadSummary};
-use crate::{Cancellation, StoreError, Value};
+use crate::{Cancellation, StoreError, StoredValue};
 
 /// One request of an operator, for [`super::Operator::run`]. Any release may add variants and fields.
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ pub enum Operation {
     /// Appends dead letters to the log again, `interval` apart if given.
     Replay { letters: DeadLetters, interval: Option<Duration> },
     /// Replays the dead letters of a key, or of a topic's ordering group, before the events that are held behind them.
-    ReplayInOrder { destination: String, scope: Scope },
+    ReplayInOrder { destination: String, scope: OperationScope },
     /// Replays one dead letter with another body. With `in_order`, as part of a `ReplayInOrder` of its key or topic.
     Edit { dead_id: i64, body: NewBody, in_order: bool },
     /// Marks dead letters as resolved.
@@ -26,17 +26,17 @@ pub enum Operation {
     /// Deletes resolved dead letters.
     Purge { filter: DeadFilter, older_than_ms: i64 },
     /// Stops delivery.
-    Pause { destination: String, scope: Scope },
+    Pause { destination: String, scope: OperationScope },
     /// Ends a pause or a hold.
-    Resume { destination: String, scope: Scope },
+    Resume { destination: String, scope: OperationScope },
     /// Makes blocked keys due now.
     Retry { destination: String, key: Option<String>, seq: Option<Seq> },
     /// Skips the events at `seqs`, or the pending ones in `scope`. The whole destination requires `all`.
-    Skip { destination: String, seqs: Vec<Seq>, scope: Scope, up_to: Option<Seq>, all: bool },
+    Skip { destination: String, seqs: Vec<Seq>, scope: OperationScope, up_to: Option<Seq>, all: bool },
     /// Cancels scheduled events.
     Cancel { cancellation: Cancellation },
     /// Enqueues an extra occurrence of a recurring event.
-    RunRecurring { occurrence: Occurrence },
+    RunRecurring { occurrence: RecurringOccurrence },
     /// Continues after the gaps in the log.
     AcceptHoles { destination: String },
     /// Continues without the events that a restored destination has lost.
@@ -44,7 +44,7 @@ pub enum Operation {
     /// Delivers events again.
     Rewind { destination: String, to: RewindTo, reapply: bool },
     /// Delivers again what the destination's ledger lacks.
-    ReapplyLost { destination: String, lost: Lost, from: Option<RewindTo> },
+    ReapplyLost { destination: String, lost: DestinationLoss, from: Option<RewindTo> },
     /// Removes a destination's state. The caller checks that the configuration no longer needs it.
     Forget { destination: String },
     /// Continues with a copy of an outbox. `in_place` also accepts an outbox that is not detected as a copy.
@@ -66,13 +66,13 @@ pub struct DeadLetters {
 
 /// What an operation did, or would do. `Replayed`, `Discarded` and `Skipped` come once for each chunk.
 #[derive(Clone, Debug)]
-pub enum Outcome {
+pub enum OperationOutcome {
     /// Dead letters that were appended to the log.
-    Replayed(Vec<Replayed>),
+    Replayed(Vec<ReplayedDeadLetter>),
     /// A key's dead letters.
-    ReplayedInOrder(InOrder),
+    ReplayedInOrder(InOrderReplayReport),
     /// An edited replay.
-    Edited(Box<Edited>),
+    Edited(Box<EditReport>),
     /// Dead letters that were discarded.
     Discarded(Vec<DeadSummary>),
     /// The number of dead letters that were deleted.
@@ -80,38 +80,38 @@ pub enum Outcome {
     /// False if the pause existed already.
     Paused(bool),
     /// What was released.
-    Resumed(Resumed),
+    Resumed(ResumeReport),
     /// What is due now.
-    Retried(Retried),
+    Retried(RetryReport),
     /// Events that were not marked before.
     Skipped(Vec<Seq>),
     /// False if no selected event was still scheduled.
     Cancelled(bool),
     /// An extra occurrence, and its position unless this is a dry run.
-    Enqueued(Box<Occurrence>, Option<Seq>),
+    Enqueued(Box<RecurringOccurrence>, Option<Seq>),
     /// The gaps, inclusive.
     HolesAccepted(Vec<(Seq, Seq)>),
     /// The highest position that the destination had confirmed.
     LossAccepted(Seq),
     /// The range that is read again.
-    Rewound(Rewound),
+    Rewound(RewindReport),
     /// What the destination left behind.
-    Forgotten(Forgotten),
+    Forgotten(ForgetReport),
     /// The new epoch of `Adopt` and `FastForward`.
-    Adopted(Incarnated),
+    Adopted(EpochChangeReport),
     /// The present epoch, if `Adopt` has run since the last failover.
-    AlreadyAdopted(Incarnated),
+    AlreadyAdopted(EpochChangeReport),
 }
 
 /// An edited replay and what it changed.
 #[derive(Clone, Debug)]
-pub struct Edited {
+pub struct EditReport {
     /// The replay.
-    pub replayed: Replayed,
+    pub replayed: ReplayedDeadLetter,
     /// For an edit in order, all dead letters that were replayed, including this one.
-    pub in_order: Option<InOrder>,
+    pub in_order: Option<InOrderReplayReport>,
     /// The old and the new payload, if they differ.
-    pub payload: Option<(Value, Value)>,
+    pub payload: Option<(StoredValue, StoredValue)>,
     /// The old and the new headers, if new ones were given.
     pub headers: Option<(Option<String>, Option<String>)>,
 }
@@ -157,12 +157,14 @@ impl Operation {
                 let is_selected = *all || same_error_as.is_some() || !filter.ids.is_empty() || has_conditions(filter);
                 is_selected.then_some(()).ok_or(OperationError::NoDeadLetters)
             }
-            Self::ReplayInOrder { scope: Scope::Destination, .. } => Err(OperationError::NoKeyOrTopic),
-            Self::Skip { seqs, scope, all, .. } => match (seqs.is_empty(), *all || *scope != Scope::Destination) {
-                (true, false) => Err(OperationError::NoEvents),
-                (false, true) => Err(OperationError::ConflictingSelection),
-                _ => Ok(()),
-            },
+            Self::ReplayInOrder { scope: OperationScope::Destination, .. } => Err(OperationError::NoKeyOrTopic),
+            Self::Skip { seqs, scope, all, .. } => {
+                match (seqs.is_empty(), *all || *scope != OperationScope::Destination) {
+                    (true, false) => Err(OperationError::NoEvents),
+                    (false, true) => Err(OperationError::ConflictingSelection),
+                    _ => Ok(()),
+                }
+            }
             Self::Edit { body: NewBody { headers: Some(Some(text)), .. }, .. } => match serde_json::from_str(text) {
                 Ok(serde_json::Value::Object(_)) => Ok(()),
                 _ => Err(OperationError::InvalidHeaders),
@@ -171,17 +173,17 @@ impl Operation {
         }
     }
 
-    /// Calls `check` with the names that the operation selects by, if there are any. See [`Selector::check`].
-    pub fn with_selector<T>(&self, check: impl FnOnce(Selector<'_>) -> T) -> Option<T> {
+    /// Calls `check` with the names that the operation selects by, if there are any. See [`CommandSelector::check`].
+    pub fn with_selector<T>(&self, check: impl FnOnce(CommandSelector<'_>) -> T) -> Option<T> {
         match self {
             Self::Replay { letters: DeadLetters { filter, .. }, .. }
             | Self::Discard { letters: DeadLetters { filter, .. } }
-            | Self::Purge { filter, .. } => has_conditions(filter).then(|| check(Selector::Dead(filter))),
+            | Self::Purge { filter, .. } => has_conditions(filter).then(|| check(CommandSelector::Dead(filter))),
             Self::ReplayInOrder { destination, scope } => {
-                Some(check(Selector::Dead(&super::in_order::filter(destination, scope))))
+                Some(check(CommandSelector::Dead(&super::in_order::filter(destination, scope))))
             }
             Self::Pause { scope, .. } | Self::Skip { scope, .. } => {
-                (*scope != Scope::Destination).then(|| check(Selector::Events(scope)))
+                (*scope != OperationScope::Destination).then(|| check(CommandSelector::Events(scope)))
             }
             _ => None,
         }

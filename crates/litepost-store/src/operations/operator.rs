@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-use super::{Who, cursors};
-use crate::admin::{Admin, AdminTx, Commit};
-use crate::failpoint::{self, Point};
+use super::{AuditAttribution, cursors};
+use crate::admin::{AdminConnection, AdminTx, CommitOrder};
+use crate::failpoint::{self, Failpoint};
 use crate::snapshot::Snapshot;
 use crate::state::LanePosition;
 use crate::{Store, StoreError};
@@ -22,8 +22,8 @@ const BEYOND_LEASE: Duration = Duration::from_secs(2);
 /// Performs operations on one outbox.
 #[allow(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Operator {
-    pub(super) admin: Box<dyn Admin>,
-    pub(super) who: Who,
+    pub(super) admin: Box<dyn AdminConnection>,
+    pub(super) who: AuditAttribution,
     /// Identifies this operator's requests for lanes.
     pub(super) nonce: String,
     pub(super) patience: Duration,
@@ -46,12 +46,12 @@ impl fmt::Debug for Operator {
 
 /// The transaction of an operation. A dry run gets a snapshot, so it cannot write.
 #[derive(Clone, Copy)]
-pub(super) enum Tx<'a> {
+pub(super) enum OperationTx<'a> {
     DryRun(&'a dyn Snapshot),
     Write(&'a dyn AdminTx),
 }
 
-impl<'a> Tx<'a> {
+impl<'a> OperationTx<'a> {
     pub(super) fn writer(self) -> Option<&'a dyn AdminTx> {
         match self {
             Self::DryRun(_) => None,
@@ -65,7 +65,7 @@ impl<'a> Tx<'a> {
     }
 }
 
-impl<'a> Deref for Tx<'a> {
+impl<'a> Deref for OperationTx<'a> {
     type Target = dyn Snapshot + 'a;
 
     fn deref(&self) -> &Self::Target {
@@ -78,7 +78,7 @@ impl<'a> Deref for Tx<'a> {
 
 impl Operator {
     /// Connects to an outbox, which must be migrated.
-    pub fn open(store: &dyn Store, who: Who) -> Result<Self, StoreError> {
+    pub fn open(store: &dyn Store, who: AuditAttribution) -> Result<Self, StoreError> {
         let admin = store.admin()?;
         Ok(Self {
             nonce: admin.random_id(),
@@ -154,7 +154,7 @@ impl Operator {
     }
 
     /// The operator's connection.
-    pub fn admin(&self) -> &dyn Admin {
+    pub fn admin(&self) -> &dyn AdminConnection {
         &*self.admin
     }
 
@@ -165,7 +165,7 @@ impl Operator {
 
     /// Adds something that was done elsewhere to the audit trail, such as a reload of the configuration.
     pub fn record(&mut self, action: &'static str, detail: &Json) -> Result<(), StoreError> {
-        self.transact(action, None, Commit::DurableFirst, |_| Ok(((), detail.clone())))
+        self.transact(action, None, CommitOrder::DurableFirst, |_| Ok(((), detail.clone())))
     }
 
     /// Runs an operation that changes no lane. It returns its result and the detail for the audit trail.
@@ -173,14 +173,14 @@ impl Operator {
         &self,
         action: &'static str,
         destination: Option<&str>,
-        order: Commit,
-        operation: impl FnOnce(Tx<'_>) -> Result<(T, Json), StoreError>,
+        order: CommitOrder,
+        operation: impl FnOnce(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
         if self.dry_run {
-            return self.read(|state| operation(Tx::DryRun(state))).map(|(answer, _)| answer);
+            return self.read(|state| operation(OperationTx::DryRun(state))).map(|(answer, _)| answer);
         }
         let tx = self.admin.begin(action, order)?;
-        let (answer, mut detail) = operation(Tx::Write(&*tx))?;
+        let (answer, mut detail) = operation(OperationTx::Write(&*tx))?;
         // The destination of dead letters that were selected by id is only known now.
         let found = detail.as_object_mut().and_then(|detail| detail.remove("destination"));
         tx.audit(&self.who, action, destination.or_else(|| found.as_ref()?.as_str()), &detail)?;
@@ -190,8 +190,8 @@ impl Operator {
 }
 
 pub(super) fn commit(tx: Box<dyn AdminTx + '_>, action: &'static str) -> Result<(), StoreError> {
-    failpoint::pass(Point::OperateBeforeCommit, action)?;
+    failpoint::pass(Failpoint::OperateBeforeCommit, action)?;
     tx.commit()?;
-    failpoint::hit(Point::OperateAfterCommit);
+    failpoint::hit(Failpoint::OperateAfterCommit);
     Ok(())
 }

@@ -7,16 +7,16 @@ use litepost_core::LaneAssignment;
 use super::gaps::reads_after;
 use super::lanes::require_unblocked;
 use super::pause::find_pause;
-use super::{Scope, head, refused};
+use super::{OperationScope, head, refused};
 use crate::StoreError;
-use crate::lanes::Start;
+use crate::lanes::StartPosition;
 use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// What a relay would find for a destination.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct Outlook {
+pub struct RoutingForecast {
     /// Why delivery would stop or never start; each has a hint.
     pub obstacles: Vec<StoreError>,
     /// The lane assignment that the relay would deliver under, as a ledger numbers it.
@@ -28,8 +28,8 @@ pub fn outlook(
     snapshot: &dyn Snapshot,
     destination: &str,
     split: &LaneAssignment,
-    start: Start,
-) -> Result<Outlook, StoreError> {
+    start: StartPosition,
+) -> Result<RoutingForecast, StoreError> {
     let mut obstacles = Vec::new();
     let known = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => None,
@@ -60,7 +60,7 @@ pub fn outlook(
             obstacles.extend(require_unblocked(snapshot, destination, known, split).err());
         }
     }
-    if known.is_some() || matches!(start, Start::Earliest) {
+    if known.is_some() || matches!(start, StartPosition::Earliest) {
         let decisions = snapshot.decisions(destination)?;
         let mut gaps = snapshot.gaps(reads_after(snapshot, destination)?)?;
         // A new destination starts after the events that were pruned.
@@ -72,8 +72,8 @@ pub fn outlook(
             )
         }));
     }
-    if find_pause(snapshot, destination, &Scope::Destination)?.is_some() {
+    if find_pause(snapshot, destination, &OperationScope::Destination)?.is_some() {
         obstacles.push(refused(format!("{destination} is paused"), Remedy::Resume.hint()));
     }
-    Ok(Outlook { obstacles, generation })
+    Ok(RoutingForecast { obstacles, generation })
 }

@@ -7,14 +7,14 @@ use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Operator, Pause, Scope, refused};
+use super::{OperationScope, Operator, PauseRecord, refused};
 use crate::admin::KeyFilter;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock};
 
 /// What [`Operator::resume`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Resumed {
+pub struct ResumeReport {
     /// Pauses that ended.
     pub pauses: usize,
     /// Blocked keys that were released.
@@ -23,8 +23,8 @@ pub struct Resumed {
 
 impl Operator {
     /// Stops delivery of a destination, topic or key. False if it was paused already.
-    pub fn pause(&mut self, destination: &str, scope: &Scope) -> Result<bool, StoreError> {
-        if matches!(scope, Scope::Topic(name) if name.is_empty()) {
+    pub fn pause(&mut self, destination: &str, scope: &OperationScope) -> Result<bool, StoreError> {
+        if matches!(scope, OperationScope::Topic(name) if name.is_empty()) {
             return Err(refused(
                 "the topic must not be empty",
                 "give a topic name, or omit --topic and --key to pause the whole destination",
@@ -34,7 +34,7 @@ impl Operator {
             // This pause replaces that of an unfinished command, which would end with the command.
             let new = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
             if let Some(tx) = tx.writer().filter(|_| new) {
-                tx.save_pause(&Pause {
+                tx.save_pause(&PauseRecord {
                     destination: destination.into(),
                     kind: scope.kind().into(),
                     name: scope.name().into(),
@@ -48,10 +48,10 @@ impl Operator {
     }
 
     /// Ends a pause. A topic or key that is not paused is released from behind its dead letter (`on_dead = "hold"`).
-    pub fn resume(&mut self, destination: &str, scope: &Scope) -> Result<Resumed, StoreError> {
+    pub fn resume(&mut self, destination: &str, scope: &OperationScope) -> Result<ResumeReport, StoreError> {
         self.with_lanes("resume", destination, |tx| {
             let pause = find_pause(&*tx, destination, scope)?;
-            if let Some(pause) = pause.clone().filter(Pause::is_unfinished_command) {
+            if let Some(pause) = pause.clone().filter(PauseRecord::is_unfinished_command) {
                 return Err(refused(
                     format!("{destination} is paused by an unfinished command; {}", pause.reason.unwrap_or_default()),
                     "to keep its partial result instead, pause the destination yourself and then resume it",
@@ -59,7 +59,7 @@ impl Operator {
             }
             let held = KeyFilter::of(destination).in_state(BlockedState::Held);
             let keys = match (scope, &pause) {
-                (Scope::Destination, _) => None,
+                (OperationScope::Destination, _) => None,
                 // A key may be paused for its topic and for itself. The relay blocks again what is still paused.
                 (_, Some(_)) => Some(KeyFilter { error_code: Some(OperatorDecisions::PAUSED), ..held }),
                 (_, None) => Some(KeyFilter { line: Some((scope.kind(), scope.name())), ..held }),
@@ -75,13 +75,17 @@ impl Operator {
                 tx.delete_pause(destination, scope.kind(), scope.name())?;
                 keys.map_or(Ok(()), |keys| tx.release_keys(&keys, clock::wall()))
             })?;
-            let answer = Resumed { pauses: pause.is_some().into(), lines };
+            let answer = ResumeReport { pauses: pause.is_some().into(), lines };
             Ok((answer, json!({ "scope": scope.kind(), "name": scope.name(), "lines": lines })))
         })
     }
 }
 
-pub(super) fn find_pause(state: &dyn Snapshot, destination: &str, scope: &Scope) -> Result<Option<Pause>, StoreError> {
+pub(super) fn find_pause(
+    state: &dyn Snapshot,
+    destination: &str,
+    scope: &OperationScope,
+) -> Result<Option<PauseRecord>, StoreError> {
     let wanted = (destination, scope.kind(), scope.name());
     Ok(state.pauses()?.into_iter().find(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
 }

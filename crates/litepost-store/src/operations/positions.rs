@@ -2,7 +2,7 @@
 
 use litepost_core::Seq;
 
-use super::cursors::Pending;
+use super::cursors::PendingEventFilter;
 use crate::{Snapshot, StoreError};
 
 /// The stored events with this id that are not cancelled, in order; with `pending_at`, only those that this destination may still
@@ -22,5 +22,5 @@ fn is_pending(state: &dyn Snapshot, destination: &str, seq: Seq) -> Result<bool,
     let Some(event) = state.envelope(seq)? else { return Ok(false) };
     Ok(event.only_for.as_deref().is_none_or(|only| only == destination)
         && !state.decisions(destination)?.replayed.contains(&seq)
-        && Pending::read(state, destination)?.contains(state, &event)?)
+        && PendingEventFilter::read(state, destination)?.contains(state, &event)?)
 }

@@ -15,14 +15,14 @@ use crate::snapshot::{Cursor, Snapshot};
 /// The record of a backlog that was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Recopy {
+pub struct RecopyRecord {
     /// The event that stays pending until the replica has caught up.
     pub marker: Seq,
     /// When the oldest dropped event was written.
     pub since: Millis,
 }
 
-impl Recopy {
+impl RecopyRecord {
     /// The record of a lane that has not caught up since.
     pub(crate) fn pending(snapshot: &dyn Snapshot, lane: &Cursor) -> Result<Option<Self>, StoreError> {
         let stored = snapshot.stored().setting(&meta::replica_recopy(&lane.destination))?;
@@ -34,7 +34,7 @@ impl Operator {
     /// Settles the events of the replica `destination` that precede `marker`. Its oldest change was written at `since`.
     pub fn drop_backlog(&mut self, destination: &str, marker: Seq, since: Millis) -> Result<(), StoreError> {
         self.with_lanes_of("drop-backlog", Some(destination), |tx| {
-            let (to, record) = (Seq(marker.0 - 1), json!(Recopy { marker, since }));
+            let (to, record) = (Seq(marker.0 - 1), json!(RecopyRecord { marker, since }));
             for mut lane in cursors::readable(&*tx, Some(destination))?.into_iter().filter(|lane| lane.furthest() < to)
             {
                 // As in an accepted gap, the events do not count as delivered.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use litepost_core::Seq;
 
-use super::{Operator, Rewound};
+use super::{Operator, RewindReport};
 use crate::StoreError;
 use crate::admin::AdminTx;
 
@@ -23,8 +23,8 @@ pub(super) struct TopicCounts {
 
 impl Operator {
     /// Counts the range of a previewed rewind. Without a preview, nothing is counted in advance.
-    pub(super) fn count_topics(&self, preview: Option<Rewound>) -> Result<TopicCounts, StoreError> {
-        let Some(Rewound { first, from, events, .. }) = preview else { return Ok(TopicCounts::default()) };
+    pub(super) fn count_topics(&self, preview: Option<RewindReport>) -> Result<TopicCounts, StoreError> {
+        let Some(RewindReport { first, from, events, .. }) = preview else { return Ok(TopicCounts::default()) };
         let mut counts = TopicCounts { first, last: first.prev(), topics: BTreeMap::new() };
         while counts.last < from {
             let last = from.min(Seq(counts.last.0 + PAGE));
@@ -40,7 +40,7 @@ impl Operator {
 
 impl TopicCounts {
     /// Records that `destination` reads the range of `rewound` again, counting what the preview did not cover.
-    pub(super) fn record(&self, tx: &dyn AdminTx, destination: &str, rewound: &Rewound) -> Result<(), StoreError> {
+    pub(super) fn record(&self, tx: &dyn AdminTx, destination: &str, rewound: &RewindReport) -> Result<(), StoreError> {
         let (after, last) = (rewound.first.prev(), rewound.from);
         let earlier = tx.count_topics(after, last.min(Seq(self.first.0 - 1)))?;
         let later = tx.count_topics(after.max(self.last), last)?;

@@ -16,18 +16,18 @@ use crate::admin::AdminTx;
 use crate::dead::DeadFilter;
 use crate::lanes::HolderInfo;
 use crate::ledger::LaneHistory;
-use crate::lineage::{Takeover, Watermark, record_rename, was_name_of_other};
+use crate::lineage::{LedgerWatermark, NameTakeover, record_rename, was_name_of_other};
 use crate::meta;
-use crate::out_of_order::Record;
-use crate::routing::{self, Configured, Rename};
+use crate::out_of_order::OutOfOrderRecord;
+use crate::routing::{self, ConfiguredDestination, SinkRename};
 use crate::snapshot::Snapshot;
 
 const FINISH: &str = "finish-rename";
 
-/// What is known of a destination that a new name may have replaced.
+/// A destination that a new name may have replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Delivered {
+pub struct RenameCandidate {
     /// The destination.
     pub destination: String,
     /// The topics of which it has delivered events.
@@ -35,12 +35,12 @@ pub struct Delivered {
 }
 
 /// The destinations that keep a ledger, with the topics that they have delivered.
-pub fn delivered_with_ledger(state: &dyn Snapshot) -> Result<Vec<Delivered>, StoreError> {
+pub fn delivered_with_ledger(state: &dyn Snapshot) -> Result<Vec<RenameCandidate>, StoreError> {
     let names: BTreeSet<String> =
         state.cursors()?.into_iter().filter(|lane| lane.ledger).map(|lane| lane.destination).collect();
     names
         .into_iter()
-        .map(|destination| Ok(Delivered { topics: state.delivered_topics(&destination)?, destination }))
+        .map(|destination| Ok(RenameCandidate { topics: state.delivered_topics(&destination)?, destination }))
         .collect()
 }
 
@@ -65,8 +65,8 @@ impl Operator {
     /// Makes a rename that the configuration `wanted` implies. There is no ledger, so one transaction finishes it, and only the
     /// lanes of the old name are taken. False if it is no longer implied.
     #[doc(hidden)]
-    pub fn follow_rename(&mut self, rename: &Rename, wanted: &[Configured]) -> Result<bool, StoreError> {
-        let Rename { from, to, .. } = rename;
+    pub fn follow_rename(&mut self, rename: &SinkRename, wanted: &[ConfiguredDestination]) -> Result<bool, StoreError> {
+        let SinkRename { from, to, .. } = rename;
         // A relay that has closed the file holds no lane, and would take the name back at once.
         let is_other = |holder: HolderInfo| holder.runs_here() && holder != HolderInfo::current();
         for lane in self.read(|state| cursors::of(state, Some(from)))? {
@@ -91,7 +91,7 @@ impl Operator {
     fn move_state(&self, tx: &dyn AdminTx, from: &str, to: &str) -> Result<usize, StoreError> {
         let history = LaneHistory::read(tx, from)?;
         let has_confirmed = !history.confirmed().is_empty() || history.carried_over().is_some();
-        let has_rows = has_confirmed || !Record::read(tx.stored(), from)?.is_empty();
+        let has_rows = has_confirmed || !OutOfOrderRecord::read(tx.stored(), from)?.is_empty();
         record_rename(tx.stored(), from, has_rows)?;
         let last = ended_split(tx, from)?;
         let first_unused = first_unused_generation(tx, from, to)?;
@@ -103,20 +103,20 @@ impl Operator {
         tx.stored().save_setting(&meta::state_name(to), &tx.state_name(from)?)?;
         // A later destination with the old name must not share the state.
         tx.stored().save_setting(&meta::state_name(from), &format!("{from}~{}", &self.admin.random_id()[24..]))?;
-        Takeover::delete(tx.stored(), to)?;
+        NameTakeover::delete(tx.stored(), to)?;
         if let Some(generation) = first_unused {
             renumber(tx, to, generation)?;
-            Takeover { generation, rows: Vec::new() }.save(tx.stored(), to)?;
+            NameTakeover { generation, rows: Vec::new() }.save(tx.stored(), to)?;
         }
         Ok(rows)
     }
 
-    /// Records the ledger rows that an unfinished rename has moved to `to`. See [`Takeover`].
+    /// Records the ledger rows that an unfinished rename has moved to `to`. See [`NameTakeover`].
     #[doc(hidden)]
-    pub fn record_moved_rows(&mut self, to: &str, rows: &[Watermark]) -> Result<(), StoreError> {
+    pub fn record_moved_rows(&mut self, to: &str, rows: &[LedgerWatermark]) -> Result<(), StoreError> {
         self.with_lanes("rename", to, |tx| {
-            if let Some(takeover) = Takeover::read(tx.stored(), to)? {
-                tx.write(|tx| Takeover { rows: rows.to_vec(), ..takeover }.save(tx.stored(), to))?;
+            if let Some(takeover) = NameTakeover::read(tx.stored(), to)? {
+                tx.write(|tx| NameTakeover { rows: rows.to_vec(), ..takeover }.save(tx.stored(), to))?;
             }
             Ok(((), serde_json::Value::Null))
         })

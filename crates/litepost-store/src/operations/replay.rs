@@ -10,16 +10,16 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::cursors::head;
-use super::operator::Tx;
+use super::operator::OperationTx;
 use super::{Operator, refused};
-use crate::admin::{Commit, KeyFilter};
+use crate::admin::{CommitOrder, KeyFilter};
 use crate::dead::DeadSummary;
 use crate::snapshot::Snapshot;
-use crate::{StoreError, Value, clock};
+use crate::{StoreError, StoredValue, clock};
 
 /// A dead letter that is delivered again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Replayed {
+pub struct ReplayedDeadLetter {
     /// The dead letter's id.
     pub dead_id: i64,
     /// Its destination.
@@ -35,7 +35,7 @@ pub struct Replayed {
     pub waits: bool,
 }
 
-impl Replayed {
+impl ReplayedDeadLetter {
     pub(super) fn new(letter: &DeadSummary, replayed_as: Seq) -> Self {
         let (destination, id) = (letter.destination.clone(), letter.id.clone());
         Self { dead_id: letter.dead_id, destination, id, seq: letter.seq, replayed_as, waits: false }
@@ -46,17 +46,17 @@ impl Replayed {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NewBody {
     /// Text or bytes; `None` keeps the payload.
-    pub payload: Option<Value>,
+    pub payload: Option<StoredValue>,
     /// A JSON object as text; `Some(None)` removes the headers, `None` keeps them.
     pub headers: Option<Option<String>>,
 }
 
 impl Operator {
     /// Replays one dead letter with another body. The dead letter keeps the old one.
-    pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<Replayed, StoreError> {
-        self.transact("edit", None, Commit::DurableFirst, |tx| {
+    pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<ReplayedDeadLetter, StoreError> {
+        self.transact("edit", None, CommitOrder::DurableFirst, |tx| {
             let (letter, bytes) = unresolved(&*tx, dead_id)?;
-            let replayed = Appender::default().append(tx, &letter, bytes, body)?;
+            let replayed = ReplayAppender::default().append(tx, &letter, bytes, body)?;
             let detail = json!({
                 "destination": letter.destination, "letter": replayed, "payload": body.payload.is_some(), "headers": body.headers.is_some(),
             });
@@ -100,25 +100,25 @@ fn full(action: &str) -> StoreError {
 
 /// Appends replays to the log. In a dry run, it predicts their positions.
 #[derive(Default)]
-pub(super) struct Appender(Option<Prediction>);
+pub(super) struct ReplayAppender(Option<PredictedLog>);
 
 /// The log as it would be after the replays so far.
-struct Prediction {
+struct PredictedLog {
     newest: Seq,
     /// The last position that `max_pending` allows.
     allowed: Seq,
     free_bytes: i64,
 }
 
-impl Appender {
+impl ReplayAppender {
     /// `bytes` is the size of the payload and headers.
     pub(super) fn append(
         &mut self,
-        tx: Tx<'_>,
+        tx: OperationTx<'_>,
         letter: &DeadSummary,
         bytes: i64,
         body: &NewBody,
-    ) -> Result<Replayed, StoreError> {
+    ) -> Result<ReplayedDeadLetter, StoreError> {
         // Nobody would deliver or miss a replay for an unknown destination.
         let split = tx.split(&letter.destination).map_err(|error| match error {
             StoreError::UnknownDestination { .. } => refused(
@@ -138,13 +138,13 @@ impl Appender {
         let line = OrderingGroup::of(&event, split.ordering);
         let key = KeyFilter::of(&letter.destination).in_lane(split.lane_of(&event)).in_line(&line);
         let waits = tx.key_totals(&key.in_state(BlockedState::Held))?.keys > 0;
-        Ok(Replayed { waits, ..Replayed::new(letter, seq) })
+        Ok(ReplayedDeadLetter { waits, ..ReplayedDeadLetter::new(letter, seq) })
     }
 
     /// Appends a stored event again for one destination, and returns the position of the copy.
     pub(super) fn append_copy(
         &mut self,
-        tx: Tx<'_>,
+        tx: OperationTx<'_>,
         destination: &str,
         seq: Seq,
         bytes: i64,
@@ -161,7 +161,7 @@ impl Appender {
             log
         } else {
             let acked = state.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
-            self.0.insert(Prediction {
+            self.0.insert(PredictedLog {
                 newest: head(state)?,
                 allowed: Seq(state.max_pending()?.map_or(i64::MAX, |limit| acked.saturating_add(limit))),
                 free_bytes: state.free_bytes()?.unwrap_or(i64::MAX),

@@ -9,14 +9,14 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::pause::find_pause;
-use super::{Operator, Scope, refused};
+use super::{OperationScope, Operator, refused};
 use crate::admin::KeyFilter;
 use crate::{StoreError, clock};
 
 /// What [`Operator::retry`] did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Retried {
+pub struct RetryReport {
     /// Blocked keys that are due now.
     pub keys: usize,
     /// Keys that stay held behind a dead letter or by a pause.
@@ -28,7 +28,7 @@ pub struct Retried {
 impl Operator {
     /// Makes the destination's blocked keys due now. A running relay takes its lanes up again afterwards, so it also
     /// probes an unavailable destination at once.
-    pub fn retry(&mut self, destination: &str) -> Result<Retried, StoreError> {
+    pub fn retry(&mut self, destination: &str) -> Result<RetryReport, StoreError> {
         self.retry_only(destination, None, None)
     }
 
@@ -39,7 +39,7 @@ impl Operator {
         destination: &str,
         key: Option<&str>,
         seq: Option<Seq>,
-    ) -> Result<Retried, StoreError> {
+    ) -> Result<RetryReport, StoreError> {
         let line = key.map(|key| (OrderingGroupKind::Key.as_str(), key));
         let after = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
         let selected = KeyFilter { line, after, last: seq, ..KeyFilter::of(destination) };
@@ -58,8 +58,8 @@ impl Operator {
                 }
                 (detail["key"], detail["seq"]) = (json!(key), json!(seq));
             }
-            let paused = find_pause(&*tx, destination, &Scope::Destination)?.is_some();
-            Ok((Retried { keys, held, paused }, detail))
+            let paused = find_pause(&*tx, destination, &OperationScope::Destination)?.is_some();
+            Ok((RetryReport { keys, held, paused }, detail))
         })
     }
 }

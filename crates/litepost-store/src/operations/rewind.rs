@@ -12,10 +12,10 @@ use litepost_core::{Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, Seq
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
-use super::chunks::{Chunk, pause_while};
+use super::chunks::{TransactionBudget, pause_while};
 use super::lanes::forget_applied;
 use super::{Operator, cursors, refused};
-use crate::admin::{AdminTx, Blocked, KeyFilter};
+use crate::admin::{AdminTx, BlockedGroupInLane, KeyFilter};
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock, routing};
 
@@ -30,7 +30,7 @@ pub enum RewindTo {
 
 /// What a rewind did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Rewound {
+pub struct RewindReport {
     /// The first event that is delivered again.
     pub first: Seq,
     /// The highest position that a lane had passed.
@@ -44,7 +44,7 @@ pub struct Rewound {
 impl Operator {
     /// Moves a destination's cursors back in one transaction, then resolves the dead letters of that range in chunks.
     /// The destination is paused until the last chunk, also after an interruption.
-    pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<Rewound, StoreError> {
+    pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<RewindReport, StoreError> {
         self.read(|state| state.split(destination))?;
         let preview = self.read(|state| plan(state, destination, to, self.reapply, Seq::ZERO));
         if self.dry_run {
@@ -53,7 +53,7 @@ impl Operator {
         // A refusal may no longer apply once the relay has saved its progress.
         let counts = self.count_topics(preview.ok())?;
         let (answer, mut next, mut chunk) = self.with_lanes("rewind", destination, |tx| {
-            let (mut chunk, mut next) = (Chunk::start(), None);
+            let (mut chunk, mut next) = (TransactionBudget::start(), None);
             let answer = plan(&*tx, destination, to, self.reapply, counts.first)?;
             tx.write(|tx| {
                 next = resolve_letters(tx, destination, answer.first, &mut chunk)?;
@@ -71,7 +71,7 @@ impl Operator {
             self.report(first.0 - answer.first.0, answer.events);
             self.pause_after(&chunk);
             (next, chunk) = self.with_lanes("rewind", destination, |tx| {
-                let mut chunk = Chunk::start();
+                let mut chunk = TransactionBudget::start();
                 let next = tx.writer().map_or(Ok(None), |tx| resolve_letters(tx, destination, first, &mut chunk))?;
                 Ok(((next, chunk), Json::Null))
             })?;
@@ -88,7 +88,7 @@ fn plan(
     to: RewindTo,
     reapply: bool,
     search_from: Seq,
-) -> Result<Rewound, StoreError> {
+) -> Result<RewindReport, StoreError> {
     let lanes = cursors::readable(state, Some(destination))?;
     let ledger = lanes.iter().any(|lane| lane.ledger);
     if ledger && !reapply {
@@ -102,7 +102,7 @@ fn plan(
     let first = first_event(state, to, search_from)?;
     let (after, last) = (Some(state.aside_upto()?), Some(first.prev()));
     let earlier = KeyFilter { after, last, has_events: true, ..KeyFilter::of(destination) };
-    if let Some(Blocked { line, row, .. }) = state.keys(&earlier, 1)?.pop() {
+    if let Some(BlockedGroupInLane { line, row, .. }) = state.keys(&earlier, 1)?.pop() {
         return Err(refused(
             format!(
                 "event {} (ordering group {}) comes before event {first} and is still pending",
@@ -119,7 +119,7 @@ fn plan(
         ));
     }
     let from = lanes.iter().map(Cursor::furthest).fold(first.prev(), Seq::max);
-    Ok(Rewound { first, from, events: from.0 - first.prev().0, reapplied: ledger })
+    Ok(RewindReport { first, from, events: from.0 - first.prev().0, reapplied: ledger })
 }
 
 pub(super) fn first_event(state: &dyn Snapshot, to: RewindTo, search_from: Seq) -> Result<Seq, StoreError> {
@@ -170,7 +170,7 @@ fn resolve_letters(
     tx: &dyn AdminTx,
     destination: &str,
     first: Seq,
-    chunk: &mut Chunk,
+    chunk: &mut TransactionBudget,
 ) -> Result<Option<Seq>, StoreError> {
     const STEP: u16 = 25;
     let mut next = Some(first);
@@ -204,12 +204,13 @@ fn reset_keys(tx: &dyn AdminTx, destination: &str, lane: u32, first: Seq) -> Res
 fn held_from_before(
     state: &dyn Snapshot,
     destination: &str,
-    held: Vec<Blocked>,
+    held: Vec<BlockedGroupInLane>,
     first: Seq,
-) -> Result<Vec<Blocked>, StoreError> {
+) -> Result<Vec<BlockedGroupInLane>, StoreError> {
     let Some(before) = held.iter().map(|key| key.row.first).max() else { return Ok(held) };
     let strict = state.split(destination)?.ordering == Ordering::Strict;
-    let mut undecided: BTreeMap<OrderingGroup, Blocked> = held.into_iter().map(|key| (key.line.clone(), key)).collect();
+    let mut undecided: BTreeMap<OrderingGroup, BlockedGroupInLane> =
+        held.into_iter().map(|key| (key.line.clone(), key)).collect();
     let mut found = Vec::new();
     state.each_dead_before(destination, before, &mut |letter| {
         let by_key = letter.key.as_deref().map(|key| OrderingGroup { kind: OrderingGroupKind::Key, name: key.into() });

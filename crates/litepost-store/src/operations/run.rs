@@ -1,7 +1,7 @@
 //! Runs an [`Operation`]: the one entry point of the command line and the HTTP API.
 
 use super::replay::missing;
-use super::{DeadLetters, Edited, NewBody, Operation, OperationError, Operator, Outcome};
+use super::{DeadLetters, EditReport, NewBody, Operation, OperationError, OperationOutcome, Operator};
 use crate::StoreError;
 use crate::browse::DeadSelection;
 use crate::dead::{self, DeadFilter};
@@ -9,56 +9,58 @@ use crate::dead::{self, DeadFilter};
 impl Operator {
     /// Validates and runs `operation`. `each` receives its outcome, or one for each chunk as soon as that is committed; after a
     /// success it has been called at least once.
-    pub fn run(&mut self, operation: &Operation, mut each: impl FnMut(Outcome)) -> Result<(), OperationError> {
+    pub fn run(&mut self, operation: &Operation, mut each: impl FnMut(OperationOutcome)) -> Result<(), OperationError> {
         operation.validate()?;
         let outcome = match operation {
             Operation::Replay { letters, interval } => match self.select(letters)? {
                 Some(filter) => {
-                    return Ok(self.replay_each(&filter, *interval, |chunk| each(Outcome::Replayed(chunk)))?);
+                    return Ok(self.replay_each(&filter, *interval, |chunk| each(OperationOutcome::Replayed(chunk)))?);
                 }
-                None => Outcome::Replayed(Vec::new()),
+                None => OperationOutcome::Replayed(Vec::new()),
             },
             Operation::ReplayInOrder { destination, scope } => {
-                Outcome::ReplayedInOrder(self.replay_scope_in_order(destination, scope)?)
+                OperationOutcome::ReplayedInOrder(self.replay_scope_in_order(destination, scope)?)
             }
             Operation::Edit { dead_id, body, in_order } => {
-                Outcome::Edited(Box::new(self.edit(*dead_id, body, *in_order)?))
+                OperationOutcome::Edited(Box::new(self.edit(*dead_id, body, *in_order)?))
             }
             Operation::Discard { letters } => match self.select(letters)? {
-                Some(filter) => return Ok(self.discard_each(&filter, |chunk| each(Outcome::Discarded(chunk)))?),
-                None => Outcome::Discarded(Vec::new()),
+                Some(filter) => {
+                    return Ok(self.discard_each(&filter, |chunk| each(OperationOutcome::Discarded(chunk)))?);
+                }
+                None => OperationOutcome::Discarded(Vec::new()),
             },
-            Operation::Purge { filter, older_than_ms } => Outcome::Purged(self.purge(filter, *older_than_ms)?),
-            Operation::Pause { destination, scope } => Outcome::Paused(self.pause(destination, scope)?),
-            Operation::Resume { destination, scope } => Outcome::Resumed(self.resume(destination, scope)?),
+            Operation::Purge { filter, older_than_ms } => OperationOutcome::Purged(self.purge(filter, *older_than_ms)?),
+            Operation::Pause { destination, scope } => OperationOutcome::Paused(self.pause(destination, scope)?),
+            Operation::Resume { destination, scope } => OperationOutcome::Resumed(self.resume(destination, scope)?),
             Operation::Retry { destination, key, seq } => {
-                Outcome::Retried(self.retry_only(destination, key.as_deref(), *seq)?)
+                OperationOutcome::Retried(self.retry_only(destination, key.as_deref(), *seq)?)
             }
             Operation::Skip { destination, seqs, scope, up_to, .. } if seqs.is_empty() => {
-                return Ok(self.skip_each(destination, scope, *up_to, |chunk| each(Outcome::Skipped(chunk)))?);
+                return Ok(self.skip_each(destination, scope, *up_to, |chunk| each(OperationOutcome::Skipped(chunk)))?);
             }
-            Operation::Skip { destination, seqs, .. } => Outcome::Skipped(self.skip(destination, seqs)?),
-            Operation::Cancel { cancellation } => Outcome::Cancelled(self.cancel(cancellation)?),
+            Operation::Skip { destination, seqs, .. } => OperationOutcome::Skipped(self.skip(destination, seqs)?),
+            Operation::Cancel { cancellation } => OperationOutcome::Cancelled(self.cancel(cancellation)?),
             Operation::RunRecurring { occurrence } => {
-                Outcome::Enqueued(Box::new(occurrence.clone()), self.run_recurring(occurrence)?)
+                OperationOutcome::Enqueued(Box::new(occurrence.clone()), self.run_recurring(occurrence)?)
             }
-            Operation::AcceptHoles { destination } => Outcome::HolesAccepted(self.accept_holes(destination)?),
-            Operation::AcceptLoss { destination } => Outcome::LossAccepted(self.accept_loss(destination)?),
+            Operation::AcceptHoles { destination } => OperationOutcome::HolesAccepted(self.accept_holes(destination)?),
+            Operation::AcceptLoss { destination } => OperationOutcome::LossAccepted(self.accept_loss(destination)?),
             Operation::Rewind { destination, to, reapply } => {
                 let before = std::mem::replace(&mut self.reapply, *reapply);
                 let rewound = self.rewind(destination, *to);
                 self.reapply = before;
-                Outcome::Rewound(rewound?)
+                OperationOutcome::Rewound(rewound?)
             }
             Operation::ReapplyLost { destination, lost, from } => {
-                Outcome::Rewound(self.reapply_lost(destination, lost, *from)?)
+                OperationOutcome::Rewound(self.reapply_lost(destination, lost, *from)?)
             }
-            Operation::Forget { destination } => Outcome::Forgotten(self.forget(destination)?),
+            Operation::Forget { destination } => OperationOutcome::Forgotten(self.forget(destination)?),
             Operation::Adopt { in_place } => self.adopt_once(*in_place)?,
             Operation::FastForward { destination, to, in_place } => {
                 // Once a relay has resumed, the log ends with events that were committed after the failover.
                 self.require_copy(*in_place, to.is_some())?;
-                Outcome::Adopted(self.fast_forward(destination.as_deref(), *to)?)
+                OperationOutcome::Adopted(self.fast_forward(destination.as_deref(), *to)?)
             }
         };
         each(outcome);
@@ -66,16 +68,16 @@ impl Operator {
     }
 
     /// A failover script may run twice, or on every host.
-    fn adopt_once(&mut self, in_place: bool) -> Result<Outcome, OperationError> {
+    fn adopt_once(&mut self, in_place: bool) -> Result<OperationOutcome, OperationError> {
         let is_disputed = self.read(|state| {
             let is_failing = state.cursors()?.iter().any(|lane| lane.state_error.is_some());
             Ok(is_failing && self.admin.disputed_epoch()? >= state.identity()?.epoch)
         })?;
         match self.require_copy(in_place || is_disputed, true) {
-            Ok(()) => Ok(Outcome::Adopted(self.adopt()?)),
+            Ok(()) => Ok(OperationOutcome::Adopted(self.adopt()?)),
             Err(OperationError::NotACopy) if self.read(|state| state.term())? > 0 => {
                 let epoch = self.read(|state| state.identity())?.epoch;
-                Ok(Outcome::AlreadyAdopted(super::Incarnated { epoch, lanes: Vec::new() }))
+                Ok(OperationOutcome::AlreadyAdopted(super::EpochChangeReport { epoch, lanes: Vec::new() }))
             }
             Err(error) => Err(error),
         }
@@ -92,7 +94,7 @@ impl Operator {
         Ok((!ids.is_empty()).then_some(DeadFilter { ids, ..selection.filter }))
     }
 
-    fn edit(&mut self, dead_id: i64, body: &NewBody, in_order: bool) -> Result<Edited, OperationError> {
+    fn edit(&mut self, dead_id: i64, body: &NewBody, in_order: bool) -> Result<EditReport, OperationError> {
         let old = self.read(|state| dead::show(state, dead_id))?.ok_or(OperationError::UnknownDeadLetter(dead_id))?;
         let payload = body.payload.clone().filter(|new| *new != old.payload);
         if payload.is_none() && body.headers.as_ref().is_none_or(|new| *new == old.headers) {
@@ -106,7 +108,7 @@ impl Operator {
             }
             None => self.replay_edited(dead_id, &body)?,
         };
-        Ok(Edited {
+        Ok(EditReport {
             replayed,
             in_order,
             payload: Some(old.payload).zip(body.payload),

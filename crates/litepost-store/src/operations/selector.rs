@@ -8,8 +8,8 @@ use std::ops::ControlFlow;
 
 use litepost_core::{DeadReason, TopicPattern};
 
-use super::{Scope, refused};
-use crate::admin::Field;
+use super::{OperationScope, refused};
+use crate::admin::SelectorField;
 use crate::dead::DeadFilter;
 use crate::{Store, StoreError};
 
@@ -27,18 +27,18 @@ const REASONS: [DeadReason; 6] = [
 /// What a command selects.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
-pub enum Selector<'a> {
+pub enum CommandSelector<'a> {
     /// Dead letters.
     Dead(&'a DeadFilter),
     /// The events of a topic or key.
-    Events(&'a Scope),
+    Events(&'a OperationScope),
     /// The events whose topic matches a pattern.
     Pattern(&'a str),
     /// The audit entries of a destination.
     Audit(&'a str),
 }
 
-impl Selector<'_> {
+impl CommandSelector<'_> {
     /// Refuses patterns where names are required, and invalid reasons. Returns a warning for each unknown name.
     pub fn check(self, stores: &[&dyn Store]) -> Result<Vec<String>, StoreError> {
         let mut warnings = Vec::new();
@@ -53,7 +53,7 @@ impl Selector<'_> {
                 ));
             }
             let subject = match self {
-                Self::Dead(_) if field != Field::Destination => "no dead letter has",
+                Self::Dead(_) if field != SelectorField::Destination => "no dead letter has",
                 Self::Dead(_) | Self::Audit(_) => "no outbox has",
                 Self::Events(_) | Self::Pattern(_) => "no stored event has",
             };
@@ -63,7 +63,7 @@ impl Selector<'_> {
     }
 
     /// The fields that are compared, with their names and values.
-    fn values(&self) -> Result<Vec<(Field, &'static str, &str)>, StoreError> {
+    fn values(&self) -> Result<Vec<(SelectorField, &'static str, &str)>, StoreError> {
         Ok(match *self {
             Self::Dead(filter) => {
                 let reasons = REASONS.map(DeadReason::as_str);
@@ -72,19 +72,19 @@ impl Selector<'_> {
                     return Err(refused(message, "use one of these reasons"));
                 }
                 let all = [
-                    (Field::Destination, "destination", &filter.destination),
-                    (Field::DeadTopic, "topic", &filter.topic),
-                    (Field::DeadKey, "key", &filter.key),
-                    (Field::DeadType, "type", &filter.kind),
-                    (Field::DeadErrorCode, "error code", &filter.error_code),
+                    (SelectorField::Destination, "destination", &filter.destination),
+                    (SelectorField::DeadTopic, "topic", &filter.topic),
+                    (SelectorField::DeadKey, "key", &filter.key),
+                    (SelectorField::DeadType, "type", &filter.kind),
+                    (SelectorField::DeadErrorCode, "error code", &filter.error_code),
                 ];
                 all.into_iter().filter_map(|(field, name, value)| Some((field, name, value.as_deref()?))).collect()
             }
-            Self::Events(Scope::Destination) => Vec::new(),
-            Self::Events(Scope::Key(key)) => vec![(Field::Key, "key", key)],
-            Self::Events(Scope::Topic(topic)) => vec![(Field::Topic, "topic", topic)],
-            Self::Pattern(pattern) => vec![(Field::Topic, "topic", pattern)],
-            Self::Audit(destination) => vec![(Field::Destination, "destination", destination)],
+            Self::Events(OperationScope::Destination) => Vec::new(),
+            Self::Events(OperationScope::Key(key)) => vec![(SelectorField::Key, "key", key)],
+            Self::Events(OperationScope::Topic(topic)) => vec![(SelectorField::Topic, "topic", topic)],
+            Self::Pattern(pattern) => vec![(SelectorField::Topic, "topic", pattern)],
+            Self::Audit(destination) => vec![(SelectorField::Destination, "destination", destination)],
         })
     }
 }
@@ -92,7 +92,7 @@ impl Selector<'_> {
 /// Lists the values of `field` for a message; `None` as soon as one matches.
 fn other_values(
     stores: &[&dyn Store],
-    field: Field,
+    field: SelectorField,
     matches: impl Fn(&str) -> bool,
 ) -> Result<Option<String>, StoreError> {
     let (mut known, mut matched) = (BTreeSet::new(), false);

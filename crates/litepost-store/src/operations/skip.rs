@@ -8,10 +8,10 @@ use std::collections::{BTreeSet, VecDeque};
 use litepost_core::Seq;
 use serde_json::{Value as Json, json};
 
-use super::chunks::{Chunk, pause_while};
-use super::cursors::{Pending, head, settled_up_to};
-use super::operator::Tx;
-use super::{Operator, Scope, refused};
+use super::chunks::{TransactionBudget, pause_while};
+use super::cursors::{PendingEventFilter, head, settled_up_to};
+use super::operator::OperationTx;
+use super::{OperationScope, Operator, refused};
 use crate::StoreError;
 
 /// Candidates per read.
@@ -21,7 +21,7 @@ impl Operator {
     /// Marks events to be skipped by a destination, and returns those that were not marked yet. Fails if one is settled.
     pub fn skip(&mut self, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
         self.with_lanes("skip", destination, |tx| {
-            let (pending, bounds) = (Pending::read(&*tx, destination)?, tx.bounds()?);
+            let (pending, bounds) = (PendingEventFilter::read(&*tx, destination)?, tx.bounds()?);
             let (mut marked, mut seen) = (Vec::new(), BTreeSet::new());
             let replaced = tx.decisions(destination)?.replayed;
             for &seq in seqs {
@@ -48,7 +48,12 @@ impl Operator {
     }
 
     /// Marks the pending events in `scope` that are stored now, up to `up_to` if given.
-    pub fn skip_all(&mut self, destination: &str, scope: &Scope, up_to: Option<Seq>) -> Result<Vec<Seq>, StoreError> {
+    pub fn skip_all(
+        &mut self,
+        destination: &str,
+        scope: &OperationScope,
+        up_to: Option<Seq>,
+    ) -> Result<Vec<Seq>, StoreError> {
         let mut all = Vec::new();
         self.skip_each(destination, scope, up_to, |chunk| all.extend(chunk))?;
         Ok(all)
@@ -59,7 +64,7 @@ impl Operator {
     pub fn skip_each(
         &mut self,
         destination: &str,
-        scope: &Scope,
+        scope: &OperationScope,
         up_to: Option<Seq>,
         mut each: impl FnMut(Vec<Seq>),
     ) -> Result<(), StoreError> {
@@ -73,7 +78,8 @@ impl Operator {
                 queue.extend(page);
             }
             let (skipped, chunk) = self.with_lanes("skip", destination, |tx| {
-                let (mut chunk, pending, mut skipped) = (Chunk::start(), Pending::read(&*tx, destination)?, Vec::new());
+                let (mut chunk, pending, mut skipped) =
+                    (TransactionBudget::start(), PendingEventFilter::read(&*tx, destination)?, Vec::new());
                 while !chunk.is_full()
                     && let Some(seq) = queue.pop_front()
                 {
@@ -112,7 +118,7 @@ fn not_stored(seq: Seq, bounds: Option<(Seq, Seq)>) -> StoreError {
 }
 
 /// False if the event was marked already.
-fn mark(tx: Tx<'_>, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+fn mark(tx: OperationTx<'_>, destination: &str, seq: Seq) -> Result<bool, StoreError> {
     match tx.writer() {
         Some(tx) => tx.mark_skipped(destination, seq),
         None => Ok(!tx.is_skipped(destination, seq)?),

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value as Json;
 
-use super::operator::{Tx, commit};
+use super::operator::{OperationTx, commit};
 use super::{Operator, cursors};
-use crate::admin::Commit;
+use crate::admin::CommitOrder;
 use crate::lanes::{HolderInfo, holder_is_gone};
-use crate::lease::{Silence, handover_time};
+use crate::lease::{LeaseExpiryTimer, handover_time};
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock, routing};
 
@@ -25,17 +25,17 @@ const DOING: &str = "acquiring a destination's lanes";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The token and beat of each lane, and since when they are unchanged.
+/// The token and heartbeat of each lane, and how long they have been unchanged.
 #[derive(Default)]
-struct Heartbeats(BTreeMap<(String, u32), (i64, i64, Silence)>);
+struct ObservedHeartbeats(BTreeMap<(String, u32), (i64, i64, LeaseExpiryTimer)>);
 
-impl Heartbeats {
+impl ObservedHeartbeats {
     /// Whether nobody delivers from the lane: it has no holder, the holder is gone, or its heartbeat stopped for a lease time.
     fn is_free(&mut self, lane: &Cursor, now: Instant) -> bool {
         if lane.owner.is_none() || lane.holder.as_deref().is_some_and(holder_is_gone) {
             return true;
         }
-        let current = (lane.token, lane.beat, Silence::new(lane.lease_ms, now));
+        let current = (lane.token, lane.beat, LeaseExpiryTimer::new(lane.lease_ms, now));
         let seen = self.0.entry((lane.destination.clone(), lane.lane)).or_insert(current);
         if (seen.0, seen.1) != (lane.token, lane.beat) {
             *seen = current;
@@ -43,7 +43,7 @@ impl Heartbeats {
         seen.2.has_expired(now)
     }
 
-    fn silences(&mut self) -> impl Iterator<Item = &mut Silence> {
+    fn silences(&mut self) -> impl Iterator<Item = &mut LeaseExpiryTimer> {
         self.0.values_mut().map(|(_, _, silence)| silence)
     }
 }
@@ -54,7 +54,7 @@ impl Operator {
         &self,
         action: &'static str,
         destination: &str,
-        operation: impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+        operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
         if self.read(|state| cursors::of(state, Some(destination)))?.is_empty() {
             return Err(StoreError::UnknownDestination { destination: destination.into() });
@@ -67,10 +67,10 @@ impl Operator {
         &self,
         action: &'static str,
         destination: Option<&str>,
-        mut operation: impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+        mut operation: impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
         if self.dry_run {
-            return self.transact(action, destination, Commit::DurableFirst, operation);
+            return self.transact(action, destination, CommitOrder::DurableFirst, operation);
         }
         let outcome = self.wait_and_run(action, destination, &mut operation);
         if outcome.is_err() {
@@ -84,9 +84,9 @@ impl Operator {
         &self,
         action: &'static str,
         destination: Option<&str>,
-        operation: &mut impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+        operation: &mut impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
-        let (began, mut heartbeats, mut patience) = (clock::instant(), Heartbeats::default(), self.patience);
+        let (began, mut heartbeats, mut patience) = (clock::instant(), ObservedHeartbeats::default(), self.patience);
         loop {
             let lanes = self.read(|state| cursors::of(state, destination))?;
             patience = patience.max(self.time_for_calls(&lanes));
@@ -119,7 +119,7 @@ impl Operator {
         }
     }
 
-    fn may_take(&self, lane: &Cursor, heartbeats: &mut Heartbeats, now: Instant) -> bool {
+    fn may_take(&self, lane: &Cursor, heartbeats: &mut ObservedHeartbeats, now: Instant) -> bool {
         match &self.unused_lanes {
             Some(unused) => unused.iter().any(|seen| seen.heartbeat() == (lane.lane, lane.token, lane.beat)),
             None => heartbeats.is_free(lane, now),
@@ -132,11 +132,11 @@ impl Operator {
         times.max().filter(|_| self.waits_for_calls).unwrap_or_default()
     }
 
-    fn test_write_lock(&self, heartbeats: &mut Heartbeats) -> Result<(), StoreError> {
+    fn test_write_lock(&self, heartbeats: &mut ObservedHeartbeats) -> Result<(), StoreError> {
         let asked = clock::instant();
         let mut due = heartbeats.silences().filter(|silence| silence.needs_lock_test(asked)).peekable();
         if due.peek().is_some() {
-            drop(self.admin.begin(DOING, Commit::DurableFirst)?);
+            drop(self.admin.begin(DOING, CommitOrder::DurableFirst)?);
             let granted = clock::instant();
             due.for_each(|silence| silence.lock_was_granted(asked, granted));
         }
@@ -149,10 +149,10 @@ impl Operator {
         action: &'static str,
         destination: Option<&str>,
         late: bool,
-        heartbeats: &mut Heartbeats,
-        operation: &mut impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+        heartbeats: &mut ObservedHeartbeats,
+        operation: &mut impl FnMut(OperationTx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<Option<T>, StoreError> {
-        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
         let now = clock::instant();
         let lanes = cursors::of(&*tx, destination)?;
         let held = lanes.iter().filter(|lane| !self.may_take(lane, heartbeats, now)).count();
@@ -163,7 +163,7 @@ impl Operator {
             routing::note_interrupted(tx.stored(), &lane.destination, lane.lane)?;
         }
         tx.fence(destination)?;
-        let (answer, mut detail) = operation(Tx::Write(&*tx))?;
+        let (answer, mut detail) = operation(OperationTx::Write(&*tx))?;
         if held > 0
             && let Json::Object(detail) = &mut detail
         {
@@ -186,13 +186,13 @@ impl Operator {
         }
         let patience_ms = i64::try_from(patience.as_millis()).unwrap_or(i64::MAX);
         let holder = HolderInfo::current().to_json();
-        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
         tx.request_lanes(destination, &self.nonce, &holder, patience_ms)?;
         tx.commit()
     }
 
     fn withdraw(&self, destination: Option<&str>) -> Result<(), StoreError> {
-        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        let tx = self.admin.begin(DOING, CommitOrder::DurableFirst)?;
         tx.withdraw_requests(destination, &self.nonce)?;
         tx.commit()
     }

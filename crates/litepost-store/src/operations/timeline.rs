@@ -6,24 +6,28 @@
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{Event, Seq};
 
-use super::cursors::{self, Pending};
-use super::{Journey, Moment};
+use super::cursors::{self, PendingEventFilter};
+use super::{DeliveryHistory, HistoryEntry};
 use crate::StoreError;
 use crate::dead::DeadSummary;
-use crate::lanes::Routing;
-use crate::locate::{State, passed_state};
+use crate::lanes::DestinationFilter;
+use crate::locate::{DeliveryState, passed_state};
 use crate::snapshot::Snapshot;
 
 /// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
 /// `routing` says what the destinations take, as far as that is known.
-pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<Vec<Journey>, StoreError> {
+pub fn journeys(
+    state: &dyn Snapshot,
+    seq: Seq,
+    routing: &[DestinationFilter],
+) -> Result<Vec<DeliveryHistory>, StoreError> {
     let event = state.envelope(seq)?;
     let cancelled_at = state.cancelled_at(seq)?;
     let mut found = Vec::new();
     for destination in cursors::destinations(state)? {
         let letters = state.dead_letters_at(&destination, seq)?;
-        let mut moments: Vec<Moment> = letters.iter().flat_map(of_letter).collect();
-        moments.extend(cancelled_at.map(|at| Moment { at, what: "cancelled".into(), detail: String::new() }));
+        let mut moments: Vec<HistoryEntry> = letters.iter().flat_map(of_letter).collect();
+        moments.extend(cancelled_at.map(|at| HistoryEntry { at, what: "cancelled".into(), detail: String::new() }));
         let rules = routing.iter().find(|rules| rules.destination == destination);
         let standing = match (&event, letters.last()) {
             (Some(event), _) if event.only_for.as_deref().is_some_and(|only| only != destination) => {
@@ -46,7 +50,7 @@ pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<V
             _ => standing,
         };
         moments.sort_by_key(|moment| moment.at);
-        found.push(Journey { destination, standing, moments });
+        found.push(DeliveryHistory { destination, standing, moments });
     }
     Ok(found)
 }
@@ -57,24 +61,24 @@ fn settled(
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
-    rules: Option<&Routing>,
-    moments: &mut Vec<Moment>,
+    rules: Option<&DestinationFilter>,
+    moments: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
     let standing = match passed_state(state, destination, seq, event, rules)? {
-        State::Purged => "purged",
-        State::Pending { .. } => "waiting",
-        State::BeforeStart => "before_start",
-        State::NotForIt => "not_for_it",
-        State::LeftOut => "left_out",
-        State::PossiblyLost => "possibly_lost",
-        State::FastForwarded => "fast_forwarded",
-        State::Delivered { receipt, .. } if rules.is_some() && event.is_some() => {
+        DeliveryState::Purged => "purged",
+        DeliveryState::Pending { .. } => "waiting",
+        DeliveryState::BeforeStart => "before_start",
+        DeliveryState::NotForIt => "not_for_it",
+        DeliveryState::LeftOut => "left_out",
+        DeliveryState::PossiblyLost => "possibly_lost",
+        DeliveryState::FastForwarded => "fast_forwarded",
+        DeliveryState::Delivered { receipt, .. } if rules.is_some() && event.is_some() => {
             if let Some(receipt) = receipt {
                 let detail = format!(
                     "at or before this time, according to the receipt for events {} to {}",
                     receipt.first, receipt.last
                 );
-                moments.push(Moment { at: receipt.to, what: "delivered".into(), detail });
+                moments.push(HistoryEntry { at: receipt.to, what: "delivered".into(), detail });
             }
             "delivered"
         }
@@ -88,9 +92,9 @@ fn live_state(
     state: &dyn Snapshot,
     destination: &str,
     event: &Event,
-    moments: &mut Vec<Moment>,
+    moments: &mut Vec<HistoryEntry>,
 ) -> Result<String, StoreError> {
-    let pending = Pending::read(state, destination)?;
+    let pending = PendingEventFilter::read(state, destination)?;
     if !pending.contains(state, event)? {
         return Ok("settled".to_owned());
     }
@@ -107,10 +111,10 @@ fn live_state(
             attempts(key.attempts.into()),
             crate::dead::without_traceback(key.error).unwrap_or_default()
         );
-        moments.push(Moment { at: key.blocked_at, what: "blocked".into(), detail });
+        moments.push(HistoryEntry { at: key.blocked_at, what: "blocked".into(), detail });
     }
     if key.state != BlockedState::Held {
-        moments.push(Moment { at: key.next_attempt, what: "next_attempt".into(), detail: String::new() });
+        moments.push(HistoryEntry { at: key.next_attempt, what: "next_attempt".into(), detail: String::new() });
     }
     Ok(key.state.as_str().to_owned())
 }
@@ -119,16 +123,20 @@ fn attempts(count: i64) -> String {
     if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
 }
 
-fn of_letter(letter: &DeadSummary) -> Vec<Moment> {
+fn of_letter(letter: &DeadSummary) -> Vec<HistoryEntry> {
     let number = letter.dead_id;
     let error = letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or_default();
     let detail = format!("dead letter {number}: {} after {}; {error}", letter.reason, attempts(letter.attempts));
-    let mut moments = vec![Moment { at: letter.dead_at, what: "dead".into(), detail }];
+    let mut moments = vec![HistoryEntry { at: letter.dead_at, what: "dead".into(), detail }];
     if let (Some(at), Some(replay)) = (letter.replayed_at, letter.replayed_as) {
-        moments.push(Moment { at, what: "replayed".into(), detail: format!("dead letter {number} as event {replay}") });
+        moments.push(HistoryEntry {
+            at,
+            what: "replayed".into(),
+            detail: format!("dead letter {number} as event {replay}"),
+        });
     }
     if let Some(at) = letter.discarded_at {
-        moments.push(Moment { at, what: "discarded".into(), detail: format!("dead letter {number}") });
+        moments.push(HistoryEntry { at, what: "discarded".into(), detail: format!("dead letter {number}") });
     }
     moments
 }

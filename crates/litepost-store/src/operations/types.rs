@@ -9,7 +9,7 @@ pub(super) const UNFINISHED_COMMAND: &str = "litepost (unfinished command)";
 
 /// Who acts, and why. Both are recorded in the audit trail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Who {
+pub struct AuditAttribution {
     /// A person or a program.
     pub actor: String,
     /// The reason, in the operator's words.
@@ -18,7 +18,7 @@ pub struct Who {
 
 /// Which events of a destination an operation applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum OperationScope {
     /// All of them.
     Destination,
     /// One topic.
@@ -27,7 +27,7 @@ pub enum Scope {
     Key(String),
 }
 
-impl Scope {
+impl OperationScope {
     /// The word stored in the database.
     #[must_use]
     pub fn kind(&self) -> &'static str {
@@ -50,7 +50,7 @@ impl Scope {
 
 /// A paused destination, topic or key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Pause {
+pub struct PauseRecord {
     /// The destination.
     pub destination: String,
     /// `destination`, `topic` or `key`.
@@ -65,7 +65,7 @@ pub struct Pause {
     pub reason: Option<String>,
 }
 
-impl Pause {
+impl PauseRecord {
     /// Whether a command set this pause and has not finished. The reason names the command.
     #[must_use]
     pub fn is_unfinished_command(&self) -> bool {
@@ -75,7 +75,7 @@ impl Pause {
 
 /// How close a destination is to a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Progress {
+pub struct DeliveryProgress {
     /// The position.
     pub until: Seq,
     /// All lanes have read up to here.
@@ -86,7 +86,7 @@ pub struct Progress {
     pub waiting: i64,
 }
 
-impl Progress {
+impl DeliveryProgress {
     /// Whether everything is delivered that needs no operator and is not scheduled.
     #[must_use]
     pub fn is_done(&self) -> bool {
@@ -115,7 +115,7 @@ pub struct AuditEntry {
 
 /// One step in an event's history, past or planned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Moment {
+pub struct HistoryEntry {
     /// When, milliseconds since the Unix epoch.
     pub at: Millis,
     /// `delivered`, `blocked`, `next_attempt`, `cancelled`, `dead`, `replayed` or `discarded`.
@@ -126,7 +126,7 @@ pub struct Moment {
 
 /// The state and history of an event at one destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Journey {
+pub struct DeliveryHistory {
     /// The destination's full name.
     pub destination: String,
     /// `delivered`, `not_for_it`, `left_out`, `settled` (one of the three), `before_start`, `waiting`, `backoff`, `held`, `scheduled`,
@@ -134,5 +134,5 @@ pub struct Journey {
     /// `purged`, `fast_forwarded`, `cancelled` or `elsewhere` (a replay for another destination).
     pub standing: String,
     /// In time order.
-    pub moments: Vec<Moment>,
+    pub moments: Vec<HistoryEntry>,
 }

@@ -5,7 +5,7 @@ use std::ffi::{CStr, c_int};
 use std::mem::MaybeUninit;
 use std::ptr;
 
-use super::{Process, process_exists};
+use super::{ProcessState, process_exists};
 
 pub(crate) fn host_name() -> Option<String> {
     sysctl(c"kern.hostname")
@@ -21,14 +21,14 @@ pub(crate) fn pid_namespace() -> Option<String> {
     Some("macos".into())
 }
 
-pub(crate) fn process(pid: u32) -> Process {
+pub(crate) fn process(pid: u32) -> ProcessState {
     if process_exists(pid) == Some(false) {
-        return Process::Gone;
+        return ProcessState::Gone;
     }
     match process_info(pid) {
-        Some(info) if info.pbi_status == libc::SZOMB => Process::Gone,
-        Some(info) => Process::Runs { start: info.pbi_start_tvsec * 1_000_000 + info.pbi_start_tvusec },
-        None => Process::Unknown,
+        Some(info) if info.pbi_status == libc::SZOMB => ProcessState::Gone,
+        Some(info) => ProcessState::Runs { start: info.pbi_start_tvsec * 1_000_000 + info.pbi_start_tvusec },
+        None => ProcessState::Unknown,
     }
 }
 

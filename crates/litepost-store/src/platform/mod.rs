@@ -17,8 +17,7 @@ pub(crate) use system::{boot_id, host_name, pid_namespace, process};
 #[cfg(windows)]
 use windows as system;
 
-/// The state of a process id.
-pub(crate) enum Process {
+pub(crate) enum ProcessState {
     /// `start` distinguishes the process from a later one with the same id. Its unit depends on the platform.
     Runs {
         start: u64,

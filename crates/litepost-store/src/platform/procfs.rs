@@ -1,6 +1,6 @@
 //! Processes on Linux. Without `/proc` the boot is unknown, so no lease holder is ever reported gone.
 
-use super::{Process, process_exists};
+use super::{ProcessState, process_exists};
 
 pub(crate) fn host_name() -> Option<String> {
     read("/proc/sys/kernel/hostname")
@@ -14,22 +14,22 @@ pub(crate) fn pid_namespace() -> Option<String> {
     std::fs::read_link("/proc/self/ns/pid").ok()?.to_str().map(str::to_owned)
 }
 
-pub(crate) fn process(pid: u32) -> Process {
+pub(crate) fn process(pid: u32) -> ProcessState {
     match process_exists(pid) {
         Some(true) => {}
-        Some(false) => return Process::Gone,
-        None => return Process::Unknown,
+        Some(false) => return ProcessState::Gone,
+        None => return ProcessState::Unknown,
     }
     let Some(stat) = read(&format!("/proc/{pid}/stat")) else {
-        return Process::Unknown;
+        return ProcessState::Unknown;
     };
     // "PID (name) state …": the name may hold blanks and brackets, so count from its end. Field 22 is the start time.
     let mut fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_ascii_whitespace();
     match (fields.next(), fields.nth(18).and_then(|start| start.parse().ok())) {
         // A zombie has exited and holds nothing.
-        (Some("Z" | "X"), _) => Process::Gone,
-        (Some(_), Some(start)) => Process::Runs { start },
-        _ => Process::Unknown,
+        (Some("Z" | "X"), _) => ProcessState::Gone,
+        (Some(_), Some(start)) => ProcessState::Runs { start },
+        _ => ProcessState::Unknown,
     }
 }
 

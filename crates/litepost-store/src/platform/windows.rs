@@ -10,7 +10,7 @@ use windows_sys::Win32::System::Threading::{
     GetExitCodeProcess, GetProcessTimes, OpenProcess, PROCESS_QUERY_LIMITED_INFORMATION,
 };
 
-use super::Process;
+use super::ProcessState;
 
 pub(crate) fn host_name() -> Option<String> {
     get_computer_name(ComputerNameKind::PhysicalDnsHostname).ok()?.into_string().ok()
@@ -27,13 +27,13 @@ pub(crate) fn pid_namespace() -> Option<String> {
     Some("windows".into())
 }
 
-pub(crate) fn process(pid: u32) -> Process {
+pub(crate) fn process(pid: u32) -> ProcessState {
     // SAFETY: the arguments are integers.
     let raw = unsafe { OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, 0, pid) };
     if raw.is_null() {
         // Any other error, such as denied access, may come from a live process.
         let is_missing = io::Error::last_os_error().raw_os_error() == Some(ERROR_INVALID_PARAMETER.cast_signed());
-        return if is_missing { Process::Gone } else { Process::Unknown };
+        return if is_missing { ProcessState::Gone } else { ProcessState::Unknown };
     }
     // SAFETY: the handle was just opened and has no other owner.
     let _closed_on_return = unsafe { OwnedHandle::from_raw_handle(raw) };
@@ -45,11 +45,11 @@ pub(crate) fn process(pid: u32) -> Process {
             && GetProcessTimes(raw, &raw mut created, &raw mut exited, &raw mut kernel, &raw mut user) != 0
     };
     if !known {
-        Process::Unknown
+        ProcessState::Unknown
     } else if code == STILL_ACTIVE.cast_unsigned() {
-        Process::Runs { start: (u64::from(created.dwHighDateTime) << 32) | u64::from(created.dwLowDateTime) }
+        ProcessState::Runs { start: (u64::from(created.dwHighDateTime) << 32) | u64::from(created.dwLowDateTime) }
     } else {
         // It has exited, and an open handle keeps its id reserved.
-        Process::Gone
+        ProcessState::Gone
     }
 }

@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
 
-use super::group::{Member, group, members};
+use super::group::{ChangingLane, group, members};
 use super::lane::LaneView;
-use super::queue::{self, Changed, Plan, Step};
+use super::queue::{self, BlockedKeyPlan, ChangedKey, PlannedWrite};
 use super::ranges::without;
-use super::routes::{self, History, Route};
-use super::{Configured, LanePosition, StoredState, ending, first, gains, topics, unrouted, writers};
-use crate::lanes::{Lease, Routing};
+use super::routes::{self, LaneRoute, RoutingHistory};
+use super::{ConfiguredDestination, LanePosition, StoredState, ending, first, gains, topics, unrouted, writers};
+use crate::lanes::{DestinationFilter, Lease};
 use crate::{StoreError, clock};
 
 const DOING: &str = "applying a routing change";
 
-/// The answer to [`crate::LaneWrite::set_routing`].
+/// The result of [`crate::LaneWrite::set_routing`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Routed {
+pub enum FilterChangeOutcome {
     /// The configured filter is in effect. This many older events were queued for it.
     Applied(usize),
     /// The destination's ledger must be given to [`crate::LaneWrite::record_applied`] first.
@@ -43,13 +43,13 @@ pub enum Routed {
 }
 
 /// Writes what was planned in one snapshot.
-struct Writer<'a> {
+struct FilterChangeWriter<'a> {
     store: &'a dyn StoredState,
     version: i64,
     lanes: Vec<&'a LanePosition>,
 }
 
-impl Writer<'_> {
+impl FilterChangeWriter<'_> {
     /// Runs `step` in a transaction, unless the plan is stale.
     fn write(&mut self, step: &dyn Fn(&dyn StoredState) -> Result<(), StoreError>) -> Result<bool, StoreError> {
         let tx = self.store.begin_write(DOING)?;
@@ -66,8 +66,8 @@ impl Writer<'_> {
         tx.commit().map(|()| true)
     }
 
-    /// As [`Writer::write`] for each step. Producers get the write lock for as long as each step had it.
-    fn write_all<'s>(&mut self, steps: impl Iterator<Item = Step<'s>>) -> Result<bool, StoreError> {
+    /// As [`FilterChangeWriter::write`] for each step. Producers get the write lock for as long as each step had it.
+    fn write_all<'s>(&mut self, steps: impl Iterator<Item = PlannedWrite<'s>>) -> Result<bool, StoreError> {
         let mut pause = Duration::ZERO;
         for step in steps {
             std::thread::sleep(pause);
@@ -85,29 +85,29 @@ impl Writer<'_> {
 pub fn set_routing(
     store: &dyn StoredState,
     lease: &Lease,
-    wanted: &[Configured],
+    wanted: &[ConfiguredDestination],
     ledger_is_read: bool,
     now: Millis,
-) -> Result<Routed, StoreError> {
+) -> Result<FilterChangeOutcome, StoreError> {
     crate::retention::reopen(store)?;
-    let next = Configured::find(wanted, &lease.destination);
+    let next = ConfiguredDestination::find(wanted, &lease.destination);
     if lease.taken_over && next.is_none_or(|next| next.routing.statements_only) {
         let tx = store.begin_write(DOING)?;
         ending::note_interrupted(store, &lease.destination, lease.lane)?;
         tx.commit()?;
     }
-    let Some(next) = next else { return Ok(Routed::Applied(0)) };
+    let Some(next) = next else { return Ok(FilterChangeOutcome::Applied(0)) };
     loop {
         let open = routes::open(store, &lease.destination, lease.lane)?;
         if open.as_ref().is_some_and(|route| route.has_filter_of(&next.routing) && !route.is_changing()) {
-            return Ok(Routed::Applied(0));
+            return Ok(FilterChangeOutcome::Applied(0));
         }
         match advance(store, lease, wanted, ledger_is_read, now) {
             Ok(None) => {}
             Ok(Some(answer)) => return Ok(answer),
             Err(StoreError::Refused { message, way_out }) => {
                 let reason = format!("{message}; {way_out}");
-                return Ok(Routed::Waiting { reason, patience: Duration::ZERO, removed: None });
+                return Ok(FilterChangeOutcome::Waiting { reason, patience: Duration::ZERO, removed: None });
             }
             Err(error) => return Err(error),
         }
@@ -117,7 +117,7 @@ pub fn set_routing(
 /// The lanes that must change before they have this filter and split. Only reads.
 pub fn lanes_to_change(
     store: &dyn StoredState,
-    wanted: &[(Routing, LaneAssignment)],
+    wanted: &[(DestinationFilter, LaneAssignment)],
 ) -> Result<Vec<LanePosition>, StoreError> {
     let mut lanes = Vec::new();
     for at in store.lane_positions()? {
@@ -137,17 +137,17 @@ pub fn lanes_to_change(
 fn advance(
     store: &dyn StoredState,
     lease: &Lease,
-    wanted: &[Configured],
+    wanted: &[ConfiguredDestination],
     ledger_is_read: bool,
     now: Millis,
-) -> Result<Option<Routed>, StoreError> {
+) -> Result<Option<FilterChangeOutcome>, StoreError> {
     let snapshot = store.begin_read(DOING)?;
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let Some(at) = history.lanes_of(&lease.destination).find(|at| (at.lane, at.token) == (lease.lane, lease.token))
     else {
-        return Ok(Some(Routed::LeaseLost));
+        return Ok(Some(FilterChangeOutcome::LeaseLost));
     };
-    let mut writer = Writer { store, version: routes::routes_version(store)?, lanes: vec![at] };
+    let mut writer = FilterChangeWriter { store, version: routes::routes_version(store)?, lanes: vec![at] };
     let first = first::routes(store, &history, wanted)?;
     let Some(own) = members(&history, wanted).find(|own| std::ptr::eq(own.at, at)).filter(|_| first.is_empty()) else {
         snapshot.commit()?;
@@ -155,10 +155,10 @@ fn advance(
     };
     if own.route.stopped != Some(lease.token) {
         if !ledger_is_read && own.needs_ledger(store)? {
-            return Ok(Some(Routed::NeedsLedger));
+            return Ok(Some(FilterChangeOutcome::NeedsLedger));
         }
         snapshot.commit()?;
-        let stopped = Route { stopped: Some(lease.token), ..own.route.clone() };
+        let stopped = LaneRoute { stopped: Some(lease.token), ..own.route.clone() };
         return writer.write(&|store| routes::save(store, &stopped)).map(|_| None);
     }
     let narrowed = writers::narrowed(&history, wanted)?;
@@ -174,7 +174,7 @@ fn advance(
         let lane = LaneView::load(store, member.at)?;
         let former = writers::former(store, (&history, wanted), member.at, &member.gained())?;
         for old in &former {
-            let is_configured = Configured::find(wanted, old.destination()).is_some();
+            let is_configured = ConfiguredDestination::find(wanted, old.destination()).is_some();
             old.require_exact(member.at, is_configured, store.newest_position()?)?;
         }
         if let Some((mut above, events)) =
@@ -185,7 +185,7 @@ fn advance(
             return writer.write(&|store| store.pass_over(member.at, acked, &above, events)).map(|_| None);
         }
         let mut plan = gains::plan(store, (&history, wanted), (&lane, member.route), (member.next, &former), now)?;
-        planned.push(Planned {
+        planned.push(PlannedLaneChange {
             member: *member,
             settled: lane.settled(store)?,
             emptied: plan.take_emptied(),
@@ -198,21 +198,20 @@ fn advance(
         return Ok(None);
     }
     unrouted::check_upto(store, Seq(i64::MAX), now)?;
-    Ok(Some(Routed::Applied(planned.iter().map(|one| one.plan.queued.len()).sum())))
+    Ok(Some(FilterChangeOutcome::Applied(planned.iter().map(|one| one.plan.queued.len()).sum())))
 }
 
-/// The change of one lane.
-struct Planned<'a> {
-    member: Member<'a>,
+struct PlannedLaneChange<'a> {
+    member: ChangingLane<'a>,
     lane: LaneView<'a>,
-    plan: Plan,
+    plan: BlockedKeyPlan,
     /// What it has settled under its old filter.
     settled: SeqRanges,
     /// The blocked keys of which its new filter takes no event.
-    emptied: Vec<Changed>,
+    emptied: Vec<ChangedKey>,
 }
 
-impl Planned<'_> {
+impl PlannedLaneChange<'_> {
     /// Marks the lane as stopped, or as free to deliver.
     fn mark(&self, store: &dyn StoredState, is_stopped: bool) -> Result<(), StoreError> {
         let at = self.member.at;
@@ -225,7 +224,7 @@ impl Planned<'_> {
 
     /// Puts the configured filter into effect. The lane stays stopped while it has keys to delete.
     fn switch(&self, store: &dyn StoredState) -> Result<(), StoreError> {
-        let Member { at, route, next, .. } = self.member;
+        let ChangingLane { at, route, next, .. } = self.member;
         let mut before = route.before.clone();
         if self.member.changes_filter() {
             ending::give_up(store, route, self.settled.clone())?;
@@ -234,11 +233,11 @@ impl Planned<'_> {
         let (stopped, before) = ((!self.emptied.is_empty()).then_some(at.token), without(&before, &self.plan.blocked));
         routes::save(
             store,
-            &Route {
+            &LaneRoute {
                 stopped,
                 doubt_upto: route.doubt_upto,
                 profile: next.profile.clone(),
-                ..Route::new(next.routing.clone(), at, before)
+                ..LaneRoute::new(next.routing.clone(), at, before)
             },
         )?;
         let first = self.plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev());
@@ -247,23 +246,27 @@ impl Planned<'_> {
 }
 
 /// The transactions of a change, in order.
-fn steps<'a>(planned: &'a [Planned<'_>]) -> impl Iterator<Item = Step<'a>> {
-    let stop: Step<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.mark(store, true)));
+fn steps<'a>(planned: &'a [PlannedLaneChange<'_>]) -> impl Iterator<Item = PlannedWrite<'a>> {
+    let stop: PlannedWrite<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.mark(store, true)));
     let queue = planned.iter().flat_map(|one| one.plan.steps(&one.lane));
-    let switch: Step<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.switch(store)));
+    let switch: PlannedWrite<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.switch(store)));
     let delete = planned.iter().filter(|one| !one.emptied.is_empty()).flat_map(|one| {
-        let resume: Step<'a> = Box::new(move |store| one.mark(store, false));
+        let resume: PlannedWrite<'a> = Box::new(move |store| one.mark(store, false));
         queue::deletions(one.member.at, &one.emptied).chain([resume])
     });
     (planned.len() > 1).then_some(stop).into_iter().chain(queue).chain([switch]).chain(delete)
 }
 
 /// Fails if a relay would refuse to give the destination its filter in `wanted`. Nothing is written.
-pub fn check_routing(store: &dyn StoredState, destination: &str, wanted: &[Configured]) -> Result<(), StoreError> {
+pub fn check_routing(
+    store: &dyn StoredState,
+    destination: &str,
+    wanted: &[ConfiguredDestination],
+) -> Result<(), StoreError> {
     if store.can_set_aside()? {
         return Ok(());
     }
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let first = first::routes(store, &history, wanted)?;
     let history = history.with(first);
     for member in members(&history, wanted).filter(|own| own.at.destination == destination && own.changes_filter()) {
@@ -273,11 +276,15 @@ pub fn check_routing(store: &dyn StoredState, destination: &str, wanted: &[Confi
     Ok(())
 }
 
-/// Whether [`set_routing`] would answer [`Routed::NeedsLedger`]. Stores the first filter of the lanes that have none.
-pub fn needs_ledger(store: &dyn StoredState, lease: &Lease, wanted: &[Configured]) -> Result<bool, StoreError> {
+/// Whether [`set_routing`] would answer [`FilterChangeOutcome::NeedsLedger`]. Stores the first filter of the lanes that have none.
+pub fn needs_ledger(
+    store: &dyn StoredState,
+    lease: &Lease,
+    wanted: &[ConfiguredDestination],
+) -> Result<bool, StoreError> {
     let tx = store.begin_write(DOING)?;
-    first::record(store, &first::routes(store, &History::load(store)?, wanted)?)?;
-    let history = History::load(store)?;
+    first::record(store, &first::routes(store, &RoutingHistory::load(store)?, wanted)?)?;
+    let history = RoutingHistory::load(store)?;
     let own =
         members(&history, wanted).find(|own| (&*own.at.destination, own.at.lane) == (&*lease.destination, lease.lane));
     let is_needed = own
@@ -288,7 +295,7 @@ pub fn needs_ledger(store: &dyn StoredState, lease: &Lease, wanted: &[Configured
 
 /// The destinations that have a lane with an unfinished change.
 pub fn unfinished(store: &dyn StoredState) -> Result<Vec<String>, StoreError> {
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     Ok(history.in_force().filter(|route| route.is_changing()).map(|route| route.destination().to_owned()).collect())
 }
 
@@ -305,9 +312,9 @@ pub enum FilterChange {
 pub fn filter_change(
     store: &dyn StoredState,
     destination: &str,
-    configured: Option<&Routing>,
+    configured: Option<&DestinationFilter>,
 ) -> Result<Option<FilterChange>, StoreError> {
-    let (history, can_set_aside) = (History::load(store)?, store.can_set_aside()?);
+    let (history, can_set_aside) = (RoutingHistory::load(store)?, store.can_set_aside()?);
     let of_lane = |at: &LanePosition| {
         let Some(route) = history.route_of(at) else {
             // Version 0.1.0 records no filters.

@@ -7,27 +7,27 @@ use std::ops::ControlFlow;
 use litepost_core::{Event, LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::lane::LaneView;
-use super::queue::Plan;
+use super::queue::BlockedKeyPlan;
 use super::ranges::{common, gapless_end, top, up_to, without};
-use super::routes::{self, History, Route};
+use super::routes::{self, LaneRoute, RoutingHistory};
 use super::{
-    BAD_SETTING, StoredState, Unsettled, aside_upto, cover_pruned, each_event, envelope, number, oldest_stored, set,
-    unrouted,
+    BAD_SETTING, StoredState, UnsettledLedgerRows, aside_upto, cover_pruned, each_event, envelope, number,
+    oldest_stored, set, unrouted,
 };
 use crate::StoreError;
 use crate::meta;
 
 /// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
-fn end(store: &dyn StoredState, route: &Route, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
+fn end(store: &dyn StoredState, route: &LaneRoute, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
     let oldest = oldest_stored(store)?.unwrap_or_default();
     routes::update(store, (route.destination(), route.lane), |routes| {
         routes.retain(|route| route.through.as_ref().is_some_and(|through| top(through).max(route.ended_at) >= oldest));
-        routes.push(Route { through: Some(through), ended_at, is_new: false, stopped: None, ..route.clone() });
+        routes.push(LaneRoute { through: Some(through), ended_at, is_new: false, stopped: None, ..route.clone() });
     })
 }
 
 /// As [`end`], where the lane may not go on to deliver the events that are pending.
-pub(super) fn give_up(store: &dyn StoredState, route: &Route, through: SeqRanges) -> Result<(), StoreError> {
+pub(super) fn give_up(store: &dyn StoredState, route: &LaneRoute, through: SeqRanges) -> Result<(), StoreError> {
     let ended_at = if route.routing.statements_only { store.newest_position()? } else { Seq::ZERO };
     end(store, route, through, ended_at)
 }
@@ -43,20 +43,20 @@ fn count_restart(store: &dyn StoredState, destination: &str) -> Result<(), Store
 
 /// What is kept of a lane that is forgotten.
 #[derive(Debug)]
-pub struct FinalState {
+pub struct FinalLaneState {
     /// The lane.
     pub lane: u32,
     /// What it has settled.
     pub settled: SeqRanges,
     /// Set if it has a ledger.
-    pub unsettled: Option<Unsettled>,
+    pub unsettled: Option<UnsettledLedgerRows>,
 }
 
 /// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
-pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalState]) -> Result<(), StoreError> {
-    for FinalState { lane, settled, unsettled } in lanes {
+pub fn close(store: &dyn StoredState, destination: &str, lanes: &[FinalLaneState]) -> Result<(), StoreError> {
+    for FinalLaneState { lane, settled, unsettled } in lanes {
         if let Some(route) = routes::open(store, destination, *lane)? {
-            give_up(store, &Route { unsettled: unsettled.clone(), ..route }, settled.clone())?;
+            give_up(store, &LaneRoute { unsettled: unsettled.clone(), ..route }, settled.clone())?;
             unrouted::check_again(store, gapless_end(settled))?;
         }
     }
@@ -75,8 +75,8 @@ pub fn disown(store: &dyn StoredState, destination: &str) -> Result<(), StoreErr
 /// rename replaces that, so it is refused while the ledger is the only proof that a stored statement was applied.
 pub fn rename(store: &dyn StoredState, from: &str, to: &str) -> Result<(), StoreError> {
     let forgotten = routes::take(store, to)?.into_iter().filter(|route| route.forgotten.is_some());
-    let (sql, kept): (Vec<Route>, Vec<Route>) = forgotten.partition(|route| route.routing.statements_only);
-    let last = sql.iter().map(Route::last).max().unwrap_or_default();
+    let (sql, kept): (Vec<LaneRoute>, Vec<LaneRoute>) = forgotten.partition(|route| route.routing.statements_only);
+    let last = sql.iter().map(LaneRoute::last).max().unwrap_or_default();
     each_event(store, Seq::ZERO, last, |envelope| {
         let event = envelope.event();
         if !sql.iter().any(|route| route.took(&event) || (route.unsettled.is_some() && route.had(&event))) {
@@ -104,7 +104,7 @@ pub struct SettledByLanes {
 /// Records that a lane was taken from a holder that did not stop cleanly, and may have applied statements beyond its cursor.
 pub fn note_interrupted(store: &dyn StoredState, destination: &str, lane: u32) -> Result<(), StoreError> {
     match routes::open(store, destination, lane)?.filter(|route| route.routing.statements_only) {
-        Some(route) => routes::save(store, &Route { doubt_upto: store.newest_position()?, ..route }),
+        Some(route) => routes::save(store, &LaneRoute { doubt_upto: store.newest_position()?, ..route }),
         None => Ok(()),
     }
 }
@@ -116,7 +116,7 @@ pub fn with_new_lanes(
     settled: &SettledByLanes,
     replace: impl FnOnce() -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let old: Vec<_> = history.open().filter(|(at, _)| at.destination == destination).collect();
     let Some((_, first)) = old.first() else { return replace() };
     if !old.iter().all(|(_, route)| route.has_filter_of(&first.routing)) {
@@ -137,7 +137,7 @@ pub fn with_new_lanes(
         let (before, profile) = (before.clone(), first.profile.clone());
         routes::save(
             store,
-            &Route { doubt_upto, is_new, stopped, profile, ..Route::new(first.routing.clone(), at, before) },
+            &LaneRoute { doubt_upto, is_new, stopped, profile, ..LaneRoute::new(first.routing.clone(), at, before) },
         )?;
     }
     Ok(())
@@ -147,12 +147,12 @@ pub fn with_new_lanes(
 /// before those events.
 pub fn after_rewind(store: &dyn StoredState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
     count_restart(store, destination)?;
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let Some(at) = history.lanes_of(destination).find(|at| at.lane == index) else { return Ok(()) };
     let route = history.route_of(at);
     if let Some(route) = route.filter(|route| top(&route.before) > at.acked) {
         let before = common(&route.before, &LaneView::load(store, at)?.passed());
-        routes::save(store, &Route { before, ..route.clone() })?;
+        routes::save(store, &LaneRoute { before, ..route.clone() })?;
         unrouted::check_again(store, at.acked)?;
     }
     // Loading a lane reads every dead letter after its cursor, and most rewinds have nothing to correct.
@@ -173,7 +173,7 @@ pub fn after_rewind(store: &dyn StoredState, destination: &str, index: u32, now:
         return Ok(());
     }
     let routing = route.map_or_else(|| routes::everything(destination), |route| route.routing.clone());
-    Plan::read(store, &lane, &routing, (lane.floor(), now), |_, is_blocked| is_blocked)?
+    BlockedKeyPlan::read(store, &lane, &routing, (lane.floor(), now), |_, is_blocked| is_blocked)?
         .steps(&lane)
         .try_for_each(|step| step(store))
 }
@@ -199,7 +199,7 @@ pub fn queue_lost(
     lost: &SeqRanges,
     now: Millis,
 ) -> Result<Vec<Seq>, StoreError> {
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let at = history.lanes_of(destination).find(|at| at.lane == index);
     let Some((at, (first, _))) = at.zip(lost.as_slice().first()) else { return Ok(Vec::new()) };
     let lane = LaneView::load(store, at)?;
@@ -213,7 +213,7 @@ pub fn queue_lost(
         })?;
     }
     let is_owed = |event: &Event, is_blocked| is_blocked || lost.contains(event.seq);
-    let plan = Plan::read(store, &lane, &routing, (first.prev(), now), is_owed)?;
+    let plan = BlockedKeyPlan::read(store, &lane, &routing, (first.prev(), now), is_owed)?;
     plan.steps(&lane).try_for_each(|step| step(store))?;
     if !plan.queued.is_empty() {
         after_reinstating(store, destination, &plan.queued)?;
@@ -233,8 +233,8 @@ pub fn after_reinstating(store: &dyn StoredState, destination: &str, events: &[S
 }
 
 /// Changes every route of a destination.
-fn update_all(store: &dyn StoredState, destination: &str, change: impl Fn(&mut Route)) -> Result<(), StoreError> {
-    let mut lanes: Vec<u32> = History::load(store)?.of(destination).map(|route| route.lane).collect();
+fn update_all(store: &dyn StoredState, destination: &str, change: impl Fn(&mut LaneRoute)) -> Result<(), StoreError> {
+    let mut lanes: Vec<u32> = RoutingHistory::load(store)?.of(destination).map(|route| route.lane).collect();
     lanes.dedup();
     lanes
         .into_iter()

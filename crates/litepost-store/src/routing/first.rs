@@ -10,21 +10,24 @@ use litepost_core::TopicFilter;
 use super::group::members;
 use super::lane::LaneView;
 use super::ranges::{gapless_end, up_to};
-use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, StoredState, detached_at, gains, oldest_stored, topics, unrouted, writers};
+use super::routes::{self, LaneRoute, RoutingHistory};
+use super::{
+    BAD_SETTING, ConfiguredDestination, StoredState, detached_at, gains, oldest_stored, topics, unrouted, writers,
+};
 use crate::StoreError;
-use crate::lanes::{Routing, Start};
+use crate::lanes::{DestinationFilter, StartPosition};
 
 /// An open route for each lane that lacks one, unless nothing is known about its filter.
 pub(super) fn routes(
     store: &dyn StoredState,
-    history: &History,
-    wanted: &[Configured],
-) -> Result<Vec<Route>, StoreError> {
+    history: &RoutingHistory,
+    wanted: &[ConfiguredDestination],
+) -> Result<Vec<LaneRoute>, StoreError> {
     let unrecorded = || history.lanes.iter().filter(|at| history.route_of(at).is_none());
     let (mut delivered, mut found) = (BTreeMap::new(), Vec::new());
     for at in unrecorded().filter(|at| !history.has_closed(&at.destination) && at.acked > at.start_after) {
-        let is_sql = Configured::find(wanted, &at.destination).map_or(at.has_ledger, |own| own.routing.statements_only);
+        let is_sql = ConfiguredDestination::find(wanted, &at.destination)
+            .map_or(at.has_ledger, |own| own.routing.statements_only);
         if is_sql && !delivered.contains_key(&*at.destination) {
             delivered.insert(&*at.destination, store.delivered_topics(&at.destination)?);
         }
@@ -35,7 +38,8 @@ pub(super) fn routes(
         let (lane, is_known) = (LaneView::load(store, at)?, history.has_closed(&at.destination));
         let before = if is_known { lane.settled(store)? } else { up_to(at.start_after) };
         let is_fresh = lane.top() == at.start_after;
-        let from_now = Configured::find(wanted, &at.destination).filter(|own| own.start == Start::Now);
+        let from_now =
+            ConfiguredDestination::find(wanted, &at.destination).filter(|own| own.start == StartPosition::Now);
         let (starts_now, may_cut_backlog) = (from_now.is_some(), from_now.is_some_and(|own| own.is_table_file));
         let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
@@ -56,8 +60,9 @@ pub(super) fn routes(
             }
         }
         routing.topics = TopicFilter::parse(own).map_err(|_| BAD_SETTING)?;
-        let profile = Configured::find(wanted, &at.destination).map(|own| own.profile.clone()).unwrap_or_default();
-        found.push(Route { is_new, profile, ..Route::new(routing, at, before) });
+        let profile =
+            ConfiguredDestination::find(wanted, &at.destination).map(|own| own.profile.clone()).unwrap_or_default();
+        found.push(LaneRoute { is_new, profile, ..LaneRoute::new(routing, at, before) });
     }
     Ok(found)
 }
@@ -66,9 +71,9 @@ pub(super) fn routes(
 /// With `takes_all`, every topic that they give up.
 fn held_topics(
     store: &dyn StoredState,
-    history: &History,
-    wanted: &[Configured],
-    heir: &Routing,
+    history: &RoutingHistory,
+    wanted: &[ConfiguredDestination],
+    heir: &DestinationFilter,
     takes_all: bool,
 ) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
@@ -87,7 +92,7 @@ fn held_topics(
 }
 
 /// Stores the [`routes()`]. Their lanes counted as taking every event so far, so those events are checked again.
-pub(super) fn record(store: &dyn StoredState, first: &[Route]) -> Result<(), StoreError> {
+pub(super) fn record(store: &dyn StoredState, first: &[LaneRoute]) -> Result<(), StoreError> {
     first.iter().try_for_each(|route| {
         unrouted::check_again(store, gapless_end(&route.before))?;
         routes::save(store, route)
@@ -98,9 +103,9 @@ pub(super) fn record(store: &dyn StoredState, first: &[Route]) -> Result<(), Sto
 fn former_filter(
     destination: &str,
     delivered: &BTreeMap<&str, Vec<String>>,
-    wanted: &[Configured],
-) -> Result<Option<Routing>, StoreError> {
-    let filter_of = |name: &str| Configured::find(wanted, name).map(|found| &found.routing);
+    wanted: &[ConfiguredDestination],
+) -> Result<Option<DestinationFilter>, StoreError> {
+    let filter_of = |name: &str| ConfiguredDestination::find(wanted, name).map(|found| &found.routing);
     let Some(own) = delivered.get(destination) else { return Ok(filter_of(destination).cloned()) };
     let is_wanted =
         |table: &String| wanted.iter().any(|next| next.routing.statements_only && next.routing.topics.matches(table));
@@ -122,5 +127,5 @@ fn former_filter(
             patterns.push(table.clone());
         }
     }
-    Ok(Some(Routing { topics: TopicFilter::parse(patterns).map_err(|_| BAD_SETTING)?, ..routing }))
+    Ok(Some(DestinationFilter { topics: TopicFilter::parse(patterns).map_err(|_| BAD_SETTING)?, ..routing }))
 }

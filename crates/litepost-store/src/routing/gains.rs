@@ -9,48 +9,48 @@ use std::ops::ControlFlow;
 use litepost_core::{Event, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
 use super::lane::LaneView;
-use super::queue::Plan;
-use super::routes::{History, Route};
-use super::writers::{self, Former};
-use super::{Configured, StoredState, detached_at, each_event, envelope, topics, unrouted};
+use super::queue::BlockedKeyPlan;
+use super::routes::{LaneRoute, RoutingHistory};
+use super::writers::{self, FormerTableRoute};
+use super::{ConfiguredDestination, StoredState, detached_at, each_event, envelope, topics, unrouted};
 use crate::StoreError;
-use crate::lanes::{Routing, Start};
+use crate::lanes::{DestinationFilter, StartPosition};
 use crate::text::quoted;
 
 /// A lane of another destination that takes one of the gained topics.
-struct Other<'a> {
-    route: &'a Route,
+struct GivingLane<'a> {
+    route: &'a LaneRoute,
     lane: LaneView<'a>,
     /// Its configured filter, unless it was removed.
-    next: Option<&'a Routing>,
+    next: Option<&'a DestinationFilter>,
 }
 
-impl Other<'_> {
+impl GivingLane<'_> {
     fn is_owed(&self, event: &Event) -> bool {
         self.route.accepts(event) && self.lane.is_pending(event)
     }
 
     /// A backlog passes from a SQL destination to a SQL destination, and between any two others.
-    fn gives_up(&self, event: &Event, to: &Routing) -> bool {
+    fn gives_up(&self, event: &Event, to: &DestinationFilter) -> bool {
         self.route.routing.statements_only == to.statements_only && self.next.is_none_or(|next| !next.takes(event))
     }
 }
 
-struct Sources<'a> {
-    history: &'a History,
-    others: Vec<Other<'a>>,
+struct GainedEventSources<'a> {
+    history: &'a RoutingHistory,
+    others: Vec<GivingLane<'a>>,
     /// The events that are recorded as unrouted.
     unrouted: SeqRanges,
     /// The events after this position may be unrouted without being recorded.
     unchecked_after: Seq,
 }
 
-impl<'a> Sources<'a> {
+impl<'a> GainedEventSources<'a> {
     fn load(
         store: &dyn StoredState,
-        history: &'a History,
-        wanted: &'a [Configured],
-        (routing, gained): (&Routing, &[String]),
+        history: &'a RoutingHistory,
+        wanted: &'a [ConfiguredDestination],
+        (routing, gained): (&DestinationFilter, &[String]),
     ) -> Result<Self, StoreError> {
         let mut found =
             Self { history, others: Vec::new(), unrouted: SeqRanges::default(), unchecked_after: Seq(i64::MAX) };
@@ -59,8 +59,8 @@ impl<'a> Sources<'a> {
                 require_movable(store, (&LaneView::load(store, at)?, route), (history, wanted))?;
             }
             if topics::overlap(gained, &topics::patterns(&route.routing.topics)) {
-                let next = Configured::find(wanted, &at.destination).map(|next| &next.routing);
-                found.others.push(Other { route, lane: LaneView::load(store, at)?, next });
+                let next = ConfiguredDestination::find(wanted, &at.destination).map(|next| &next.routing);
+                found.others.push(GivingLane { route, lane: LaneView::load(store, at)?, next });
             }
         }
         if store.can_set_aside()? {
@@ -83,7 +83,7 @@ impl<'a> Sources<'a> {
     }
 
     /// The events that move to `to` although an operator has skipped them.
-    fn skipped(&self, store: &dyn StoredState, to: &Routing) -> Result<Vec<Event>, StoreError> {
+    fn skipped(&self, store: &dyn StoredState, to: &DestinationFilter) -> Result<Vec<Event>, StoreError> {
         let mut found = Vec::new();
         for other in &self.others {
             for &seq in &other.lane.state.decisions.skips {
@@ -95,7 +95,12 @@ impl<'a> Sources<'a> {
 
     /// Fails if `start = "now"` would leave out a backlog that moves to the `lane` of a `db_dir`'s file. The file cannot show whether
     /// the destination is new, and so meant to start without it.
-    fn require_no_backlog(&self, store: &dyn StoredState, lane: &LaneView<'_>, to: &Routing) -> Result<(), StoreError> {
+    fn require_no_backlog(
+        &self,
+        store: &dyn StoredState,
+        lane: &LaneView<'_>,
+        to: &DestinationFilter,
+    ) -> Result<(), StoreError> {
         for other in &self.others {
             each_event(store, other.lane.floor(), lane.at.start_after, |envelope| {
                 let event = envelope.event();
@@ -115,7 +120,7 @@ impl<'a> Sources<'a> {
         Ok(())
     }
 
-    fn offers(&self, event: &Event, to: &Routing) -> bool {
+    fn offers(&self, event: &Event, to: &DestinationFilter) -> bool {
         let pending = || self.others.iter().filter(|other| other.is_owed(event));
         let is_received =
             || self.history.takers(event).any(|route| !pending().any(|other| std::ptr::eq(other.route, route)));
@@ -131,8 +136,8 @@ impl<'a> Sources<'a> {
 /// of the topic. Dead letters and replays belong to their destination, so they cannot follow, and the later events would overtake them.
 pub(super) fn require_movable(
     store: &dyn StoredState,
-    (lane, route): (&LaneView<'_>, &Route),
-    (history, wanted): (&History, &[Configured]),
+    (lane, route): (&LaneView<'_>, &LaneRoute),
+    (history, wanted): (&RoutingHistory, &[ConfiguredDestination]),
 ) -> Result<(), StoreError> {
     let name = route.destination();
     let lost = history.lost(name, wanted);
@@ -162,7 +167,7 @@ pub(super) fn require_movable(
             way_out: "the move then continues",
         });
     }
-    if !Configured::find(wanted, name).map_or(&route.profile, |own| &own.profile).holds {
+    if !ConfiguredDestination::find(wanted, name).map_or(&route.profile, |own| &own.profile).holds {
         return Ok(());
     }
     require_no_replay(store, (lane, route), lane.floor(), "its table or topic moves", |event| is_moving(&event.topic))
@@ -172,7 +177,7 @@ pub(super) fn require_movable(
 /// `after`.
 fn require_no_replay(
     store: &dyn StoredState,
-    (lane, route): (&LaneView<'_>, &Route),
+    (lane, route): (&LaneView<'_>, &LaneRoute),
     after: Seq,
     change: &str,
     mut is_overtaken: impl FnMut(&Event) -> bool,
@@ -197,8 +202,8 @@ fn require_no_replay(
 /// A replay in order may have been appended, and a gained older event of its key would go before it.
 fn require_no_later_replay(
     store: &dyn StoredState,
-    (lane, route): (&LaneView<'_>, &Route),
-    plan: &Plan,
+    (lane, route): (&LaneView<'_>, &LaneRoute),
+    plan: &BlockedKeyPlan,
     is_gained: impl Fn(&Event) -> bool,
 ) -> Result<(), StoreError> {
     let (first, mut lines) = (plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev()), BTreeSet::new());
@@ -215,11 +220,11 @@ fn require_no_later_replay(
 /// Plans the change of a lane from `route` to `next`. Fails if events would have to be queued in a format 1 file.
 pub(super) fn plan(
     store: &dyn StoredState,
-    (history, wanted): (&History, &[Configured]),
-    (lane, route): (&LaneView<'_>, &Route),
-    (next, former): (&Configured, &[Former<'_>]),
+    (history, wanted): (&RoutingHistory, &[ConfiguredDestination]),
+    (lane, route): (&LaneView<'_>, &LaneRoute),
+    (next, former): (&ConfiguredDestination, &[FormerTableRoute<'_>]),
     now: Millis,
-) -> Result<Plan, StoreError> {
+) -> Result<BlockedKeyPlan, StoreError> {
     let (routing, start_after, can_queue) = (&next.routing, lane.at.start_after, store.can_set_aside()?);
     if !topics::only_in(&route.routing, routing).is_empty() {
         require_movable(store, (lane, route), (history, wanted))?;
@@ -227,10 +232,10 @@ pub(super) fn plan(
     let is_new = route.is_new && can_queue;
     let gained = if is_new { topics::patterns(&routing.topics) } else { topics::only_in(routing, &route.routing) };
     if gained.is_empty() {
-        return Plan::read(store, lane, routing, (lane.floor(), now), |_, is_blocked| is_blocked);
+        return BlockedKeyPlan::read(store, lane, routing, (lane.floor(), now), |_, is_blocked| is_blocked);
     }
-    let sources = Sources::load(store, history, wanted, (routing, &gained))?;
-    if next.is_table_file && next.start == Start::Now {
+    let sources = GainedEventSources::load(store, history, wanted, (routing, &gained))?;
+    if next.is_table_file && next.start == StartPosition::Now {
         sources.require_no_backlog(store, lane, routing)?;
     }
     // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of what it was owed.
@@ -238,13 +243,13 @@ pub(super) fn plan(
         if is_new { store.dead_positions(Some(&routing.destination), Seq::ZERO, start_after)? } else { Vec::new() };
     let dead: BTreeSet<Seq> = dead.into_iter().collect();
     let after = if is_new { Seq::ZERO } else { sources.floor() };
-    let after = if next.start == Start::Now { after.max(start_after) } else { after };
+    let after = if next.start == StartPosition::Now { after.max(start_after) } else { after };
     let detached_at = detached_at(store, routing)?;
-    let mut plan = Plan::read(store, lane, routing, (after, now), |event, is_blocked| {
+    let mut plan = BlockedKeyPlan::read(store, lane, routing, (after, now), |event, is_blocked| {
         let has_started = match next.start {
-            Start::Earliest => true,
-            Start::Now => event.seq > start_after,
-            Start::At(time) => event.seq > start_after || event.created_at >= time,
+            StartPosition::Earliest => true,
+            StartPosition::Now => event.seq > start_after,
+            StartPosition::At(time) => event.seq > start_after || event.created_at >= time,
         };
         let is_gained = || {
             has_started

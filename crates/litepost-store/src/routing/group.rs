@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::routes::{History, Route};
-use super::{Configured, LanePosition, Routed, StoredState, topics};
+use super::routes::{LaneRoute, RoutingHistory};
+use super::{ConfiguredDestination, FilterChangeOutcome, LanePosition, StoredState, topics};
 use crate::StoreError;
 
 /// How long a lane that another relay holds may need to stop and to read its ledger.
@@ -13,15 +13,15 @@ const FREE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A lane that takes part in a change.
 #[derive(Clone, Copy)]
-pub(super) struct Member<'a> {
+pub(super) struct ChangingLane<'a> {
     pub(super) at: &'a LanePosition,
-    pub(super) route: &'a Route,
-    pub(super) next: &'a Configured,
+    pub(super) route: &'a LaneRoute,
+    pub(super) next: &'a ConfiguredDestination,
     /// Its destination is no longer configured, and only gives tables up.
     is_removed: bool,
 }
 
-impl Member<'_> {
+impl ChangingLane<'_> {
     pub(super) fn changes_filter(&self) -> bool {
         !self.route.has_filter_of(&self.next.routing)
     }
@@ -45,7 +45,7 @@ impl Member<'_> {
     }
 
     /// Why the lane cannot be changed yet, if it cannot.
-    pub(super) fn obstacle(&self, store: &dyn StoredState) -> Result<Option<Routed>, StoreError> {
+    pub(super) fn obstacle(&self, store: &dyn StoredState) -> Result<Option<FilterChangeOutcome>, StoreError> {
         if self.at.is_changing_lanes() {
             return Ok(Some(waiting(self.at, "has its new lanes", HELD_PATIENCE)));
         }
@@ -68,13 +68,13 @@ impl Member<'_> {
     /// A SQL destination also waits for other relays, which could apply the same statements.
     pub(super) fn predecessor_at_work(
         &self,
-        history: &History,
-        wanted: &[Configured],
+        history: &RoutingHistory,
+        wanted: &[ConfiguredDestination],
         holder: Option<&str>,
-    ) -> Option<Routed> {
+    ) -> Option<FilterChangeOutcome> {
         let (at, _) = history.open().find(|(at, route)| {
             let are_sql = route.routing.statements_only && self.next.routing.statements_only;
-            Configured::find(wanted, &at.destination).is_none()
+            ConfiguredDestination::find(wanted, &at.destination).is_none()
                 && (at.holder.as_deref() == holder || (are_sql && !(at.has_ledger && self.at.has_ledger)))
                 && at.is_held()
                 && topics::overlap(&topics::patterns(&route.routing.topics), &self.gained())
@@ -88,40 +88,43 @@ fn reason(at: &LanePosition, what: &str) -> String {
     format!("the same topics or tables change at {other}; the change waits until {other} {what}")
 }
 
-fn waiting(at: &LanePosition, what: &str, patience: Duration) -> Routed {
-    Routed::Waiting { reason: reason(at, what), patience, removed: None }
+fn waiting(at: &LanePosition, what: &str, patience: Duration) -> FilterChangeOutcome {
+    FilterChangeOutcome::Waiting { reason: reason(at, what), patience, removed: None }
 }
 
-fn held(at: &LanePosition, is_removed: bool) -> Routed {
-    Routed::Waiting {
+fn held(at: &LanePosition, is_removed: bool) -> FilterChangeOutcome {
+    FilterChangeOutcome::Waiting {
         reason: reason(at, "has stopped; reload any relay that has not read the current configuration"),
         patience: HELD_PATIENCE,
         removed: is_removed.then(|| at.destination.clone()),
     }
 }
 
-pub(super) fn members<'a>(history: &'a History, wanted: &'a [Configured]) -> impl Iterator<Item = Member<'a>> {
+pub(super) fn members<'a>(
+    history: &'a RoutingHistory,
+    wanted: &'a [ConfiguredDestination],
+) -> impl Iterator<Item = ChangingLane<'a>> {
     history.open().filter_map(|(at, route)| {
-        Some(Member { at, route, next: Configured::find(wanted, &at.destination)?, is_removed: false })
+        Some(ChangingLane { at, route, next: ConfiguredDestination::find(wanted, &at.destination)?, is_removed: false })
     })
 }
 
 /// `own`, and the lanes whose changes depend on its own, directly or not. `narrowed` has the filters of the removed
 /// destinations that take part.
 pub(super) fn group<'a>(
-    own: Member<'a>,
-    history: &'a History,
-    wanted: &'a [Configured],
-    narrowed: &'a [Configured],
-) -> Vec<Member<'a>> {
+    own: ChangingLane<'a>,
+    history: &'a RoutingHistory,
+    wanted: &'a [ConfiguredDestination],
+    narrowed: &'a [ConfiguredDestination],
+) -> Vec<ChangingLane<'a>> {
     let (mut group, mut done) = (vec![own], 0);
-    let removed = members(history, narrowed).map(|member| Member { is_removed: true, ..member });
+    let removed = members(history, narrowed).map(|member| ChangingLane { is_removed: true, ..member });
     let mut rest: Vec<_> = members(history, wanted)
         .chain(removed)
         .filter(|other| other.changes_filter() && !std::ptr::eq(other.at, own.at))
         .collect();
     while let Some(member) = group.get(done).copied() {
-        let is_linked = |other: &mut Member<'_>| {
+        let is_linked = |other: &mut ChangingLane<'_>| {
             other.at.destination != member.at.destination && (member.affects(other) || other.affects(&member))
         };
         group.extend(rest.extract_if(.., is_linked));

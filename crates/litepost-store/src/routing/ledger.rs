@@ -12,19 +12,19 @@ use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
 use litepost_core::{AppliedEvents, Event, OrderingGroup};
 
 use super::lane::LaneView;
-use super::routes::History;
+use super::routes::RoutingHistory;
 use super::{StoredState, each_event};
 use crate::StoreError;
 use crate::lanes::Lease;
 
 /// A blocked key while its events are compared with the ledger.
-struct Key {
+struct ComparedKey {
     row: BlockedGroup,
     /// Whether an event that is still pending has been found.
     has_first: bool,
 }
 
-impl Key {
+impl ComparedKey {
     /// Takes the key's next event. True if the ledger has it, and no pending event precedes it.
     fn settles(&mut self, event: &Event, is_counted: bool, applied: &AppliedEvents) -> bool {
         if !self.has_first && applied.alone(event.seq) {
@@ -56,12 +56,12 @@ pub fn unsaved(
     applied: &AppliedEvents,
 ) -> Result<Option<Settlement>, StoreError> {
     let _snapshot = store.begin_read("comparing a ledger with its cursor")?;
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let is_ours = |at: &super::LanePosition| (&*at.destination, at.lane) == (&*lease.destination, lease.lane);
     let Some((at, route)) = history.open().find(|(at, _)| is_ours(at)) else { return Ok(None) };
     let lane = LaneView::load(store, at)?;
     let mut saved = Settlement { acked_above: lane.state.acked_above.clone(), durable: true, ..Settlement::default() };
-    let (mut keys, mut delivered) = (BTreeMap::<&OrderingGroup, Key>::new(), BTreeMap::<Arc<str>, i64>::new());
+    let (mut keys, mut delivered) = (BTreeMap::<&OrderingGroup, ComparedKey>::new(), BTreeMap::<Arc<str>, i64>::new());
     let newest = applied.newest();
     each_event(store, lane.floor(), newest.max(lane.top()), |envelope| {
         let event = envelope.event();
@@ -76,7 +76,7 @@ pub fn unsaved(
         let is_delivered = match lane.key_of(&event).filter(|_| takes) {
             _ if !is_passed && !is_covered => return Ok(ControlFlow::Continue(())),
             Some((line, row)) => {
-                let key = keys.entry(line).or_insert_with(|| Key { row: row.clone(), has_first: false });
+                let key = keys.entry(line).or_insert_with(|| ComparedKey { row: row.clone(), has_first: false });
                 key.settles(&event, is_passed, applied)
             }
             None => takes && !is_passed,
@@ -91,7 +91,7 @@ pub fn unsaved(
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    for (line, Key { row, has_first }) in keys {
+    for (line, ComparedKey { row, has_first }) in keys {
         if !has_first && row.waiting == 0 && row.state != BlockedState::Held {
             saved.released.push(line.clone());
         } else if lane.state.blocked.get(line) != Some(&row) {

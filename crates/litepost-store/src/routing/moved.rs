@@ -9,40 +9,40 @@ use std::ops::{ControlFlow, Range};
 use litepost_core::{Event, Seq};
 
 use super::lane::LaneView;
-use super::routes::{self, Era, History, Route};
-use super::{StoredState, Unsettled, each_event};
+use super::routes::{self, LaneRoute, LedgerEra, RoutingHistory};
+use super::{StoredState, UnsettledLedgerRows, each_event};
 use crate::StoreError;
-use crate::lanes::{Routing, holder_is_gone};
+use crate::lanes::{DestinationFilter, holder_is_gone};
 
 const DOING: &str = "reading a destination's previous topics";
 
 /// A destination with a ledger that took events which its configuration no longer gives it.
 #[derive(Clone, Debug)]
-pub struct Predecessor {
-    configured: Routing,
+pub struct PredecessorDestination {
+    configured: DestinationFilter,
     /// Its routes with another filter.
-    routes: Vec<Route>,
+    routes: Vec<LaneRoute>,
     /// The successor was told to apply everything up to here again.
     reapplied: Seq,
     /// Which of the ledger rows under its name are its own.
-    eras: Range<Era>,
-    forgotten: Option<Forgotten>,
+    eras: Range<LedgerEra>,
+    forgotten: Option<ForgottenTopics>,
     is_held: bool,
 }
 
 /// Which topics of a forgotten destination count as moved. A destination that began with any other topic gets all of it.
 #[derive(Clone, Debug)]
-struct Forgotten {
+struct ForgottenTopics {
     /// The successor's filters. A topic counts if it was added to them.
-    filters: Vec<Routing>,
+    filters: Vec<DestinationFilter>,
     /// The former routes and the configured filters of the destinations that are not forgotten. An event also counts if one of
     /// them passed it while it had the topic, and then gave the topic up.
-    moves: Vec<(Route, Routing)>,
+    moves: Vec<(LaneRoute, DestinationFilter)>,
 }
 
-impl Forgotten {
+impl ForgottenTopics {
     fn has_moved(&self, event: &Event) -> bool {
-        let moves_on = |(former, configured): &(Route, Routing)| {
+        let moves_on = |(former, configured): &(LaneRoute, DestinationFilter)| {
             let was_passed = former.through.as_ref().is_none_or(|through| through.contains(event.seq));
             was_passed && former.accepts(event) && !configured.takes(event)
         };
@@ -50,7 +50,7 @@ impl Forgotten {
     }
 }
 
-impl Predecessor {
+impl PredecessorDestination {
     /// Its name.
     #[must_use]
     pub fn destination(&self) -> &str {
@@ -67,7 +67,7 @@ impl Predecessor {
     /// Whether it wrote a ledger row that has its name, rather than an earlier or later destination.
     #[doc(hidden)]
     #[must_use]
-    pub fn wrote(&self, row: Era) -> bool {
+    pub fn wrote(&self, row: LedgerEra) -> bool {
         self.eras.contains(&row)
     }
 
@@ -114,7 +114,7 @@ impl Predecessor {
     #[doc(hidden)]
     #[must_use]
     pub fn last(&self) -> Seq {
-        self.routes.iter().map(Route::last).max().unwrap_or_default()
+        self.routes.iter().map(LaneRoute::last).max().unwrap_or_default()
     }
 
     fn has_moved(&self, event: &Event) -> bool {
@@ -125,14 +125,15 @@ impl Predecessor {
     }
 
     /// Ends the open routes at what their lanes have settled, except where a relay may still hold the lane.
-    fn end_routes(&mut self, store: &dyn StoredState, history: &History) -> Result<(), StoreError> {
+    fn end_routes(&mut self, store: &dyn StoredState, history: &RoutingHistory) -> Result<(), StoreError> {
         for at in
             history.lanes_of(&self.configured.destination).filter(|at| at.holder.as_deref().is_none_or(holder_is_gone))
         {
-            let is_open = |route: &&mut Route| route.through.is_none() && route.lane == at.lane;
+            let is_open = |route: &&mut LaneRoute| route.through.is_none() && route.lane == at.lane;
             let Some(route) = self.routes.iter_mut().find(is_open) else { continue };
             let (state, row) = store.load_lane(&at.destination, at.lane)?;
-            route.unsettled = Some(Unsettled::new((row.generation, &at.split), &row.former, state.blocked.iter()));
+            route.unsettled =
+                Some(UnsettledLedgerRows::new((row.generation, &at.split), &row.former, state.blocked.iter()));
             (route.through, route.ended_at) = (Some(LaneView { at, state }.settled(store)?), store.newest_position()?);
         }
         Ok(())
@@ -144,22 +145,22 @@ impl Predecessor {
 pub fn predecessors(
     store: &dyn StoredState,
     successor: &str,
-    others: &[Routing],
-) -> Result<Vec<Predecessor>, StoreError> {
+    others: &[DestinationFilter],
+) -> Result<Vec<PredecessorDestination>, StoreError> {
     let _snapshot = store.begin_read(DOING)?;
-    let (history, reapplied, mut found) = (History::load(store)?, store.reapplied_upto(successor)?, Vec::new());
+    let (history, reapplied, mut found) = (RoutingHistory::load(store)?, store.reapplied_upto(successor)?, Vec::new());
     // One name may have belonged to several destinations.
-    let all: BTreeSet<(&str, Option<Era>)> =
+    let all: BTreeSet<(&str, Option<LedgerEra>)> =
         history.recorded().iter().map(|route| (route.destination(), route.forgotten)).collect();
     let mut moves = Vec::new();
     for (name, end) in all.into_iter().filter(|one| *one != (successor, None)) {
         let kept = others.iter().find(|other| other.destination == name && end.is_none());
         let lane = history.lanes_of(name).next().filter(|_| end.is_none());
         let configured = kept.cloned().unwrap_or_else(|| routes::nothing(name));
-        let is_former = |route: &&Route| {
+        let is_former = |route: &&LaneRoute| {
             route.forgotten == end && route.routing.statements_only && !route.has_filter_of(&configured)
         };
-        let routes: Vec<Route> = history.of(name).filter(is_former).cloned().collect();
+        let routes: Vec<LaneRoute> = history.of(name).filter(is_former).cloned().collect();
         if routes.is_empty() || lane.map_or(kept.is_some(), |at| !at.has_ledger) {
             continue;
         }
@@ -167,12 +168,12 @@ pub fn predecessors(
         let filters = own.map(|route| route.routing.clone()).collect();
         let end = end.unwrap_or((i64::MAX, 0));
         let start = history.of(name).filter_map(|route| route.forgotten).filter(|earlier| *earlier < end).max();
-        let mut other = Predecessor {
+        let mut other = PredecessorDestination {
             configured,
             routes,
             reapplied,
             eras: start.unwrap_or_default()..end,
-            forgotten: lane.is_none().then(|| Forgotten { filters, moves: Vec::new() }),
+            forgotten: lane.is_none().then(|| ForgottenTopics { filters, moves: Vec::new() }),
             is_held: lane.is_some() && history.lanes_of(name).any(|at| at.holder.is_some()),
         };
         if kept.is_none() && lane.is_some() {
@@ -191,9 +192,14 @@ pub fn predecessors(
 
 /// Whether `successor` has yet to settle an event up to `last` that `old` took, or any that it inherited from a forgotten destination.
 /// Until it has, it needs the state of `old` to skip the statements that are already applied.
-pub fn is_taking_over(store: &dyn StoredState, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
+pub fn is_taking_over(
+    store: &dyn StoredState,
+    old: &str,
+    successor: &DestinationFilter,
+    last: Seq,
+) -> Result<bool, StoreError> {
     let _snapshot = store.begin_read(DOING)?;
-    let (history, mut lanes, mut found) = (History::load(store)?, Vec::new(), false);
+    let (history, mut lanes, mut found) = (RoutingHistory::load(store)?, Vec::new(), false);
     for (at, route) in history.open().filter(|(at, _)| at.destination == successor.destination) {
         if route.has_filter_of(successor) && !route.is_changing() {
             lanes.push(LaneView::load(store, at)?);
@@ -201,7 +207,7 @@ pub fn is_taking_over(store: &dyn StoredState, old: &str, successor: &Routing, l
     }
     each_event(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
         let event = envelope.event();
-        let is_inherited = |route: &Route| {
+        let is_inherited = |route: &LaneRoute| {
             route.routing.statements_only
                 && (route.forgotten.is_some() || history.lanes_of(route.destination()).next().is_none())
                 && history.of(old).any(|own| own.routing.takes(&event))

@@ -7,11 +7,11 @@ use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
 
-use super::group::{Member, members};
+use super::group::{ChangingLane, members};
 use super::lane::LaneView;
-use super::routes::History;
-use super::{Configured, StoredState, detached_at, each_event, first, gains, receivers, topics, writers};
-use crate::lanes::Start;
+use super::routes::RoutingHistory;
+use super::{ConfiguredDestination, StoredState, detached_at, each_event, first, gains, receivers, topics, writers};
+use crate::lanes::StartPosition;
 use crate::{StoreError, clock};
 
 /// The older events that one sink will receive.
@@ -28,7 +28,7 @@ pub struct OlderEvents {
 /// Counts them for each sink of `wanted` that `is_asked` accepts.
 pub fn older_events(
     store: &dyn StoredState,
-    wanted: &[Configured],
+    wanted: &[ConfiguredDestination],
     is_asked: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<OlderEvents>, StoreError> {
     let _snapshot = store.begin_read("counting older events")?;
@@ -52,7 +52,7 @@ pub fn older_events(
 }
 
 /// The new sinks of `wanted` that take a topic from another sink, and that `start = "continue"` would make its successor.
-pub fn would_continue(store: &dyn StoredState, wanted: &[Configured]) -> Result<Vec<String>, StoreError> {
+pub fn would_continue(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<Vec<String>, StoreError> {
     let _snapshot = store.begin_read("comparing the configuration with the outbox")?;
     let (history, mut found) = (history_under(store, wanted)?, Vec::new());
     let (known, renames) = ((&history, wanted), receivers::differences(store, &history, wanted)?.renames);
@@ -62,9 +62,12 @@ pub fn would_continue(store: &dyn StoredState, wanted: &[Configured]) -> Result<
         if history.lanes_of(name).next().is_some() || renames.iter().any(|rename| rename.to == *name) {
             continue;
         }
-        let [plain, continued] =
-            [false, true].map(|continues| Configured { start: Start::Earliest, continues, ..own.clone() });
-        let givers = |heir: &Configured| {
+        let [plain, continued] = [false, true].map(|continues| ConfiguredDestination {
+            start: StartPosition::Earliest,
+            continues,
+            ..own.clone()
+        });
+        let givers = |heir: &ConfiguredDestination| {
             let former = writers::former_where(store, known, heir, &topics::patterns(&own.routing.topics), |_| false);
             former.map(|former| former.iter().filter(|old| old.is_open()).count())
         };
@@ -72,7 +75,7 @@ pub fn would_continue(store: &dyn StoredState, wanted: &[Configured]) -> Result<
         let gets_fewer = || Ok(of_new_sink(store, known, &continued, last)? < of_new_sink(store, known, &plain, last)?);
         let has_ended_routes = history.recorded().iter().any(|route| route.through.is_some());
         let is_late_move: Result<bool, StoreError> = if has_ended_routes { gets_fewer() } else { Ok(false) };
-        if givers(&continued)? > if own.start == Start::Now { 0 } else { givers(&plain)? } || is_late_move? {
+        if givers(&continued)? > if own.start == StartPosition::Now { 0 } else { givers(&plain)? } || is_late_move? {
             found.push(name.clone());
         }
     }
@@ -80,22 +83,22 @@ pub fn would_continue(store: &dyn StoredState, wanted: &[Configured]) -> Result<
 }
 
 /// The routes that a relay with this configuration would begin with.
-fn history_under(store: &dyn StoredState, wanted: &[Configured]) -> Result<History, StoreError> {
-    let history = History::load(store)?.with_profiles(wanted);
+fn history_under(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<RoutingHistory, StoreError> {
+    let history = RoutingHistory::load(store)?.with_profiles(wanted);
     let first = first::routes(store, &history, wanted)?;
     Ok(history.with(first))
 }
 
 fn of_new_sink(
     store: &dyn StoredState,
-    known: (&History, &[Configured]),
-    own: &Configured,
+    known: (&RoutingHistory, &[ConfiguredDestination]),
+    own: &ConfiguredDestination,
     last: Seq,
 ) -> Result<u64, StoreError> {
     let first_time = match own.start {
-        Start::Now => return Ok(0),
-        Start::At(time) => Some(time),
-        Start::Earliest => None,
+        StartPosition::Now => return Ok(0),
+        StartPosition::At(time) => Some(time),
+        StartPosition::Earliest => None,
     };
     let former = writers::former_where(store, known, own, &topics::patterns(&own.routing.topics), |_| false)?;
     count(store, (detached_at(store, &own.routing)?, last), |event| {
@@ -107,8 +110,8 @@ fn of_new_sink(
 
 fn of_lane(
     store: &dyn StoredState,
-    known: (&History, &[Configured]),
-    member: Member<'_>,
+    known: (&RoutingHistory, &[ConfiguredDestination]),
+    member: ChangingLane<'_>,
     last: Seq,
 ) -> Result<u64, StoreError> {
     let (lane, former) =

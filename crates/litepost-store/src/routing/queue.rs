@@ -13,17 +13,16 @@ use litepost_core::{Event, Millis, OrderingGroup, Seq};
 use super::lane::LaneView;
 use super::{LanePosition, StoredState, cover_pruned, each_event};
 use crate::StoreError;
-use crate::lanes::Routing;
+use crate::lanes::DestinationFilter;
 
 /// Rows written in one step.
 const STEP_ROWS: usize = 500;
 
-/// One write of a plan.
-pub(super) type Step<'a> = Box<dyn Fn(&dyn StoredState) -> Result<(), StoreError> + 'a>;
+pub(super) type PlannedWrite<'a> = Box<dyn Fn(&dyn StoredState) -> Result<(), StoreError> + 'a>;
 
 /// What a key contains under the new filter.
 #[derive(Default)]
-struct Key {
+struct RefilteredKey {
     /// The first event that the filter takes, and how many it takes.
     taken: Option<(Seq, i64)>,
     /// Whether it has an event that the cursor has yet to pass.
@@ -33,11 +32,11 @@ struct Key {
 }
 
 /// A key, its new row, and by how many events it grows.
-pub(super) type Changed = (OrderingGroup, BlockedGroup, i64);
+pub(super) type ChangedKey = (OrderingGroup, BlockedGroup, i64);
 
 /// The changes to one lane's blocked keys.
 #[derive(Default)]
-pub(super) struct Plan {
+pub(super) struct BlockedKeyPlan {
     /// The events that are queued.
     pub(super) queued: Vec<Seq>,
     /// All events that are in blocked keys afterwards.
@@ -49,22 +48,22 @@ pub(super) struct Plan {
     /// Queued events that were marked as such.
     unsettled: Vec<Seq>,
     /// The keys that change.
-    keys: Vec<Changed>,
+    keys: Vec<ChangedKey>,
 }
 
-impl Plan {
+impl BlockedKeyPlan {
     /// Reads the passed events after `after`. Of those that `routing` takes, `owes` picks the ones that the lane is to
     /// deliver; it is told whether an event is in a blocked key now.
     pub(super) fn read(
         store: &dyn StoredState,
         lane: &LaneView<'_>,
-        routing: &Routing,
+        routing: &DestinationFilter,
         (after, now): (Seq, Millis),
         owes: impl Fn(&Event, bool) -> bool,
     ) -> Result<Self, StoreError> {
         let (mut plan, decisions) = (Self::default(), &lane.state.decisions);
-        let mut keys: BTreeMap<OrderingGroup, Key> =
-            lane.state.blocked.keys().map(|line| (line.clone(), Key::default())).collect();
+        let mut keys: BTreeMap<OrderingGroup, RefilteredKey> =
+            lane.state.blocked.keys().map(|line| (line.clone(), RefilteredKey::default())).collect();
         each_event(store, after.min(lane.floor()), lane.top(), |envelope| {
             let (seq, event) = (envelope.seq(), envelope.event());
             if !lane.owns(&event) {
@@ -105,22 +104,22 @@ impl Plan {
     }
 
     /// The writes, in order. Each fits into a short transaction.
-    pub(super) fn steps<'a>(&'a self, lane: &'a LaneView<'_>) -> impl Iterator<Item = Step<'a>> {
+    pub(super) fn steps<'a>(&'a self, lane: &'a LaneView<'_>) -> impl Iterator<Item = PlannedWrite<'a>> {
         let (destination, index) = (&*lane.at.destination, lane.at.lane);
         let mark = |events: &'a [Seq], settled: bool| {
-            let step = move |some: &'a [Seq]| -> Step<'a> {
+            let step = move |some: &'a [Seq]| -> PlannedWrite<'a> {
                 Box::new(move |store| store.mark_settled(destination, some, settled))
             };
             events.chunks(STEP_ROWS).map(step)
         };
-        let save = move |keys: &'a [Changed]| -> Step<'a> {
+        let save = move |keys: &'a [ChangedKey]| -> PlannedWrite<'a> {
             Box::new(move |store| {
                 let rows: Vec<_> = keys.iter().map(|(line, row, _)| (line.clone(), row.clone())).collect();
                 store.save_lines(destination, index, (&rows, &[]), keys.iter().map(|key| key.2).sum())?;
                 if self.queued.is_empty() { Ok(()) } else { cover_pruned(store) }
             })
         };
-        let skip = move |some: &'a [Seq]| -> Step<'a> {
+        let skip = move |some: &'a [Seq]| -> PlannedWrite<'a> {
             Box::new(move |store| some.iter().try_for_each(|seq| store.mark_skipped(destination, *seq).map(drop)))
         };
         let marks = mark(&self.settled, true).chain(mark(&self.unsettled, false));
@@ -128,21 +127,21 @@ impl Plan {
     }
 
     /// Leaves out the keys that lose all their events. They show what was pending until the new filter is stored.
-    pub(super) fn take_emptied(&mut self) -> Vec<Changed> {
+    pub(super) fn take_emptied(&mut self) -> Vec<ChangedKey> {
         self.keys.extract_if(.., |(_, row, _)| row.waiting == 0 && row.state != BlockedState::Held).collect()
     }
 }
 
 /// The writes that delete keys.
-pub(super) fn deletions<'a>(at: &'a LanePosition, keys: &'a [Changed]) -> impl Iterator<Item = Step<'a>> {
-    keys.chunks(STEP_ROWS).map(move |keys| -> Step<'a> {
+pub(super) fn deletions<'a>(at: &'a LanePosition, keys: &'a [ChangedKey]) -> impl Iterator<Item = PlannedWrite<'a>> {
+    keys.chunks(STEP_ROWS).map(move |keys| -> PlannedWrite<'a> {
         let lines: Vec<OrderingGroup> = keys.iter().map(|key| key.0.clone()).collect();
         let growth = keys.iter().map(|key| key.2).sum();
         Box::new(move |store| store.save_lines(&at.destination, at.lane, (&[], &lines), growth))
     })
 }
 
-impl Key {
+impl RefilteredKey {
     /// Attempts and a pause belong to the first event, so they are reset when another one is first.
     fn row(&self, old: Option<&BlockedGroup>, now: Millis) -> BlockedGroup {
         let due = self.opened.and_then(|(_, due)| due);

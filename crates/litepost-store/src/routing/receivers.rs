@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::routes::{self, History, Route};
-use super::{Configured, StoredState, topics};
+use super::routes::{self, LaneRoute, RoutingHistory};
+use super::{ConfiguredDestination, StoredState, topics};
 use crate::StoreError;
 use crate::meta;
 
@@ -14,7 +14,7 @@ const DOING: &str = "comparing the configuration with the outbox";
 
 /// What is stored of a destination beside its filter, because it matters after the destination has left the configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Profile {
+pub struct DestinationProfile {
     /// For a sink without a ledger, a hash of its type, `start` and address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receiver: Option<String>,
@@ -23,7 +23,7 @@ pub struct Profile {
     pub holds: bool,
 }
 
-impl Profile {
+impl DestinationProfile {
     pub(super) fn has_receiver_of(&self, other: &Self) -> bool {
         self.receiver.is_some() && self.receiver == other.receiver
     }
@@ -31,7 +31,7 @@ impl Profile {
 
 /// A configured sink that is a removed one under a new name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rename {
+pub struct SinkRename {
     /// The name that has the delivery state.
     pub from: String,
     /// The configured name.
@@ -42,23 +42,23 @@ pub struct Rename {
 
 /// How a configuration differs from what an outbox knows.
 #[derive(Clone, Debug, Default)]
-pub struct Differences {
+pub struct ReceiverDifferences {
     /// The renames that must precede the registration of their new names.
-    pub renames: Vec<Rename>,
+    pub renames: Vec<SinkRename>,
     /// The destinations that are unregistered or have another filter, if any lane has passed an event.
     pub changed: Vec<String>,
 }
 
 /// See [`crate::LaneWrite::compare`].
-pub fn compare(store: &dyn StoredState, wanted: &[Configured]) -> Result<Differences, StoreError> {
+pub fn compare(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<ReceiverDifferences, StoreError> {
     let snapshot = store.begin_read(DOING)?;
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let differences = differences(store, &history, wanted)?;
     snapshot.commit()?;
-    let is_outdated = |route: &&Route| profile_of(route, wanted) != route.profile;
+    let is_outdated = |route: &&LaneRoute| profile_of(route, wanted) != route.profile;
     if history.recorded().iter().any(|route| is_outdated(&route)) {
         let tx = store.begin_write(DOING)?;
-        for route in History::load(store)?.recorded().iter().filter(is_outdated) {
+        for route in RoutingHistory::load(store)?.recorded().iter().filter(is_outdated) {
             routes::update(store, (route.destination(), route.lane), |routes| refresh(routes, wanted))?;
         }
         tx.commit()?;
@@ -67,35 +67,36 @@ pub fn compare(store: &dyn StoredState, wanted: &[Configured]) -> Result<Differe
 }
 
 /// Gives routes the profiles that the configuration shows them to have.
-pub(super) fn refresh(routes: &mut [Route], wanted: &[Configured]) {
+pub(super) fn refresh(routes: &mut [LaneRoute], wanted: &[ConfiguredDestination]) {
     for route in routes {
         route.profile = profile_of(route, wanted);
     }
 }
 
 /// Releases up to 0.1.2 stored no receiver. Like a first filter, the configured one is assumed.
-fn profile_of(route: &Route, wanted: &[Configured]) -> Profile {
-    let Some(own) = Configured::find(wanted, route.destination()).filter(|_| route.forgotten.is_none()) else {
+fn profile_of(route: &LaneRoute, wanted: &[ConfiguredDestination]) -> DestinationProfile {
+    let Some(own) = ConfiguredDestination::find(wanted, route.destination()).filter(|_| route.forgotten.is_none())
+    else {
         return route.profile.clone();
     };
     if route.through.is_none() && route.has_filter_of(&own.routing) {
         return own.profile.clone();
     }
     let assumed = || own.profile.receiver.clone().filter(|_| !route.routing.statements_only);
-    Profile { receiver: route.profile.receiver.clone().or_else(assumed), ..route.profile }
+    DestinationProfile { receiver: route.profile.receiver.clone().or_else(assumed), ..route.profile }
 }
 
 /// The renames that `wanted` implies. Only reads.
-pub fn renames(store: &dyn StoredState, wanted: &[Configured]) -> Result<Vec<Rename>, StoreError> {
-    Ok(differences(store, &History::load(store)?, wanted)?.renames)
+pub fn renames(store: &dyn StoredState, wanted: &[ConfiguredDestination]) -> Result<Vec<SinkRename>, StoreError> {
+    Ok(differences(store, &RoutingHistory::load(store)?, wanted)?.renames)
 }
 
 pub(super) fn differences(
     store: &dyn StoredState,
-    history: &History,
-    wanted: &[Configured],
-) -> Result<Differences, StoreError> {
-    let (mut found, has_history) = (Differences::default(), history.lanes.iter().any(|at| at.acked.0 > 0));
+    history: &RoutingHistory,
+    wanted: &[ConfiguredDestination],
+) -> Result<ReceiverDifferences, StoreError> {
+    let (mut found, has_history) = (ReceiverDifferences::default(), history.lanes.iter().any(|at| at.acked.0 > 0));
     for own in wanted {
         let to = &own.routing.destination;
         let is_new = history.lanes_of(to).next().is_none();
@@ -103,7 +104,7 @@ pub(super) fn differences(
         if is_new && let Some(from) = replaced(history, wanted, own).filter(is_free) {
             let is_contested = store.setting(&meta::renamed_by_relay(to))?.is_some()
                 && history.lanes_of(from).all(|at| at.pause.is_none());
-            found.renames.push(Rename { from: from.to_owned(), to: to.clone(), is_contested });
+            found.renames.push(SinkRename { from: from.to_owned(), to: to.clone(), is_contested });
         }
         let differs = history.open().any(|(at, route)| at.destination == *to && !route.has_filter_of(&own.routing));
         found.changed.extend((has_history && (is_new || differs)).then(|| to.clone()));
@@ -112,15 +113,19 @@ pub(super) fn differences(
 }
 
 /// The removed sink with the receiver and filter of `own`, unless another removed one has sent it some of the same topics.
-fn replaced<'a>(history: &'a History, wanted: &[Configured], own: &Configured) -> Option<&'a str> {
+fn replaced<'a>(
+    history: &'a RoutingHistory,
+    wanted: &[ConfiguredDestination],
+    own: &ConfiguredDestination,
+) -> Option<&'a str> {
     let patterns = topics::patterns(&own.routing.topics);
     let mut candidates = history.open().filter(|(at, route)| {
-        Configured::find(wanted, &at.destination).is_none()
+        ConfiguredDestination::find(wanted, &at.destination).is_none()
             && route.profile.has_receiver_of(&own.profile)
             && topics::overlap(&topics::patterns(&route.routing.topics), &patterns)
     });
     let from = &*candidates.next()?.0.destination;
-    let is_same = |route: &Route| route.has_filter_of(&own.routing) && route.profile.has_receiver_of(&own.profile);
+    let is_same = |route: &LaneRoute| route.has_filter_of(&own.routing) && route.profile.has_receiver_of(&own.profile);
     let is_only = candidates.all(|(at, _)| at.destination == from);
     (is_only && history.lanes_of(from).all(|at| !at.has_ledger && history.route_of(at).is_some_and(is_same)))
         .then_some(from)

@@ -5,7 +5,7 @@
 
 use litepost_core::Millis;
 
-use super::routes::History;
+use super::routes::RoutingHistory;
 use super::{StoredState, retention, set};
 use crate::StoreError;
 use crate::meta;
@@ -14,7 +14,7 @@ const DOING: &str = "restarting the retention of unrouted events";
 
 /// Whether a destination other than a replica is registered.
 pub fn has_event_destination(store: &dyn StoredState) -> Result<bool, StoreError> {
-    Ok(History::load(store)?.in_force().any(|route| !route.routing.topics.is_internal()))
+    Ok(RoutingHistory::load(store)?.in_force().any(|route| !route.routing.topics.is_internal()))
 }
 
 /// How long unrouted events are kept at present; `None` for ever.
@@ -28,7 +28,7 @@ fn is_retention_suspended(store: &dyn StoredState) -> Result<bool, StoreError> {
 
 /// Suspends or restarts the retention, as the registered destinations require. True while it is suspended.
 pub(super) fn update_retention(store: &dyn StoredState, now: Millis) -> Result<bool, StoreError> {
-    let (suspended, history) = (is_retention_suspended(store)?, History::load(store)?);
+    let (suspended, history) = (is_retention_suspended(store)?, RoutingHistory::load(store)?);
     if history.in_force().all(|route| route.routing.topics.is_internal()) {
         let has_replica = history.in_force().next().is_some();
         if has_replica && !suspended {

@@ -10,18 +10,21 @@ use litepost_core::{Event, HeaderFilter, LaneAssignment, Ordering, Seq, SeqRange
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{gapless_end, top, up_to};
-use super::{BAD_SETTING, Configured, LanePosition, Profile, StoredState, Unsettled, number, receivers, set, topics};
+use super::{
+    BAD_SETTING, ConfiguredDestination, DestinationProfile, LanePosition, StoredState, UnsettledLedgerRows, number,
+    receivers, set, topics,
+};
 use crate::StoreError;
-use crate::lanes::Routing;
+use crate::lanes::DestinationFilter;
 use crate::meta;
 
 /// An epoch and a lane assignment. They order the ledger rows that were written under one name.
-pub type Era = (i64, i64);
+pub type LedgerEra = (i64, i64);
 
 /// One filter of one lane, and the positions it applies to.
 #[derive(Clone, Debug)]
-pub(super) struct Route {
-    pub(super) routing: Routing,
+pub(super) struct LaneRoute {
+    pub(super) routing: DestinationFilter,
     pub(super) split: LaneAssignment,
     pub(super) lane: u32,
     /// What the lane had settled when this filter came into force.
@@ -37,14 +40,14 @@ pub(super) struct Route {
     /// A change has begun. The lane delivers nothing, and its cursor is exact, for as long as it has this fencing token.
     pub(super) stopped: Option<i64>,
     /// Set when its destination is forgotten. The ledger rows from here on belong to a later one with the same name.
-    pub(super) forgotten: Option<Era>,
+    pub(super) forgotten: Option<LedgerEra>,
     /// Set if the route ended without its ledger being read.
-    pub(super) unsettled: Option<Unsettled>,
-    pub(super) profile: Profile,
+    pub(super) unsettled: Option<UnsettledLedgerRows>,
+    pub(super) profile: DestinationProfile,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredRoute {
     topics: String,
     headers: Vec<(String, String)>,
     statements_only: bool,
@@ -61,16 +64,16 @@ struct Stored {
     doubt_upto: i64,
     stopped: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    forgotten: Option<Era>,
+    forgotten: Option<LedgerEra>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    unsettled: Option<Unsettled>,
+    unsettled: Option<UnsettledLedgerRows>,
     #[serde(flatten)]
-    profile: Profile,
+    profile: DestinationProfile,
 }
 
-impl Route {
+impl LaneRoute {
     /// An open route.
-    pub(super) fn new(routing: Routing, at: &LanePosition, before: SeqRanges) -> Self {
+    pub(super) fn new(routing: DestinationFilter, at: &LanePosition, before: SeqRanges) -> Self {
         let (split, lane) = (at.split.clone(), at.lane);
         Self {
             routing,
@@ -84,7 +87,7 @@ impl Route {
             stopped: None,
             forgotten: None,
             unsettled: None,
-            profile: Profile::default(),
+            profile: DestinationProfile::default(),
         }
     }
 
@@ -115,7 +118,7 @@ impl Route {
         self.through.as_ref().map_or(Seq(i64::MAX), top).max(unsettled)
     }
 
-    pub(super) fn has_filter_of(&self, other: &Routing) -> bool {
+    pub(super) fn has_filter_of(&self, other: &DestinationFilter) -> bool {
         let ours = &self.routing;
         ours.topics.to_text() == other.topics.to_text()
             && ours.headers == other.headers
@@ -127,9 +130,9 @@ impl Route {
         self.is_new || self.stopped.is_some()
     }
 
-    fn parse(destination: &str, lane: u32, stored: Stored) -> Option<Self> {
+    fn parse(destination: &str, lane: u32, stored: StoredRoute) -> Option<Self> {
         Some(Self {
-            routing: Routing {
+            routing: DestinationFilter {
                 destination: destination.to_owned(),
                 topics: TopicFilter::from_text(&stored.topics)?,
                 headers: HeaderFilter::parse(stored.headers).ok()?,
@@ -156,8 +159,8 @@ impl Route {
         })
     }
 
-    fn stored(&self) -> Stored {
-        Stored {
+    fn stored(&self) -> StoredRoute {
+        StoredRoute {
             topics: self.routing.topics.to_text(),
             headers: self.routing.headers.pairs(),
             statements_only: self.routing.statements_only,
@@ -178,14 +181,14 @@ impl Route {
 }
 
 /// The filter assumed for a lane that has recorded none.
-pub(super) fn everything(destination: &str) -> Routing {
+pub(super) fn everything(destination: &str) -> DestinationFilter {
     let (topics, headers) = (TopicFilter::all(), HeaderFilter::default());
-    Routing { destination: destination.to_owned(), topics, headers, statements_only: false }
+    DestinationFilter { destination: destination.to_owned(), topics, headers, statements_only: false }
 }
 
 /// The filter of a SQL destination that is no longer configured.
-pub(super) fn nothing(destination: &str) -> Routing {
-    Routing { topics: TopicFilter::default(), statements_only: true, ..everything(destination) }
+pub(super) fn nothing(destination: &str) -> DestinationFilter {
+    DestinationFilter { topics: TopicFilter::default(), statements_only: true, ..everything(destination) }
 }
 
 /// Changes whenever a route does.
@@ -198,18 +201,18 @@ pub(super) fn touch(store: &dyn StoredState) -> Result<(), StoreError> {
     set(store, meta::ROUTES_VERSION, &(routes_version(store)? + 1))
 }
 
-fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreError> {
-    let stored: Vec<Stored> = serde_json::from_str(text).map_err(|_| BAD_SETTING)?;
-    stored.into_iter().map(|route| Route::parse(destination, lane, route).ok_or(BAD_SETTING)).collect()
+fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<LaneRoute>, StoreError> {
+    let stored: Vec<StoredRoute> = serde_json::from_str(text).map_err(|_| BAD_SETTING)?;
+    stored.into_iter().map(|route| LaneRoute::parse(destination, lane, route).ok_or(BAD_SETTING)).collect()
 }
 
 /// The routes of one lane, oldest first.
-fn of_lane(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
+fn of_lane(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Vec<LaneRoute>, StoreError> {
     store.setting(&meta::routes(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
 }
 
 /// Deletes the routes of a destination and returns them, each lane's in order.
-pub(super) fn take(store: &dyn StoredState, destination: &str) -> Result<Vec<Route>, StoreError> {
+pub(super) fn take(store: &dyn StoredState, destination: &str) -> Result<Vec<LaneRoute>, StoreError> {
     let mut taken = Vec::new();
     for (rest, text) in store.settings_under(meta::ROUTES)? {
         let (owner, lane) = meta::lane_of_routes(&rest).ok_or(BAD_SETTING)?;
@@ -222,7 +225,7 @@ pub(super) fn take(store: &dyn StoredState, destination: &str) -> Result<Vec<Rou
 }
 
 /// The route that a lane applies now, if it has recorded one.
-pub(super) fn open(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Route>, StoreError> {
+pub(super) fn open(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<LaneRoute>, StoreError> {
     Ok(of_lane(store, destination, lane)?.pop().filter(|route| route.through.is_none()))
 }
 
@@ -232,57 +235,57 @@ pub(crate) fn holds_keys(store: &dyn StoredState, destination: &str) -> Result<b
 }
 
 /// The filter that a lane applies now, if it has recorded one.
-pub fn filter(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
+pub fn filter(store: &dyn StoredState, destination: &str, lane: u32) -> Result<Option<DestinationFilter>, StoreError> {
     Ok(open(store, destination, lane)?.map(|route| route.routing))
 }
 
 /// Whether a lane has recorded another filter than the one in `wanted`.
 pub fn has_other_filter(
     store: &dyn StoredState,
-    wanted: &[Configured],
+    wanted: &[ConfiguredDestination],
     destination: &str,
     lane: u32,
 ) -> Result<bool, StoreError> {
-    let both = open(store, destination, lane)?.zip(Configured::find(wanted, destination));
+    let both = open(store, destination, lane)?.zip(ConfiguredDestination::find(wanted, destination));
     Ok(both.is_some_and(|(route, own)| !route.has_filter_of(&own.routing)))
 }
 
 /// Whether the destination has taken the event or will; `None` if it has recorded no filter.
 pub fn has_taken(store: &dyn StoredState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
-    let history = History::load(store)?;
+    let history = RoutingHistory::load(store)?;
     let is_recorded = history.of_present(destination).next().is_some();
     Ok(is_recorded.then(|| history.is_taken_by(destination, event)))
 }
 
 /// The first ledger rows that belong to the present destination of this name.
-pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<Era, StoreError> {
-    Ok(History::load(store)?.of(destination).filter_map(|route| route.forgotten).max().unwrap_or_default())
+pub fn first_era(store: &dyn StoredState, destination: &str) -> Result<LedgerEra, StoreError> {
+    Ok(RoutingHistory::load(store)?.of(destination).filter_map(|route| route.forgotten).max().unwrap_or_default())
 }
 
 /// The last position to which an earlier filter of the destination may have applied.
 pub(crate) fn last_change(store: &dyn StoredState, destination: &str) -> Result<Seq, StoreError> {
-    let end = |route: &Route| match &route.through {
+    let end = |route: &LaneRoute| match &route.through {
         Some(through) if !route.routing.statements_only => top(through),
         _ => route.ended_at,
     };
-    Ok(History::load(store)?.of(destination).map(end).max().unwrap_or_default())
+    Ok(RoutingHistory::load(store)?.of(destination).map(end).max().unwrap_or_default())
 }
 
 /// Changes the routes of one lane.
 pub(super) fn update(
     store: &dyn StoredState,
     (destination, lane): (&str, u32),
-    change: impl FnOnce(&mut Vec<Route>),
+    change: impl FnOnce(&mut Vec<LaneRoute>),
 ) -> Result<(), StoreError> {
     let mut routes = of_lane(store, destination, lane)?;
     change(&mut routes);
-    let stored: Vec<Stored> = routes.iter().map(Route::stored).collect();
+    let stored: Vec<StoredRoute> = routes.iter().map(LaneRoute::stored).collect();
     set(store, &meta::routes(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
     touch(store)
 }
 
 /// Replaces or adds the open route of a lane. With `through`, that ends it.
-pub(super) fn save(store: &dyn StoredState, route: &Route) -> Result<(), StoreError> {
+pub(super) fn save(store: &dyn StoredState, route: &LaneRoute) -> Result<(), StoreError> {
     update(store, (route.destination(), route.lane), |routes| {
         routes.retain(|route| route.through.is_some());
         // The lane continues after an interrupted `forget`, and reads its own ledger.
@@ -292,14 +295,14 @@ pub(super) fn save(store: &dyn StoredState, route: &Route) -> Result<(), StoreEr
 }
 
 /// All lanes and their routes, including the routes of forgotten destinations.
-pub(super) struct History {
+pub(super) struct RoutingHistory {
     pub(super) lanes: Vec<LanePosition>,
-    recorded: Vec<Route>,
+    recorded: Vec<LaneRoute>,
     /// For lanes without an open route. They count as taking everything that they have not passed.
-    assumed: Vec<Route>,
+    assumed: Vec<LaneRoute>,
 }
 
-impl History {
+impl RoutingHistory {
     pub(super) fn load(store: &dyn StoredState) -> Result<Self, StoreError> {
         let (lanes, mut recorded) = (store.lane_positions()?, Vec::new());
         for (rest, text) in store.settings_under(meta::ROUTES)? {
@@ -312,18 +315,18 @@ impl History {
     }
 
     /// Adds open routes, in memory.
-    pub(super) fn with(mut self, routes: Vec<Route>) -> Self {
+    pub(super) fn with(mut self, routes: Vec<LaneRoute>) -> Self {
         self.recorded.extend(routes);
         let assume = |at: &LanePosition| {
             let passed = if self.has_closed(&at.destination) { at.acked } else { at.start_after };
-            Route::new(everything(&at.destination), at, up_to(passed))
+            LaneRoute::new(everything(&at.destination), at, up_to(passed))
         };
         self.assumed = self.lanes.iter().filter(|at| self.route_of(at).is_none()).map(assume).collect();
         self
     }
 
     /// Updates the profiles in memory, as a relay with this configuration does when it starts.
-    pub(super) fn with_profiles(mut self, wanted: &[Configured]) -> Self {
+    pub(super) fn with_profiles(mut self, wanted: &[ConfiguredDestination]) -> Self {
         receivers::refresh(&mut self.recorded, wanted);
         self
     }
@@ -334,36 +337,36 @@ impl History {
     }
 
     /// The open route of a lane, if it has recorded one.
-    pub(super) fn route_of(&self, at: &LanePosition) -> Option<&Route> {
+    pub(super) fn route_of(&self, at: &LanePosition) -> Option<&LaneRoute> {
         self.recorded.iter().find(|route| route.through.is_none() && at.is_lane_of(route))
     }
 
     /// The lanes that have recorded an open route.
-    pub(super) fn open(&self) -> impl Iterator<Item = (&LanePosition, &Route)> {
+    pub(super) fn open(&self) -> impl Iterator<Item = (&LanePosition, &LaneRoute)> {
         self.lanes.iter().filter_map(|at| Some((at, self.route_of(at)?)))
     }
 
-    pub(super) fn recorded(&self) -> &[Route] {
+    pub(super) fn recorded(&self) -> &[LaneRoute] {
         &self.recorded
     }
 
     /// The recorded routes of one destination, each lane's in order.
-    pub(super) fn of(&self, destination: &str) -> impl Iterator<Item = &Route> {
+    pub(super) fn of(&self, destination: &str) -> impl Iterator<Item = &LaneRoute> {
         self.recorded.iter().filter(move |route| route.destination() == destination)
     }
 
-    /// As [`History::of`], without the routes of a forgotten destination that had the same name.
-    pub(super) fn of_present(&self, destination: &str) -> impl Iterator<Item = &Route> {
+    /// As [`RoutingHistory::of`], without the routes of a forgotten destination that had the same name.
+    pub(super) fn of_present(&self, destination: &str) -> impl Iterator<Item = &LaneRoute> {
         self.of(destination).filter(|route| route.forgotten.is_none())
     }
 
     /// The patterns that a destination has given up, or gives up in `wanted`.
-    pub(super) fn lost(&self, destination: &str, wanted: &[Configured]) -> Vec<String> {
+    pub(super) fn lost(&self, destination: &str, wanted: &[ConfiguredDestination]) -> Vec<String> {
         self.of_present(destination).flat_map(|route| topics::lost(&route.routing, wanted)).collect()
     }
 
     /// The routes that are in force, recorded or assumed.
-    pub(super) fn in_force(&self) -> impl Iterator<Item = &Route> {
+    pub(super) fn in_force(&self) -> impl Iterator<Item = &LaneRoute> {
         self.recorded.iter().filter(|route| route.through.is_none()).chain(&self.assumed)
     }
 
@@ -385,7 +388,7 @@ impl History {
     }
 
     /// The recorded and assumed routes that took the event, or will.
-    pub(super) fn takers(&self, event: &Event) -> impl Iterator<Item = &Route> {
+    pub(super) fn takers(&self, event: &Event) -> impl Iterator<Item = &LaneRoute> {
         self.recorded.iter().chain(&self.assumed).filter(move |route| route.took(event))
     }
 
@@ -396,7 +399,7 @@ impl History {
     }
 
     /// Whether the route is that of a sink without a ledger. Releases up to 0.1.2 stored no receiver.
-    pub(super) fn is_plain_sink(&self, route: &Route) -> bool {
+    pub(super) fn is_plain_sink(&self, route: &LaneRoute) -> bool {
         let is_present_sink = route.forgotten.is_none() && !route.routing.statements_only;
         route.profile.receiver.is_some()
             || (is_present_sink && self.lanes_of(route.destination()).next().is_some_and(|at| !at.has_ledger))
@@ -409,7 +412,7 @@ impl History {
 
     /// The position after which some destination takes every event whose topic and type satisfy `takes`, in all lanes and
     /// whatever its headers, and none is abandoned; `Seq(i64::MAX)` if there is no such destination.
-    pub(super) fn routed_after(&self, takes: impl Fn(&Routing) -> bool) -> Seq {
+    pub(super) fn routed_after(&self, takes: impl Fn(&DestinationFilter) -> bool) -> Seq {
         let mut by_destination: BTreeMap<&str, Seq> = BTreeMap::new();
         for route in self.in_force() {
             let certain = route.routing.headers.matches(None) && takes(&route.routing);
@@ -422,7 +425,7 @@ impl History {
 }
 
 impl LanePosition {
-    fn is_lane_of(&self, route: &Route) -> bool {
+    fn is_lane_of(&self, route: &LaneRoute) -> bool {
         self.lane == route.lane && self.destination == route.destination()
     }
 }

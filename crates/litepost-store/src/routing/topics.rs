@@ -2,15 +2,15 @@
 
 use litepost_core::TopicFilter;
 
-use super::Configured;
-use crate::lanes::Routing;
+use super::ConfiguredDestination;
+use crate::lanes::DestinationFilter;
 
 pub(super) fn patterns(filter: &TopicFilter) -> Vec<String> {
     serde_json::from_str(&filter.to_text()).unwrap_or_default()
 }
 
 /// The patterns under which `ours` may take an event that `theirs` does not.
-pub(super) fn only_in(ours: &Routing, theirs: &Routing) -> Vec<String> {
+pub(super) fn only_in(ours: &DestinationFilter, theirs: &DestinationFilter) -> Vec<String> {
     let (mut found, shared) = (patterns(&ours.topics), patterns(&theirs.topics));
     if (&ours.headers, ours.statements_only) == (&theirs.headers, theirs.statements_only) {
         found.retain(|pattern| !shared.contains(pattern) && (pattern.contains('*') || !theirs.topics.matches(pattern)));
@@ -19,8 +19,8 @@ pub(super) fn only_in(ours: &Routing, theirs: &Routing) -> Vec<String> {
 }
 
 /// The patterns of `ours` that its destination gives up in `wanted`.
-pub(super) fn lost(ours: &Routing, wanted: &[Configured]) -> Vec<String> {
-    let kept = Configured::find(wanted, &ours.destination);
+pub(super) fn lost(ours: &DestinationFilter, wanted: &[ConfiguredDestination]) -> Vec<String> {
+    let kept = ConfiguredDestination::find(wanted, &ours.destination);
     kept.map_or_else(|| patterns(&ours.topics), |kept| only_in(ours, &kept.routing))
 }
 

@@ -19,7 +19,7 @@ const POSITIONS_PER_SETTING: i64 = 1_024;
 
 /// Why a settled event does not count as delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Undelivered {
+pub enum UndeliveredReason {
     /// It became a dead letter, which was purged or belongs to the previous destination of its table. Recorded one event at a time.
     Purged,
     /// A fast-forward passed it.
@@ -28,7 +28,7 @@ pub enum Undelivered {
     PossiblyLost,
 }
 
-impl Undelivered {
+impl UndeliveredReason {
     const ALL: [Self; 3] = [Self::Purged, Self::FastForwarded, Self::PossiblyLost];
 
     fn setting(self, state_name: &str, seq: Seq) -> String {
@@ -45,8 +45,8 @@ fn read(store: &dyn StoredState, setting: &str) -> Result<SeqRanges, StoreError>
 }
 
 /// What is recorded for the event at `seq`.
-pub fn find(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
-    for why in Undelivered::ALL {
+pub fn find(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Option<UndeliveredReason>, StoreError> {
+    for why in UndeliveredReason::ALL {
         if read(store, &why.setting(state_name, seq))?.contains(seq) {
             return Ok(Some(why));
         }
@@ -56,7 +56,7 @@ pub fn find(store: &dyn StoredState, state_name: &str, seq: Seq) -> Result<Optio
 
 /// The last event of `destination` that is recorded as possibly lost.
 pub fn last_possibly_lost(store: &dyn StoredState, destination: &str) -> Result<Option<Seq>, StoreError> {
-    let setting = Undelivered::PossiblyLost.setting(&state_name(store, destination)?, Seq::ZERO);
+    let setting = UndeliveredReason::PossiblyLost.setting(&state_name(store, destination)?, Seq::ZERO);
     Ok(read(store, &setting)?.as_slice().last().map(|range| range.1))
 }
 
@@ -64,7 +64,7 @@ pub fn last_possibly_lost(store: &dyn StoredState, destination: &str) -> Result<
 pub fn record(
     store: &dyn StoredState,
     state_name: &str,
-    why: Undelivered,
+    why: UndeliveredReason,
     events: RangeInclusive<Seq>,
 ) -> Result<(), StoreError> {
     if events.is_empty() {
@@ -81,7 +81,7 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
     let (Some(first), Some(last)) = (skipped.iter().min(), skipped.iter().max()) else { return Ok(()) };
     let routes = store.stored_state()?;
     let (name, mut settings, mut found) = (state_name(&*routes, from)?, BTreeMap::new(), Vec::new());
-    for (&seq, why) in skipped.iter().flat_map(|seq| Undelivered::ALL.map(|why| (seq, why))) {
+    for (&seq, why) in skipped.iter().flat_map(|seq| UndeliveredReason::ALL.map(|why| (seq, why))) {
         let setting = why.setting(&name, seq);
         if !settings.contains_key(&setting) {
             settings.insert(setting.clone(), read(&*routes, &setting)?);
@@ -92,7 +92,7 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
     drop(routes);
     // A held event that was appended again belongs to `from`, like a replay.
     dead.extend(store.read(|state| state.decisions(from))?.replayed);
-    found.extend(skipped.iter().filter(|seq| dead.contains(seq)).map(|seq| (*seq, Undelivered::Purged)));
+    found.extend(skipped.iter().filter(|seq| dead.contains(seq)).map(|seq| (*seq, UndeliveredReason::Purged)));
     if found.is_empty() {
         return Ok(());
     }
@@ -105,12 +105,12 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
 /// Deletes the records from `first` on, because those events will be read again.
 pub fn clear(store: &dyn StoredState, state_name: &str, first: Seq) -> Result<(), StoreError> {
     crate::left_out::clear(store, state_name, first)?;
-    let later = Undelivered::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
+    let later = UndeliveredReason::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
     let end = meta::after_purged(state_name);
     while store.has_settings(&later, &end)? {
         store.delete_settings(&later, &end)?;
     }
-    for setting in Undelivered::ALL.map(|why| why.setting(state_name, first)) {
+    for setting in UndeliveredReason::ALL.map(|why| why.setting(state_name, first)) {
         let kept = common(&read(store, &setting)?, &up_to(first.prev()));
         if kept.is_empty() {
             store.delete_setting(&setting)?;

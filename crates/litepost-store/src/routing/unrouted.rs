@@ -11,12 +11,14 @@ use litepost_core::statement::STATEMENT_KIND;
 use litepost_core::{Millis, REPLICATION_TOPIC, Seq, TopicFilter};
 use serde_json::json;
 
-use super::routes::{self, History};
-use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, Kinds, StoredState, each_event, number, set};
+use super::routes::{self, RoutingHistory};
+use super::{
+    BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, DistinctEventKinds, EventEnvelope, StoredState, each_event, number, set,
+};
 use crate::StoreError;
-use crate::lanes::{Routing, Tended};
+use crate::lanes::{AsideCleanupReport, DestinationFilter};
 use crate::meta;
-use crate::operations::Who;
+use crate::operations::AuditAttribution;
 use crate::snapshot::TopicCount;
 
 const DOING: &str = "checking for unrouted events";
@@ -32,7 +34,7 @@ const COUNT_MAX: usize = 100_000;
 
 /// How far events have been checked, and against which version of the routing history.
 #[derive(Clone, Copy, Debug)]
-pub struct Checked {
+pub struct UnroutedCheckpoint {
     /// The last position that may be deleted.
     pub upto: Seq,
     /// See [`super::routes_version`].
@@ -69,20 +71,20 @@ pub(super) fn check_again(store: &dyn StoredState, after: Seq) -> Result<(), Sto
 }
 
 /// Tells routed events from unrouted ones.
-struct Classifier<'a> {
+struct UnroutedClassifier<'a> {
     store: &'a dyn StoredState,
-    history: History,
-    /// See [`History::start_after`].
+    history: RoutingHistory,
+    /// See [`RoutingHistory::start_after`].
     start_after: Seq,
-    /// By topic, [`History::routed_after`] for business events and for statements.
+    /// By topic, [`RoutingHistory::routed_after`] for business events and for statements.
     routed_after: HashMap<String, [Seq; 2]>,
     /// How far dead letters were read, and the positions of the last read.
     dead: (Seq, Vec<Seq>),
 }
 
-impl<'a> Classifier<'a> {
+impl<'a> UnroutedClassifier<'a> {
     fn new(store: &'a dyn StoredState) -> Result<Self, StoreError> {
-        let history = History::load(store)?;
+        let history = RoutingHistory::load(store)?;
         Ok(Self {
             store,
             start_after: history.start_after(),
@@ -101,7 +103,7 @@ impl<'a> Classifier<'a> {
     /// `*` does not match reserved topics, so that destination must not have passed over any event.
     fn routes_everything(&self, after: Seq) -> bool {
         let all = TopicFilter::all();
-        let takes = |routing: &Routing| {
+        let takes = |routing: &DestinationFilter| {
             !routing.statements_only
                 && routing.topics == all
                 && self.history.lanes_of(&routing.destination).all(|at| at.passed_over == 0)
@@ -127,11 +129,11 @@ impl<'a> Classifier<'a> {
 
     /// How far the events of `from..=end` are routed by their topics and types alone, if the store can list those.
     fn routed_upto(&mut self, from: Seq, end: Seq) -> Result<Option<Seq>, StoreError> {
-        let Some(Kinds { kinds, last }) = self.store.kinds_after(from, end)? else { return Ok(None) };
+        let Some(DistinctEventKinds { kinds, last }) = self.store.kinds_after(from, end)? else { return Ok(None) };
         Ok(kinds.iter().all(|(topic, kind)| self.routed_after(topic, kind) <= from).then_some(last))
     }
 
-    fn is_routed(&mut self, envelope: &dyn Envelope) -> Result<bool, StoreError> {
+    fn is_routed(&mut self, envelope: &dyn EventEnvelope) -> Result<bool, StoreError> {
         if envelope.seq() > self.routed_after(&envelope.topic(), &envelope.kind()) {
             return Ok(true);
         }
@@ -153,21 +155,21 @@ impl<'a> Classifier<'a> {
 }
 
 /// The events whose record changes: position, topic, and whether a destination takes the event now.
-type Findings = Vec<(Seq, String, bool)>;
+type UnroutedChanges = Vec<(Seq, String, bool)>;
 
 /// Checks the next events, unless the check has reached `needed` already. Also returns whether a change is unfinished.
-fn check(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<(Checked, bool), StoreError> {
+fn check(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<(UnroutedCheckpoint, bool), StoreError> {
     let snapshot = store.begin_read(DOING)?;
-    let (from, classifier) = (checked_upto(store)?, Classifier::new(store)?);
-    let mut checked = Checked { upto: from, version: routes::routes_version(store)?, more: false };
+    let (from, classifier) = (checked_upto(store)?, UnroutedClassifier::new(store)?);
+    let mut checked = UnroutedCheckpoint { upto: from, version: routes::routes_version(store)?, more: false };
     // Version 0.1.1 leaves every lane of a format 1 file marked as new.
-    let is_changing = store.can_set_aside()? && classifier.history.in_force().any(routes::Route::is_changing);
+    let is_changing = store.can_set_aside()? && classifier.history.in_force().any(routes::LaneRoute::is_changing);
     let findings = if from < needed { find(store, classifier, &mut checked)? } else { None };
     snapshot.commit()?;
     let Some(findings) = findings.filter(|_| checked.upto > from) else { return Ok((checked, is_changing)) };
     let tx = store.begin_write(DOING)?;
     if (number(store, meta::ROUTED_UPTO)?, routes::routes_version(store)?) != (from.0, checked.version) {
-        return Ok((Checked { upto: Seq::ZERO, more: true, ..checked }, is_changing));
+        return Ok((UnroutedCheckpoint { upto: Seq::ZERO, more: true, ..checked }, is_changing));
     }
     store.record_unrouted(&findings, now)?;
     set(store, meta::ROUTED_UPTO, &checked.upto.0)?;
@@ -178,9 +180,9 @@ fn check(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<(Checked, 
 /// Advances `checked`. `None` if nothing had to be read, in which case progress is not worth a write either.
 fn find(
     store: &dyn StoredState,
-    mut classifier: Classifier<'_>,
-    checked: &mut Checked,
-) -> Result<Option<Findings>, StoreError> {
+    mut classifier: UnroutedClassifier<'_>,
+    checked: &mut UnroutedCheckpoint,
+) -> Result<Option<UnroutedChanges>, StoreError> {
     let (from, available, drops) = (checked.upto, store.can_set_aside()?, retention(store)? == Some(0));
     let end = classifier.end().max(from);
     let recorded = if available { recorded_after(store, from)? } else { BTreeMap::new() };
@@ -192,7 +194,7 @@ fn find(
         checked.upto = classifier.history.lanes.iter().map(|at| at.acked).min().unwrap_or_default().max(from);
         return Ok(None);
     }
-    let (mut findings, mut read) = (Findings::default(), 0);
+    let (mut findings, mut read) = (UnroutedChanges::default(), 0);
     if recorded.is_empty()
         && let Some(last) = classifier.routed_upto(from, end)?
     {
@@ -233,27 +235,36 @@ fn recorded_after(store: &dyn StoredState, after: Seq) -> Result<BTreeMap<Seq, b
 }
 
 /// Takes up to `steps` steps of checking, until `needed` is reached or no step gets further.
-fn check_some(store: &dyn StoredState, needed: Seq, mut steps: u32, now: Millis) -> Result<Checked, StoreError> {
+fn check_some(
+    store: &dyn StoredState,
+    needed: Seq,
+    mut steps: u32,
+    now: Millis,
+) -> Result<UnroutedCheckpoint, StoreError> {
     loop {
         let (checked, is_changing) = check(store, needed, now)?;
         steps = steps.saturating_sub(1);
         if !checked.more || checked.upto >= needed || steps == 0 {
             // A rewind needs the events that a stopped destination has lost.
             let keeps_all = is_changing || store.lane_positions()?.iter().any(|lane| lane.has_lost_data);
-            return Ok(if keeps_all { Checked { upto: Seq::ZERO, ..checked } } else { checked });
+            return Ok(if keeps_all { UnroutedCheckpoint { upto: Seq::ZERO, ..checked } } else { checked });
         }
     }
 }
 
 /// Checks events until `needed` is reached or no step gets further.
-pub fn check_upto(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
+pub fn check_upto(store: &dyn StoredState, needed: Seq, now: Millis) -> Result<UnroutedCheckpoint, StoreError> {
     check_some(store, needed, u32::MAX, now)
 }
 
 /// Takes up to `steps` steps each of checking events and of ending their retention. Deletes no event.
-pub fn tend(store: &dyn StoredState, steps: u32, now: Millis) -> Result<(Tended, Checked), StoreError> {
+pub fn tend(
+    store: &dyn StoredState,
+    steps: u32,
+    now: Millis,
+) -> Result<(AsideCleanupReport, UnroutedCheckpoint), StoreError> {
     let checked = check_some(store, Seq(i64::MAX), steps, now)?;
-    let mut tended = Tended { more: checked.more, ..Tended::default() };
+    let mut tended = AsideCleanupReport { more: checked.more, ..AsideCleanupReport::default() };
     if !store.can_set_aside()?
         || super::replicas::update_retention(store, now)?
         || checked.more
@@ -287,7 +298,7 @@ fn expire(store: &dyn StoredState, version: i64, now: Millis) -> Result<(usize, 
         *dropped.entry(topic).or_default() += 1;
     }
     if !dropped.is_empty() {
-        let who = Who { actor: "litepost".into(), reason: Some("retain_unrouted has passed".into()) };
+        let who = AuditAttribution { actor: "litepost".into(), reason: Some("retain_unrouted has passed".into()) };
         store.write_audit(&who, "drop unrouted", &json!({ "topics": dropped }))?;
     }
     tx.commit()?;
@@ -296,7 +307,7 @@ fn expire(store: &dyn StoredState, version: i64, now: Millis) -> Result<(usize, 
 
 /// Counts from where the check has stopped, in a file that cannot record unrouted events.
 pub fn count_in_log(store: &dyn StoredState) -> Result<Vec<TopicCount>, StoreError> {
-    let mut classifier = Classifier::new(store)?;
+    let mut classifier = UnroutedClassifier::new(store)?;
     let from = checked_upto(store)?.max(classifier.start_after);
     if retention(store)? == Some(0) || classifier.routes_everything(from) {
         return Ok(Vec::new());

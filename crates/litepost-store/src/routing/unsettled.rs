@@ -9,23 +9,23 @@ use litepost_core::pipeline::{BlockedGroup, BlockedState};
 use litepost_core::{Event, LaneAssignment, Ordering, OrderingGroup, Seq, TopicFilter};
 use serde::{Deserialize, Serialize};
 
-use crate::lanes::FormerSplit;
+use crate::lanes::FormerAssignment;
 
 /// The ledger rows that may show a lane's pending events as applied, and the events that their watermarks do not cover.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Unsettled {
-    splits: Vec<Generation>,
+pub struct UnsettledLedgerRows {
+    splits: Vec<StoredGeneration>,
     /// The first pending position of each blocked key, by [`label`].
     blocked: BTreeMap<String, i64>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Generation(i64, #[serde(with = "StoredSplit")] LaneAssignment);
+struct StoredGeneration(i64, #[serde(with = "StoredAssignment")] LaneAssignment);
 
 /// How a [`LaneAssignment`] is stored.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "LaneAssignment")]
-struct StoredSplit {
+struct StoredAssignment {
     lanes: u32,
     ordering: Ordering,
     #[serde(serialize_with = "write_filter", deserialize_with = "read_filter")]
@@ -44,24 +44,25 @@ fn label(line: &OrderingGroup) -> String {
     format!("{} {}", line.kind.as_str(), line.name)
 }
 
-impl Unsettled {
+impl UnsettledLedgerRows {
     /// For a lane with the lane assignment `current`, which has the number `generation`.
     pub(crate) fn new<'a>(
         (generation, current): (i64, &LaneAssignment),
-        former: &[FormerSplit],
+        former: &[FormerAssignment],
         blocked: impl Iterator<Item = (&'a OrderingGroup, &'a BlockedGroup)>,
     ) -> Self {
-        let former = former.iter().filter(|old| old.counts).map(|old| Generation(old.generation, old.split.clone()));
+        let former =
+            former.iter().filter(|old| old.counts).map(|old| StoredGeneration(old.generation, old.split.clone()));
         let blocked = blocked.filter(|(_, row)| row.state != BlockedState::Scheduled);
         Self {
-            splits: former.chain([Generation(generation, current.clone())]).collect(),
+            splits: former.chain([StoredGeneration(generation, current.clone())]).collect(),
             blocked: blocked.map(|(line, row)| (label(line), row.first.0)).collect(),
         }
     }
 
     /// The lane assignment and lane of each ledger row that could have the event.
     pub(super) fn rows(&self, event: &Event) -> Vec<(i64, u32)> {
-        self.splits.iter().map(|Generation(number, split)| (*number, split.lane_of(event))).collect()
+        self.splits.iter().map(|StoredGeneration(number, split)| (*number, split.lane_of(event))).collect()
     }
 
     /// False if a watermark passes the event without applying it: it is scheduled, or its key is blocked.

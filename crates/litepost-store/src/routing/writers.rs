@@ -11,23 +11,23 @@ use std::ops::ControlFlow;
 use litepost_core::pipeline::{BlockedGroup, OperatorDecisions};
 use litepost_core::{Event, Seq, SeqRanges, TopicFilter};
 
-use super::group::{Member, members};
+use super::group::{ChangingLane, members};
 use super::lane::LaneView;
 use super::ranges::top;
-use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, LanePosition, StoredState, detached_at, each_event, set, topics};
+use super::routes::{self, LaneRoute, RoutingHistory};
+use super::{BAD_SETTING, ConfiguredDestination, LanePosition, StoredState, detached_at, each_event, set, topics};
 use crate::StoreError;
-use crate::lanes::{HolderInfo, Routing, Start, holder_is_gone};
+use crate::lanes::{DestinationFilter, HolderInfo, StartPosition, holder_is_gone};
 use crate::lineage::state_name;
 use crate::meta;
-use crate::out_of_order::Record;
+use crate::out_of_order::OutOfOrderRecord;
 
 /// A route that takes tables which its destination is no longer given.
-pub(super) struct Former<'a> {
-    history: &'a History,
-    route: &'a Route,
+pub(super) struct FormerTableRoute<'a> {
+    history: &'a RoutingHistory,
+    route: &'a LaneRoute,
     /// The configured filter of its destination.
-    kept: Routing,
+    kept: DestinationFilter,
     /// Its lane, if the route is open.
     lane: Option<LaneView<'a>>,
     /// Whether the heir has `start = "continue"`.
@@ -39,21 +39,22 @@ pub(super) struct Former<'a> {
 }
 
 /// Whether a sink with `route` counts as having the receiver of `heir`.
-fn has_receiver_of(history: &History, route: &Route, heir: &Configured) -> bool {
+fn has_receiver_of(history: &RoutingHistory, route: &LaneRoute, heir: &ConfiguredDestination) -> bool {
     route.profile.has_receiver_of(&heir.profile) || (heir.continues && history.is_plain_sink(route))
 }
 
 /// Whether the heir of `former` passes over the event. Under `start = "continue"`, several sinks may each have had it, and it moves
 /// if any of them has it pending. But once the heir's own receiver has settled it, only a sink with that receiver can hand it over.
-pub(super) fn is_settled(former: &[Former<'_>], event: &Event) -> bool {
+pub(super) fn is_settled(former: &[FormerTableRoute<'_>], event: &Event) -> bool {
     let is_at_receiver = || former.iter().any(|old| old.has_heirs_receiver && old.has_settled(event));
-    let hands_over =
-        |old: &Former<'_>| old.is_continued && old.hands_over(event) && (old.has_heirs_receiver || !is_at_receiver());
+    let hands_over = |old: &FormerTableRoute<'_>| {
+        old.is_continued && old.hands_over(event) && (old.has_heirs_receiver || !is_at_receiver())
+    };
     former.iter().any(|old| old.has_settled(event)) && !former.iter().any(hands_over)
 }
 
 /// Whether a table's move from `old` to the lane `at` follows these rules.
-fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> bool {
+fn inherits((heir, at): (&ConfiguredDestination, &LanePosition), old: &LanePosition) -> bool {
     let is_mixed = at.has_ledger != old.has_ledger;
     heir.routing.statements_only && if is_mixed { !heir.is_table_file } else { !at.has_ledger }
 }
@@ -61,7 +62,7 @@ fn inherits((heir, at): (&Configured, &LanePosition), old: &LanePosition) -> boo
 /// Runs before a destination begins or ceases to keep a ledger. Fails if only that ledger shows what an interrupted relay has
 /// applied. An interruption from before the ledger is recorded, so that the destination can return to its `writer_class`.
 pub fn check_ledger_change(store: &dyn StoredState, destination: &str, has_ledger: bool) -> Result<(), StoreError> {
-    let (history, newest) = (History::load(store)?, store.newest_position()?);
+    let (history, newest) = (RoutingHistory::load(store)?, store.newest_position()?);
     if has_ledger && history.lanes_of(destination).any(|at| !at.has_ledger) {
         forget_earlier_ledger(store, destination)?;
     }
@@ -90,21 +91,21 @@ pub fn check_ledger_change(store: &dyn StoredState, destination: &str, has_ledge
 
 /// A destination that keeps a ledger again is not expected to have its earlier one.
 fn forget_earlier_ledger(store: &dyn StoredState, destination: &str) -> Result<(), StoreError> {
-    if Record::read(store, destination)?.is_empty() {
+    if OutOfOrderRecord::read(store, destination)?.is_empty() {
         return Ok(());
     }
     let tx = store.begin_write("registering a destination")?;
-    Record::read(store, destination)?.delete(store).and_then(|()| tx.commit())
+    OutOfOrderRecord::read(store, destination)?.delete(store).and_then(|()| tx.commit())
 }
 
 /// The routes from which the lane `at` takes tables or topics over under these rules.
 pub(super) fn former<'a>(
     store: &dyn StoredState,
-    (history, wanted): (&'a History, &[Configured]),
+    (history, wanted): (&'a RoutingHistory, &[ConfiguredDestination]),
     at: &LanePosition,
     gained: &[String],
-) -> Result<Vec<Former<'a>>, StoreError> {
-    let Some(own) = Configured::find(wanted, &at.destination) else { return Ok(Vec::new()) };
+) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
+    let Some(own) = ConfiguredDestination::find(wanted, &at.destination) else { return Ok(Vec::new()) };
     // A new Redis destination receives every stored event.
     let is_redis =
         !own.routing.statements_only && at.has_ledger && history.route_of(at).is_some_and(|route| !route.is_new);
@@ -114,17 +115,17 @@ pub(super) fn former<'a>(
 /// The routes that give up some of `gained`, and that have the receiver of `own` or a lane for which `inherits_from` holds.
 pub(super) fn former_where<'a>(
     store: &dyn StoredState,
-    (history, wanted): (&'a History, &[Configured]),
-    own: &Configured,
+    (history, wanted): (&'a RoutingHistory, &[ConfiguredDestination]),
+    own: &ConfiguredDestination,
     gained: &[String],
     inherits_from: impl Fn(&LanePosition) -> bool,
-) -> Result<Vec<Former<'a>>, StoreError> {
+) -> Result<Vec<FormerTableRoute<'a>>, StoreError> {
     let mut found = Vec::new();
     for route in history.recorded().iter().filter(|route| route.routing.statements_only == own.routing.statements_only)
     {
         let (name, is_same) = (route.destination(), has_receiver_of(history, route, own));
         // The name of a forgotten sink may now belong to another one.
-        let kept = Configured::find(wanted, name).filter(|_| !is_same || route.forgotten.is_none());
+        let kept = ConfiguredDestination::find(wanted, name).filter(|_| !is_same || route.forgotten.is_none());
         let kept = kept.map_or_else(|| routes::nothing(name), |kept| kept.routing.clone());
         let inherits = is_same || history.lanes_of(name).any(&inherits_from);
         if name != own.routing.destination
@@ -134,18 +135,18 @@ pub(super) fn former_where<'a>(
             let open = history.lanes_of(name).find(|other| other.lane == route.lane && route.through.is_none());
             let has_heirs_receiver = route.profile.has_receiver_of(&own.profile);
             let is_assumed = is_same && !has_heirs_receiver && route.through.is_some();
-            let keeps = |other: &&Route| {
-                let next = Configured::find(wanted, other.destination());
+            let keeps = |other: &&LaneRoute| {
+                let next = ConfiguredDestination::find(wanted, other.destination());
                 is_assumed
                     && other.destination() != own.routing.destination
                     && !other.routing.statements_only
                     && next.is_some_and(|next| {
-                        next.start == Start::Earliest
+                        next.start == StartPosition::Earliest
                             && !topics::overlap(&topics::only_in(&other.routing, &next.routing), gained)
                     })
             };
-            let keepers: Vec<&Route> = history.open().map(|(_, other)| other).filter(keeps).collect();
-            found.push(Former {
+            let keepers: Vec<&LaneRoute> = history.open().map(|(_, other)| other).filter(keeps).collect();
+            found.push(FormerTableRoute {
                 is_continued: own.continues,
                 has_heirs_receiver,
                 taken_over: taken_over(store, history, &keepers)?,
@@ -160,7 +161,11 @@ pub(super) fn former_where<'a>(
 }
 
 /// The topics of which one of `keepers` has passed over a stored event, because an earlier sink had settled it.
-fn taken_over(store: &dyn StoredState, history: &History, keepers: &[&Route]) -> Result<BTreeSet<String>, StoreError> {
+fn taken_over(
+    store: &dyn StoredState,
+    history: &RoutingHistory,
+    keepers: &[&LaneRoute],
+) -> Result<BTreeSet<String>, StoreError> {
     let mut topics = BTreeSet::new();
     let Some(last) = keepers.iter().map(|keeper| top(&keeper.before)).max() else { return Ok(topics) };
     each_event(store, detached_at(store, &keepers[0].routing)?, last, |envelope| {
@@ -175,23 +180,28 @@ fn taken_over(store: &dyn StoredState, history: &History, keepers: &[&Route]) ->
 
 /// The removed destinations that give tables up in such a move, with the filters that they keep. If one is configured again, the
 /// tables move back, and it skips what its successor has settled.
-pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<Configured>, StoreError> {
+pub(super) fn narrowed(
+    history: &RoutingHistory,
+    wanted: &[ConfiguredDestination],
+) -> Result<Vec<ConfiguredDestination>, StoreError> {
     let mut found = Vec::new();
     for (at, route) in history.open().filter(|(at, _)| at.lane == 0) {
         let is_sql = route.routing.statements_only;
-        let is_heir = |heir: &Member<'_>| {
+        let is_heir = |heir: &ChangingLane<'_>| {
             if is_sql { inherits((heir.next, heir.at), at) } else { has_receiver_of(history, route, heir.next) }
         };
-        if Configured::find(wanted, &at.destination).is_none() && (is_sql || history.is_plain_sink(route)) {
+        if ConfiguredDestination::find(wanted, &at.destination).is_none() && (is_sql || history.is_plain_sink(route)) {
             let moved: Vec<String> = members(history, wanted).filter(is_heir).flat_map(|heir| heir.gained()).collect();
             // One pattern cannot be subtracted from another, so it goes as a whole.
             let is_moved = |pattern: &String| topics::overlap(std::slice::from_ref(pattern), &moved);
             let kept = topics::patterns(&route.routing.topics).into_iter().filter(|pattern| !is_moved(pattern));
-            let routing =
-                Routing { topics: TopicFilter::parse(kept).map_err(|_| BAD_SETTING)?, ..route.routing.clone() };
-            found.push(Configured {
+            let routing = DestinationFilter {
+                topics: TopicFilter::parse(kept).map_err(|_| BAD_SETTING)?,
+                ..route.routing.clone()
+            };
+            found.push(ConfiguredDestination {
                 routing,
-                start: Start::Earliest,
+                start: StartPosition::Earliest,
                 continues: false,
                 is_table_file: false,
                 profile: route.profile.clone(),
@@ -201,7 +211,7 @@ pub(super) fn narrowed(history: &History, wanted: &[Configured]) -> Result<Vec<C
     Ok(found)
 }
 
-impl Former<'_> {
+impl FormerTableRoute<'_> {
     /// A statement from before the route counts if a still earlier one has settled it, whose destination may be forgotten. It also
     /// counts if no SQL destination takes it, because it must not follow the later ones. For a sink, the earlier one must have had
     /// the same receiver.
@@ -212,7 +222,7 @@ impl Former<'_> {
                 return takers().any(|route| route.through.is_some())
                     || (takers().next().is_none() && !self.route.is_new);
             }
-            let is_same = |route: &Route| {
+            let is_same = |route: &LaneRoute| {
                 route.profile.has_receiver_of(&self.route.profile)
                     || (self.is_continued && self.route.through.is_none() && self.history.is_plain_sink(route))
             };
@@ -280,11 +290,11 @@ impl Former<'_> {
 /// detached copy had: its ranges above the cursor afterwards, and the number of new positions. `None` if it has no such event ahead.
 pub(super) fn pass_over(
     store: &dyn StoredState,
-    former: &[Former<'_>],
-    (lane, route): (&LaneView<'_>, &Route),
-    next: &Routing,
+    former: &[FormerTableRoute<'_>],
+    (lane, route): (&LaneView<'_>, &LaneRoute),
+    next: &DestinationFilter,
 ) -> Result<Option<(SeqRanges, i64)>, StoreError> {
-    let end = |old: &Former<'_>| old.route.through.as_ref().map(top).or(old.lane.as_ref().map(LaneView::top));
+    let end = |old: &FormerTableRoute<'_>| old.route.through.as_ref().map(top).or(old.lane.as_ref().map(LaneView::top));
     let (mut above, mut passed, mut is_needed) = (lane.state.acked_above.clone(), 0, false);
     let detached_at = detached_at(store, next)?;
     each_event(store, lane.state.acked, former.iter().filter_map(end).fold(detached_at, Seq::max), |envelope| {

@@ -7,18 +7,18 @@ use litepost_core::Seq;
 use super::{BlockedKey, Snapshot, TopicCount};
 use crate::StoreError;
 use crate::digest::RangeDigest;
-use crate::verify::Problem;
+use crate::verify::VerifyProblem;
 
 /// A snapshot that can be verified.
-pub trait Inspect: Snapshot {
+pub trait VerifiableSnapshot: Snapshot {
     /// The name of a missing part of the schema. Fails if the schema is absent or unsupported.
     fn missing_object(&self) -> Result<Option<String>, StoreError>;
 
     /// Adds what the database's own checks find: damage, and triggers that differ from litepost's.
-    fn check_storage(&self, problems: &mut Vec<Problem>) -> Result<(), StoreError>;
+    fn check_storage(&self, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError>;
 
     /// Checks the receipts that were imported from another outbox program. Returns their number.
-    fn check_imported_receipts(&self, _problems: &mut Vec<Problem>) -> Result<usize, StoreError> {
+    fn check_imported_receipts(&self, _problems: &mut Vec<VerifyProblem>) -> Result<usize, StoreError> {
         Ok(0)
     }
 
@@ -32,7 +32,7 @@ pub trait Inspect: Snapshot {
     fn each_blocked(&self, visit: &mut dyn FnMut(BlockedKey)) -> Result<(), StoreError>;
 
     /// The counters by destination and topic.
-    fn tallies(&self) -> Result<Vec<Tally>, StoreError>;
+    fn tallies(&self) -> Result<Vec<TopicCounters>, StoreError>;
 
     /// Counts the pruned events by topic.
     fn pruned_topics(&self) -> Result<Vec<TopicCount>, StoreError>;
@@ -62,7 +62,7 @@ pub trait Inspect: Snapshot {
 
 /// The counters of one destination and topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tally {
+pub struct TopicCounters {
     /// The destination's full name.
     pub destination: String,
     /// The topic; empty for events that an operator marked as delivered in bulk.

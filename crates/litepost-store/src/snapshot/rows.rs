@@ -5,7 +5,7 @@ use litepost_core::{DeliveryStop, Millis, Seq, SeqRanges};
 
 /// The order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum ScanDirection {
     /// Oldest first.
     Ascending,
     /// Newest first.
@@ -14,7 +14,7 @@ pub enum Direction {
 
 /// Identifies an outbox to the ledgers of its destinations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct OutboxIdentity {
     /// The random id of the outbox.
     pub origin: String,
     /// Grows when a copy is adopted.

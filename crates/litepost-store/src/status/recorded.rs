@@ -5,12 +5,15 @@
 use litepost_core::pipeline::DeliveryCounters;
 use litepost_core::{Millis, Seq, TopicFilter};
 
-use super::{Condition, DestinationStatus, FileStatus, Growth, LaneStatus, readable_cursors, total, unread, unserved};
+use super::{
+    DestinationCondition, DestinationStatus, FileStatus, LaneStatus, OutboxSize, readable_cursors, total, unread,
+    unserved,
+};
 use crate::breaker::BreakerState;
 use crate::dead::DeadFilter;
-use crate::health::{self, Evidence, Holders, Moment, Problem};
-use crate::operations::Recopy;
-use crate::snapshot::{BlockedTotals, Cursor, Identity, event_from};
+use crate::health::{self, HealthAssessor, HealthEvidence, HealthProblem, ProcessLivenessCache};
+use crate::operations::RecopyRecord;
+use crate::snapshot::{BlockedTotals, Cursor, OutboxIdentity, event_from};
 use crate::{Snapshot, StoreError};
 
 /// How many scheduled events are passed over in search of the oldest due one.
@@ -18,10 +21,10 @@ const SCHEDULED_PASSED_MAX: usize = 100;
 
 /// One reading of an outbox.
 #[derive(Debug)]
-pub struct Recorded {
+pub struct RecordedStatus {
     /// Without its destinations.
     file: FileStatus,
-    evidence: Evidence,
+    evidence: HealthEvidence,
     destinations: Vec<RecordedDestination>,
     unregistered: Vec<RecordedDestination>,
     read_at: Millis,
@@ -40,20 +43,20 @@ pub(super) struct RecordedDestination {
     next_due: Option<Millis>,
 }
 
-impl Recorded {
+impl RecordedStatus {
     /// Reads it.
     pub fn read(snapshot: &dyn Snapshot, now: Millis) -> Result<Self, StoreError> {
         let (tail, head) = snapshot.bounds()?.unzip();
         let head = head.unwrap_or(Seq::ZERO);
-        let (cursors, evidence) = (readable_cursors(snapshot)?, Evidence::read(snapshot)?);
+        let (cursors, evidence) = (readable_cursors(snapshot)?, HealthEvidence::read(snapshot)?);
         let (mut destinations, intake) = (Vec::new(), total(&snapshot.intake_topics()?));
         for lanes in cursors.chunk_by(|a, b| a.destination == b.destination) {
             destinations.push(RecordedDestination::read(snapshot, lanes, head, intake, now)?);
         }
-        let Identity { origin, epoch } = snapshot.identity()?;
+        let OutboxIdentity { origin, epoch } = snapshot.identity()?;
         // The log has no gaps, and counting would read all of it.
         let log_rows = tail.map_or(0, |tail| head.0 - tail.0 + 1) + intake.0;
-        let (growth, max_pending) = (Growth { log_rows, ..snapshot.disk_usage()? }, snapshot.max_pending()?);
+        let (growth, max_pending) = (OutboxSize { log_rows, ..snapshot.disk_usage()? }, snapshot.max_pending()?);
         let (copied, pauses) = (evidence.copied, evidence.pauses.clone());
         let file = FileStatus { origin, epoch, copied, head, tail, growth, max_pending, pauses, destinations: vec![] };
         Ok(Self { file, evidence, destinations, unregistered: Vec::new(), read_at: now })
@@ -83,14 +86,14 @@ impl Recorded {
     }
 
     /// The status at `now`.
-    pub fn status(&self, now: Millis, holders: &Holders) -> FileStatus {
+    pub fn status(&self, now: Millis, holders: &ProcessLivenessCache) -> FileStatus {
         let moment = self.evidence.at(now, holders);
         let destinations = self.destinations.iter().map(|found| found.status(&moment)).collect();
         FileStatus { destinations, ..self.file.clone() }
     }
 
-    /// The same for the destinations that [`Recorded::expect`] has added.
-    pub fn unregistered(&self, now: Millis, holders: &Holders) -> Vec<DestinationStatus> {
+    /// The same for the destinations that [`RecordedStatus::expect`] has added.
+    pub fn unregistered(&self, now: Millis, holders: &ProcessLivenessCache) -> Vec<DestinationStatus> {
         self.unregistered.iter().map(|found| found.status(&self.evidence.at(now, holders))).collect()
     }
 }
@@ -109,7 +112,7 @@ impl RecordedDestination {
         let pending = unread(snapshot, lanes, head)? + intake + blocked.events;
         let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
         let (written, next_due) = match [blocked.first, first_unread].into_iter().flatten().min() {
-            Some(oldest) if pending > blocked.scheduled => match Recopy::pending(snapshot, &lanes[0])? {
+            Some(oldest) if pending > blocked.scheduled => match RecopyRecord::pending(snapshot, &lanes[0])? {
                 Some(recopy) => (Some(recopy.since), None),
                 None => due_since(snapshot, oldest, now)?,
             },
@@ -148,7 +151,7 @@ impl RecordedDestination {
         Ok(Self { found, oldest, ..Self::default() })
     }
 
-    pub(super) fn status(&self, moment: &Moment<'_>) -> DestinationStatus {
+    pub(super) fn status(&self, moment: &HealthAssessor<'_>) -> DestinationStatus {
         let age = |since: Option<Millis>| since.map(|at| moment.now.since(at).max(0));
         let mut found = DestinationStatus {
             // A scheduled event waits from when it is due, not from when it was written.
@@ -157,7 +160,8 @@ impl RecordedDestination {
             ..self.found.clone()
         };
         found.problems = health::problems(&found, &self.lanes, &self.blocked, self.has_lost_data, moment);
-        found.condition = found.problems.iter().map(Problem::condition).max().unwrap_or(Condition::Delivering);
+        found.condition =
+            found.problems.iter().map(HealthProblem::condition).max().unwrap_or(DestinationCondition::Delivering);
         found
     }
 }

@@ -7,28 +7,27 @@ use std::collections::{BTreeMap, HashMap};
 
 use litepost_core::Seq;
 
-use super::{Book, LISTED, Problem};
+use super::{CounterKind, LISTED, VerifyProblem};
 use crate::StoreError;
-use crate::snapshot::{Cursor, Inspect, Tally};
+use crate::snapshot::{Cursor, TopicCounters, VerifiableSnapshot};
 
-/// Everything that is counted for one destination.
 #[derive(Default)]
-struct Destination<'a> {
+struct DestinationCounts<'a> {
     /// Empty if it is not registered.
     cursors: Vec<&'a Cursor>,
-    tallies: Vec<Tally>,
+    tallies: Vec<TopicCounters>,
     /// Stored dead letters by topic.
     stored: Vec<(String, i64)>,
 }
 
 /// `gapless` holds the bounds of the log if it has no gaps.
 pub(super) fn check(
-    snapshot: &dyn Inspect,
+    snapshot: &dyn VerifiableSnapshot,
     cursors: &[Cursor],
     gapless: Option<(Seq, Seq)>,
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<VerifyProblem>,
 ) -> Result<(), StoreError> {
-    let mut all: BTreeMap<String, Destination<'_>> = BTreeMap::new();
+    let mut all: BTreeMap<String, DestinationCounts<'_>> = BTreeMap::new();
     for cursor in cursors {
         all.entry(cursor.destination.clone()).or_default().cursors.push(cursor);
     }
@@ -66,7 +65,7 @@ pub(super) fn check(
     Ok(())
 }
 
-impl Destination<'_> {
+impl DestinationCounts<'_> {
     /// Delivered, dead-lettered and purged events according to the lanes.
     fn by_lanes(&self) -> [i64; 3] {
         let lanes = || self.cursors.iter();
@@ -76,28 +75,35 @@ impl Destination<'_> {
 
     /// The same according to the topics.
     fn by_topics(&self) -> [i64; 3] {
-        let total = |count: fn(&Tally) -> i64| sum(self.tallies.iter().map(count));
+        let total = |count: fn(&TopicCounters) -> i64| sum(self.tallies.iter().map(count));
         [total(|tally| tally.delivered), total(|tally| tally.dead), total(|tally| tally.purged)]
     }
 
-    fn dead_letters(&self, name: &str) -> Option<Problem> {
+    fn dead_letters(&self, name: &str) -> Option<VerifyProblem> {
         let [_, dead, purged] = if self.cursors.is_empty() { self.by_topics() } else { self.by_lanes() };
         let (counted, found) = (dead.saturating_sub(purged), sum(self.stored.iter().map(|(_, events)| *events)));
-        (counted != found).then(|| Problem::DeadLettersDiffer { destination: name.into(), counted, found })
+        (counted != found).then(|| VerifyProblem::DeadLettersDiffer { destination: name.into(), counted, found })
     }
 
-    fn totals(&self, name: &str) -> Vec<Problem> {
+    fn totals(&self, name: &str) -> Vec<VerifyProblem> {
         let counts = self.by_lanes().into_iter().zip(self.by_topics());
-        [Book::Delivered, Book::DeadLetters, Book::Purged]
+        [CounterKind::Delivered, CounterKind::DeadLetters, CounterKind::Purged]
             .into_iter()
             .zip(counts)
             // Without lanes, purges are counted by topic only.
-            .filter(|(book, (lanes, topics))| lanes != topics && (*book != Book::Purged || !self.cursors.is_empty()))
-            .map(|(book, (lanes, topics))| Problem::TopicsDiffer { destination: name.into(), book, lanes, topics })
+            .filter(|(book, (lanes, topics))| {
+                lanes != topics && (*book != CounterKind::Purged || !self.cursors.is_empty())
+            })
+            .map(|(book, (lanes, topics))| VerifyProblem::TopicsDiffer {
+                destination: name.into(),
+                book,
+                lanes,
+                topics,
+            })
             .collect()
     }
 
-    fn topic_dead_letters(&self, name: &str) -> Vec<Problem> {
+    fn topic_dead_letters(&self, name: &str) -> Vec<VerifyProblem> {
         let mut topics: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
         for tally in &self.tallies {
             add(&mut topics.entry(&tally.topic).or_default().0, tally.dead.saturating_sub(tally.purged));
@@ -105,7 +111,7 @@ impl Destination<'_> {
         for (topic, events) in &self.stored {
             add(&mut topics.entry(topic).or_default().1, *events);
         }
-        let problem = |(topic, (counted, found)): (&str, _)| Problem::TopicLettersDiffer {
+        let problem = |(topic, (counted, found)): (&str, _)| VerifyProblem::TopicLettersDiffer {
             destination: name.into(),
             topic: topic.into(),
             counted,
@@ -114,7 +120,7 @@ impl Destination<'_> {
         topics.into_iter().filter(|(_, (counted, found))| counted != found).map(problem).collect()
     }
 
-    fn overdrawn(&self, name: &str, enqueued: &HashMap<&str, i64>) -> Vec<Problem> {
+    fn overdrawn(&self, name: &str, enqueued: &HashMap<&str, i64>) -> Vec<VerifyProblem> {
         let mut topics: BTreeMap<&str, (i64, i64)> = BTreeMap::new();
         for tally in self.tallies.iter().filter(|tally| !tally.topic.is_empty()) {
             let topic = tally.topic.as_str();
@@ -122,7 +128,7 @@ impl Destination<'_> {
             add(settled, tally.delivered.saturating_add(tally.dead));
             add(appended, tally.rewound);
         }
-        let problem = |(topic, (settled, appended)): (&str, _)| Problem::TopicOverdrawn {
+        let problem = |(topic, (settled, appended)): (&str, _)| VerifyProblem::TopicOverdrawn {
             destination: name.into(),
             topic: topic.into(),
             settled,

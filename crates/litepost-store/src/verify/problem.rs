@@ -7,11 +7,11 @@ use serde::Serialize;
 
 use crate::remedy::Remedy;
 
-/// One thing that is wrong.
+/// An inconsistency that verification has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Problem {
+pub enum VerifyProblem {
     /// SQLite's integrity check reports damage.
     Damaged {
         /// SQLite's message.
@@ -71,7 +71,7 @@ pub enum Problem {
         /// The destination.
         destination: String,
         /// Which counter.
-        book: Book,
+        book: CounterKind,
         /// By the lanes.
         lanes: i64,
         /// By the topics.
@@ -205,7 +205,7 @@ pub enum Problem {
     },
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for VerifyProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Damaged { report } => write!(f, "SQLite reports damage: {report}"),
@@ -278,7 +278,7 @@ impl fmt::Display for Problem {
     }
 }
 
-impl Problem {
+impl VerifyProblem {
     /// The [hint](Self::hint), with the destination's name in the commands that it suggests.
     #[must_use]
     pub fn next_step(&self) -> String {
@@ -351,7 +351,7 @@ impl Problem {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Book {
+pub enum CounterKind {
     /// Delivered events.
     Delivered,
     /// Dead letters, expired and skipped ones included.
@@ -360,7 +360,7 @@ pub enum Book {
     Purged,
 }
 
-impl fmt::Display for Book {
+impl fmt::Display for CounterKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Delivered => "delivered events",

@@ -2,21 +2,21 @@
 
 use litepost_core::Seq;
 
-use super::{LISTED, Problem};
+use super::{LISTED, VerifyProblem};
 use crate::StoreError;
 use crate::digest::RangeDigest;
-use crate::snapshot::{Inspect, StoredReceipt};
+use crate::snapshot::{StoredReceipt, VerifiableSnapshot};
 
 /// Hashes each event at most once. Returns the number of receipts that were compared.
 pub(super) fn check(
-    snapshot: &dyn Inspect,
+    snapshot: &dyn VerifiableSnapshot,
     (oldest, newest): (Seq, Seq),
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<VerifyProblem>,
 ) -> Result<usize, StoreError> {
     let mut receipts = snapshot.receipts_from(oldest)?;
     for receipt in receipts.iter().filter(|receipt| receipt.last > newest).take(LISTED.into()) {
         let StoredReceipt { destination, lane, last, .. } = receipt.clone();
-        problems.push(Problem::ReceiptBeyondLog { destination, lane, last, newest });
+        problems.push(VerifyProblem::ReceiptBeyondLog { destination, lane, last, newest });
     }
     receipts.retain(|receipt| receipt.first >= oldest && receipt.last <= newest);
     receipts.sort_by_key(|receipt| receipt.first);
@@ -38,7 +38,7 @@ pub(super) fn check(
     let compared = receipts.len();
     for (StoredReceipt { destination, lane, first, last, digest }, found) in receipts.into_iter().zip(found) {
         if digest != Some(found) {
-            problems.push(Problem::ReceiptDiffers { destination, lane, first, last });
+            problems.push(VerifyProblem::ReceiptDiffers { destination, lane, first, last });
         }
     }
     Ok(compared)

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{DeadReason, Seq};
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{Replayed, head};
+use litepost_store::operations::{ReplayedDeadLetter, head};
 
 use super::fixture::{D, Outbox, ids, key, refused, settlement, waits};
 use super::{Create, Input};
@@ -28,7 +28,7 @@ fn interrupt_replay_in_order(outbox: &Outbox) {
     outbox.healthy();
 }
 
-fn positions(replayed: &[Replayed]) -> Vec<(i64, i64)> {
+fn positions(replayed: &[ReplayedDeadLetter]) -> Vec<(i64, i64)> {
     replayed.iter().map(|letter| (letter.seq.0, letter.replayed_as.0)).collect()
 }
 

@@ -3,8 +3,8 @@
 use litepost_core::pipeline::{BlockedState, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, LaneAssignment, Millis, Seq, SeqRanges};
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::Start;
-use litepost_store::operations::{Moved, RewindTo, Rewound, Scope};
+use litepost_store::lanes::StartPosition;
+use litepost_store::operations::{CursorMove, OperationScope, RewindReport, RewindTo};
 
 use super::Create;
 use super::fixture::{D, Outbox, Renew as _, ids, key, refused, settlement, waits};
@@ -54,11 +54,11 @@ pub(super) fn only_pending_events_are_skipped_and_each_once(create: Create) {
     let open = seqs(&[4, 14, 21, 24, 27, 30]);
     assert_eq!(outbox.operator().skip(D, &open).unwrap(), open);
     assert_eq!(outbox.operator().skip(D, &open).unwrap(), []);
-    assert_eq!(outbox.operator().skip_all(D, &Scope::Key("k3".into()), None).unwrap(), []);
-    assert_eq!(outbox.operator().skip_all(D, &Scope::Key("k1".into()), None).unwrap(), seqs(&[22]));
-    assert_eq!(outbox.operator().skip_all(D, &Scope::Topic("other".into()), None).unwrap(), []);
-    assert_eq!(outbox.operator().skip_all(D, &Scope::Destination, Some(Seq(28))).unwrap(), seqs(&[23, 28]));
-    assert_eq!(outbox.operator().skip_all(D, &Scope::Destination, None).unwrap(), seqs(&[29]));
+    assert_eq!(outbox.operator().skip_all(D, &OperationScope::Key("k3".into()), None).unwrap(), []);
+    assert_eq!(outbox.operator().skip_all(D, &OperationScope::Key("k1".into()), None).unwrap(), seqs(&[22]));
+    assert_eq!(outbox.operator().skip_all(D, &OperationScope::Topic("other".into()), None).unwrap(), []);
+    assert_eq!(outbox.operator().skip_all(D, &OperationScope::Destination, Some(Seq(28))).unwrap(), seqs(&[23, 28]));
+    assert_eq!(outbox.operator().skip_all(D, &OperationScope::Destination, None).unwrap(), seqs(&[29]));
     let empty = Outbox::new(create, 0, 1);
     assert_eq!(refused(empty.operator().skip(D, &[Seq(1)])), "event 1 is not in the log, which is empty");
 }
@@ -72,7 +72,7 @@ pub(super) fn an_event_is_pending_only_in_its_own_lane(create: Create) {
     let delivered = vec![("orders".into(), 10 - unrouted)];
     outbox.settle(0, &Settlement { acked: Seq(10), added, delivered, ..Settlement::default() });
     let of = |lane| (1..=10).filter(|n| lane_of(*n) == lane).map(Seq).collect::<Vec<_>>();
-    assert_eq!(outbox.operator().skip_all(D, &Scope::Destination, None).unwrap(), of(1));
+    assert_eq!(outbox.operator().skip_all(D, &OperationScope::Destination, None).unwrap(), of(1));
     assert!(refused(outbox.operator().skip(D, &of(0)[..1])).contains("has already settled event"));
 }
 
@@ -105,7 +105,7 @@ pub(super) fn a_rewind_stays_within_the_log_and_keeps_the_counters_balanced(crea
     assert_eq!(waits, "event 4 (ordering group k3) comes before event 5 and is still pending");
     let far = RewindTo::Time(Millis(i64::MAX));
     assert!(refused(outbox.operator().rewind(D, far)).contains("no event in the log was written at or after"));
-    let back = Rewound { first: Seq(4), from: Seq(26), events: 23, reapplied: false };
+    let back = RewindReport { first: Seq(4), from: Seq(26), events: 23, reapplied: false };
     assert_eq!(outbox.operator().dry_run(true).rewind(D, RewindTo::Seq(Seq(4))).unwrap(), back);
     assert_eq!(positions(&outbox), [(20, 2)]);
     assert_eq!(outbox.operator().rewind(D, RewindTo::Seq(Seq(4))).unwrap(), back);
@@ -148,7 +148,7 @@ pub(super) fn rewinding_a_ledger_needs_confirmation_and_starts_a_generation(crea
         "lane 1 has only reached event 5, which is before the rewind position"
     );
     let done = operator.rewind(D, RewindTo::Seq(Seq(6))).unwrap();
-    assert_eq!(done, Rewound { first: Seq(6), from: Seq(9), events: 4, reapplied: true });
+    assert_eq!(done, RewindReport { first: Seq(6), from: Seq(9), events: 4, reapplied: true });
     assert_eq!(outbox.cursors(|lane| (lane.acked.0, lane.generation, lane.reached.0)), [(5, 1, 0); 2]);
     assert_eq!(outbox.former_splits(), [(0, 2, false)]);
     operator.rewind(D, RewindTo::Seq(Seq(2))).unwrap();
@@ -161,7 +161,7 @@ pub(super) fn rewinding_a_ledger_needs_confirmation_and_starts_a_generation(crea
 
 pub(super) fn fast_forward_counts_pending_events_as_delivered(create: Create) {
     let mut outbox = under_way(create);
-    outbox.lanes.register("shop.other", 1.into(), Start::Earliest).unwrap();
+    outbox.lanes.register("shop.other", 1.into(), StartPosition::Earliest).unwrap();
     assert_eq!(
         refused(outbox.operator().fast_forward(Some("shop.none"), None)),
         "destination shop.none is not registered in this outbox"
@@ -171,8 +171,13 @@ pub(super) fn fast_forward_counts_pending_events_as_delivered(create: Create) {
     assert_eq!(refused(to(&outbox, 25)), "the cursor cannot be moved to 25: it must be between 26 and 30");
     let done = to(&outbox, 26).unwrap();
     // Of 26 positions 20 were delivered before; the other six were pending or waiting.
-    let moved =
-        |to, taken| Moved { destination: D.into(), lane: 0, from: Seq(20), to: Seq(to), taken_for_delivered: taken };
+    let moved = |to, taken| CursorMove {
+        destination: D.into(),
+        lane: 0,
+        from: Seq(20),
+        to: Seq(to),
+        taken_for_delivered: taken,
+    };
     assert_eq!((done.epoch, done.lanes), (2, vec![moved(26, 6)]));
     assert_eq!(positions(&outbox), [(26, 0), (0, 0)]);
     assert_eq!(outbox.cursors(|lane| lane.counters.delivered), [26, 0]);
@@ -189,7 +194,7 @@ pub(super) fn fast_forward_counts_pending_events_as_delivered(create: Create) {
 pub(super) fn a_new_epoch_leaves_no_cursor_beyond_the_log(create: Create) {
     let mut outbox = under_way(create);
     for (name, acked) in [("shop.beyond", 40), ("shop.end", 30), ("shop.within", 10)] {
-        outbox.lanes.register(name, 1.into(), Start::Earliest).unwrap();
+        outbox.lanes.register(name, 1.into(), StartPosition::Earliest).unwrap();
         outbox.settle_for(name, 0, &settlement(acked, &[], Vec::new()));
     }
     let adopted = outbox.operator().dry_run(true).adopt().unwrap().lanes;
@@ -219,7 +224,7 @@ pub(super) fn lanes_change_within_limits_and_a_ledger_keeps_the_former_split(cre
     // A destination that started in the middle of the log has passed only the later events.
     let mut late = Outbox::empty(create);
     late.fill(10);
-    late.lanes.register(D, 1.into(), Start::Now).unwrap();
+    late.lanes.register(D, 1.into(), StartPosition::Now).unwrap();
     late.fill(5);
     let added = DeliveryCounters { delivered: 5, ..DeliveryCounters::default() };
     let delivered = vec![("orders".into(), 5)];

@@ -2,10 +2,10 @@
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, LaneAssignment, Seq, TopicFilter};
-use litepost_store::Value;
-use litepost_store::admin::Blocked;
+use litepost_store::StoredValue;
+use litepost_store::admin::BlockedGroupInLane;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{NewBody, Replayed, head};
+use litepost_store::operations::{NewBody, ReplayedDeadLetter, head};
 
 use super::fixture::{D, Outbox, ids, key, letter, refused, settlement, waits};
 use super::{Create, Input};
@@ -28,12 +28,12 @@ fn held(create: Create, dead: &[(i64, DeadReason)], line: BlockedGroup) -> Outbo
 
 pub(super) fn an_edit_changes_the_replay_and_not_the_dead_letter(create: Create) {
     let outbox = three_dead(create);
-    let body = NewBody { payload: Some(Value::Text("8".into())), headers: Some(Some(r#"{"a":"b"}"#.into())) };
+    let body = NewBody { payload: Some(StoredValue::Text("8".into())), headers: Some(Some(r#"{"a":"b"}"#.into())) };
     assert_eq!(outbox.operator().replay_edited(3, &body).unwrap().replayed_as, Seq(21));
     let replay = outbox.read(|state| state.event(Seq(21))).unwrap();
     assert_eq!((replay.payload.as_str(), replay.headers.as_deref()), (Some("8"), Some(r#"{"a":"b"}"#)));
     let letter = outbox.read(|state| state.dead_letter(3, usize::MAX)).unwrap().0;
-    assert_eq!((letter.payload, letter.headers), (Value::Text(r#"{"n":4}"#.into()), None));
+    assert_eq!((letter.payload, letter.headers), (StoredValue::Text(r#"{"n":4}"#.into()), None));
 }
 
 pub(super) fn a_replay_repeats_the_event_for_one_destination(create: Create) {
@@ -44,7 +44,7 @@ pub(super) fn a_replay_repeats_the_event_for_one_destination(create: Create) {
     let id = outbox.read(|state| state.event(Seq(3))).unwrap().id.to_string();
     assert_eq!(
         done[0],
-        Replayed { dead_id: 1, destination: D.into(), id, seq: Seq(3), replayed_as: Seq(21), waits: false }
+        ReplayedDeadLetter { dead_id: 1, destination: D.into(), id, seq: Seq(3), replayed_as: Seq(21), waits: false }
     );
     // In the order of the log, whatever their numbers are.
     assert_eq!(done.iter().map(|one| (one.dead_id, one.seq.0)).collect::<Vec<_>>(), [(1, 3), (3, 5), (2, 15)]);
@@ -111,7 +111,13 @@ pub(super) fn dead_letters_go_back_in_front_of_their_held_key(create: Create) {
             [(5, 5), (15, 15)]
         );
         assert_eq!(
-            outbox.keys(|Blocked { row, .. }| (row.first.0, row.waiting, row.state, row.attempts, row.error)),
+            outbox.keys(|BlockedGroupInLane { row, .. }| (
+                row.first.0,
+                row.waiting,
+                row.state,
+                row.attempts,
+                row.error
+            )),
             [(5, 3, BlockedState::Releasing, 0, None)]
         );
         let standing = |seq| outbox.journeys(seq).remove(0).standing;

@@ -3,8 +3,10 @@
 use litepost_core::pipeline::{BlockedState, Settlement};
 use litepost_core::{DeadReason, Millis, Seq};
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::Start;
-use litepost_store::operations::{self, Forgotten, Lost, LostLane, RewindTo, Rewound, Scope, Selector};
+use litepost_store::lanes::StartPosition;
+use litepost_store::operations::{
+    self, CommandSelector, DestinationLoss, ForgetReport, LostLane, OperationScope, RewindReport, RewindTo,
+};
 
 use super::Create;
 use super::fixture::{D, Outbox, key, refused, settlement, waits};
@@ -43,13 +45,16 @@ pub(super) fn a_rewind_keeps_a_key_held_only_behind_an_earlier_dead_letter(creat
 pub(super) fn only_lost_events_are_applied_again(create: Create) {
     let outbox = troubled(create);
     assert_eq!(
-        refused(outbox.operator().reapply_lost(D, &Lost::default(), None)),
+        refused(outbox.operator().reapply_lost(D, &DestinationLoss::default(), None)),
         "no data loss was detected at shop.audit"
     );
-    let lost = Lost { lanes: vec![LostLane { generation: 0, lane: 0, remembered: Some(Seq(3)) }], ..Lost::default() };
+    let lost = DestinationLoss {
+        lanes: vec![LostLane { generation: 0, lane: 0, remembered: Some(Seq(3)) }],
+        ..DestinationLoss::default()
+    };
     for dry_run in [true, false] {
         let done = outbox.operator().dry_run(dry_run).reapply_lost(D, &lost, None).unwrap();
-        assert_eq!(done, Rewound { first: Seq(4), from: Seq(20), events: 17, reapplied: false });
+        assert_eq!(done, RewindReport { first: Seq(4), from: Seq(20), events: 17, reapplied: false });
     }
     let lanes = outbox.cursors(|lane| (lane.acked.0, lane.reached.0, lane.acked_above.unwrap().as_slice().to_vec()));
     assert_eq!(lanes, [(3, 3, [5, 8, 15, 18].map(|seq| (Seq(seq), Seq(seq))).to_vec())]);
@@ -60,7 +65,7 @@ pub(super) fn a_rename_moves_all_state_and_keeps_the_state_name(create: Create) 
     const NEW: &str = "shop.new";
     let mut outbox = troubled(create);
     outbox.operator().replay(&DeadFilter::default()).unwrap();
-    outbox.lanes.register(NEW, 1.into(), Start::Earliest).unwrap();
+    outbox.lanes.register(NEW, 1.into(), StartPosition::Earliest).unwrap();
     assert_eq!(
         refused(outbox.operator().begin_rename(NEW, D)),
         "shop.audit already has delivered events or dead letters"
@@ -89,19 +94,19 @@ pub(super) fn a_destination_is_forgotten_once_its_dead_letters_are_resolved(crea
     for dry_run in [true, false] {
         assert_eq!(
             outbox.operator().dry_run(dry_run).forget(D).unwrap(),
-            Forgotten { acked: Seq(7), events: 23, letters: 1 }
+            ForgetReport { acked: Seq(7), events: 23, letters: 1 }
         );
     }
     assert_eq!(outbox.read(|state| state.count_state(D)), 0);
-    outbox.lanes.register(D, 2.into(), Start::Now).unwrap();
+    outbox.lanes.register(D, 2.into(), StartPosition::Now).unwrap();
     outbox.healthy();
 }
 
 pub(super) fn the_outlook_names_gaps_and_pauses(create: Create) {
     let outbox = troubled(create);
     outbox.harness.lose(&[25]);
-    outbox.operator().pause(D, &Scope::Destination).unwrap();
-    let outlook = outbox.read(|state| operations::outlook(state, D, &2.into(), Start::Now));
+    outbox.operator().pause(D, &OperationScope::Destination).unwrap();
+    let outlook = outbox.read(|state| operations::outlook(state, D, &2.into(), StartPosition::Now));
     let obstacles: Vec<_> = outlook.obstacles.iter().map(ToString::to_string).collect();
     assert_eq!(
         obstacles,
@@ -112,10 +117,13 @@ pub(super) fn the_outlook_names_gaps_and_pauses(create: Create) {
 
 pub(super) fn selectors_are_checked_against_the_stored_values(create: Create) {
     let outbox = troubled(create);
-    let check = |selector: Selector<'_>| selector.check(&[outbox.store()]);
-    assert_eq!(check(Selector::Pattern("*")).unwrap(), [""; 0]);
+    let check = |selector: CommandSelector<'_>| selector.check(&[outbox.store()]);
+    assert_eq!(check(CommandSelector::Pattern("*")).unwrap(), [""; 0]);
     let filter = DeadFilter { destination: Some(D.into()), key: Some("k1".into()), ..DeadFilter::default() };
-    assert_eq!(check(Selector::Dead(&filter)).unwrap(), [r#"no dead letter has the key "k1"; known values: "k4""#]);
-    let message = refused(check(Selector::Events(&Scope::Topic("ord*".into()))));
+    assert_eq!(
+        check(CommandSelector::Dead(&filter)).unwrap(),
+        [r#"no dead letter has the key "k1"; known values: "k4""#]
+    );
+    let message = refused(check(CommandSelector::Events(&OperationScope::Topic("ord*".into()))));
     assert_eq!(message, r#"the topic "ord*" is a pattern, but an exact name is required; known values: "orders""#);
 }

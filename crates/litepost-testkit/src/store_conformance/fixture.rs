@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, LaneAssignment, Millis, OrderingGroup, OrderingGroupKind, Seq};
-use litepost_store::admin::{AdminTx, Blocked, Commit, KeyFilter};
+use litepost_store::admin::{AdminTx, BlockedGroupInLane, CommitOrder, KeyFilter};
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Start};
-use litepost_store::operations::{self, AuditEntry, Journey, Operator, Who};
-use litepost_store::snapshot::{Cursor, Tally};
+use litepost_store::lanes::{Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, StartPosition};
+use litepost_store::operations::{self, AuditAttribution, AuditEntry, DeliveryHistory, Operator};
+use litepost_store::snapshot::{Cursor, TopicCounters};
 use litepost_store::{LaneWrite, Snapshot, Store, StoreError};
 
 use super::{Create, Harness, Input};
@@ -27,7 +27,7 @@ impl Outbox {
     pub(super) fn new(create: Create, events: usize, split: impl Into<LaneAssignment>) -> Self {
         let mut outbox = Self::empty(create);
         outbox.fill(events);
-        outbox.lanes.register(D, split.into(), Start::Earliest).unwrap();
+        outbox.lanes.register(D, split.into(), StartPosition::Earliest).unwrap();
         outbox
     }
 
@@ -47,7 +47,7 @@ impl Outbox {
     }
 
     pub(super) fn operator(&self) -> Operator {
-        let who = Who { actor: "ann".into(), reason: Some("why".into()) };
+        let who = AuditAttribution { actor: "ann".into(), reason: Some("why".into()) };
         Operator::open(self.store(), who).unwrap().patience(Duration::from_millis(40))
     }
 
@@ -79,7 +79,7 @@ impl Outbox {
 
     pub(super) fn write(&self, write: impl FnOnce(&dyn AdminTx) -> Result<(), StoreError>) {
         let admin = self.store().admin().unwrap();
-        let tx = admin.begin("preparing a test", Commit::DurableFirst).unwrap();
+        let tx = admin.begin("preparing a test", CommitOrder::DurableFirst).unwrap();
         write(&*tx).unwrap();
         tx.commit().unwrap();
     }
@@ -90,12 +90,12 @@ impl Outbox {
     }
 
     /// One value of every blocked key of [`D`], sorted by their first events.
-    pub(super) fn keys<T>(&self, value: impl Fn(Blocked) -> T) -> Vec<T> {
+    pub(super) fn keys<T>(&self, value: impl Fn(BlockedGroupInLane) -> T) -> Vec<T> {
         self.read(|state| state.keys(&KeyFilter::of(D), u32::MAX)).into_iter().map(value).collect()
     }
 
     /// One value of every per-topic counter, sorted by destination and topic.
-    pub(super) fn tallies<T>(&self, value: impl Fn(Tally) -> T) -> Vec<T> {
+    pub(super) fn tallies<T>(&self, value: impl Fn(TopicCounters) -> T) -> Vec<T> {
         let mut tallies = self.store().reader().unwrap().inspect().unwrap().tallies().unwrap();
         tallies.sort_by_key(|tally| (tally.destination.clone(), tally.topic.clone()));
         tallies.into_iter().map(value).collect()
@@ -114,7 +114,7 @@ impl Outbox {
         self.read(|state| state.lane_requests()).into_iter().map(|request| (request.lane, request.nonce)).collect()
     }
 
-    pub(super) fn journeys(&self, seq: i64) -> Vec<Journey> {
+    pub(super) fn journeys(&self, seq: i64) -> Vec<DeliveryHistory> {
         self.read(|state| operations::journeys(state, Seq(seq), &[]))
     }
 
@@ -174,17 +174,17 @@ pub(super) fn claim(owner: &str) -> LeaseClaim {
 }
 
 #[track_caller]
-pub(super) fn granted(answer: Acquire) -> Lease {
+pub(super) fn granted(answer: LeaseResponse) -> Lease {
     match answer {
-        Acquire::Granted(lease) => lease,
+        LeaseResponse::Granted(lease) => lease,
         other => panic!("not granted: {other:?}"),
     }
 }
 
 #[track_caller]
-pub(super) fn held(answer: Acquire) -> Beat {
+pub(super) fn held(answer: LeaseResponse) -> LeaseHeartbeat {
     match answer {
-        Acquire::HeldBy(beat) => beat,
+        LeaseResponse::HeldBy(beat) => beat,
         other => panic!("not held: {other:?}"),
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use litepost_store::StoreError;
-use litepost_store::lanes::{Acquire, LeaseClaim};
-use litepost_store::operations::Scope;
+use litepost_store::lanes::{LeaseClaim, LeaseResponse};
+use litepost_store::operations::OperationScope;
 
 use super::Create;
 use super::fixture::{D, Outbox, Renew as _, claim, granted, refused};
@@ -15,7 +15,7 @@ const LONG_MS: i64 = 600_000;
 pub(super) fn a_held_lane_is_taken_only_by_force(create: Create) {
     let mut outbox = Outbox::new(create, 5, 2);
     let lease = outbox.acquire(1, LONG_MS);
-    let held = outbox.operator().pause(D, &Scope::Destination).unwrap_err();
+    let held = outbox.operator().pause(D, &OperationScope::Destination).unwrap_err();
     assert!(
         matches!(&held, StoreError::LaneHeld { lane: 1, destination, by } if destination == D && by.contains("elsewhere")),
         "{held}"
@@ -23,13 +23,13 @@ pub(super) fn a_held_lane_is_taken_only_by_force(create: Create) {
     assert_eq!(outbox.requests(), []);
     assert_eq!(outbox.read(|state| state.pauses()), []);
     assert!(outbox.lanes.renew(&lease).unwrap(), "the relay still has it");
-    assert!(outbox.operator().force(true).pause(D, &Scope::Destination).unwrap());
+    assert!(outbox.operator().force(true).pause(D, &OperationScope::Destination).unwrap());
     assert!(!outbox.lanes.renew(&lease).unwrap(), "its token is gone");
     let trail = outbox.trail(Some(D), 9);
     assert_eq!(trail.len(), 1);
     assert_eq!(trail[0].detail["taken_by_force"], 1, "one of the two lanes was held");
     // Force is recorded only if a lane was held.
-    outbox.operator().force(true).resume(D, &Scope::Destination).unwrap();
+    outbox.operator().force(true).resume(D, &OperationScope::Destination).unwrap();
     assert!(outbox.trail(None, 9)[1].detail.get("taken_by_force").is_none());
     assert_eq!(outbox.trail(None, 1)[0].action, "resume", "the newest");
     assert_eq!(outbox.trail(Some("shop.other"), 9), []);
@@ -37,7 +37,7 @@ pub(super) fn a_held_lane_is_taken_only_by_force(create: Create) {
 
 pub(super) fn a_dead_holders_lease_can_be_outlasted_and_given_up_on(create: Create) {
     let mut outbox = Outbox::new(create, 5, 1);
-    let all = Scope::Destination;
+    let all = OperationScope::Destination;
     outbox.acquire(0, 500);
     let brief = |outbox: &Outbox| outbox.operator().patience(Duration::from_millis(20));
     assert!(matches!(brief(&outbox).pause(D, &all), Err(StoreError::LaneHeld { .. })));
@@ -52,10 +52,10 @@ pub(super) fn a_silent_holder_is_replaced_and_a_live_one_is_waited_for(create: C
     let mut outbox = Outbox::new(create, 5, 1);
     let still = outbox.acquire(0, 20);
     let mut patient = outbox.operator().patience(Duration::from_secs(60));
-    assert!(patient.pause(D, &Scope::Destination).unwrap());
+    assert!(patient.pause(D, &OperationScope::Destination).unwrap());
     assert!(!outbox.lanes.renew(&still).unwrap());
     assert_eq!(outbox.cursors(|lane| lane.token), [still.token + 1]);
-    outbox.operator().resume(D, &Scope::Destination).unwrap();
+    outbox.operator().resume(D, &OperationScope::Destination).unwrap();
 
     // A live relay sees the request and releases the lane.
     let lease = outbox.acquire(0, LONG_MS);
@@ -66,10 +66,10 @@ pub(super) fn a_silent_holder_is_replaced_and_a_live_one_is_waited_for(create: C
             std::thread::sleep(Duration::from_millis(2));
         }
         let next = store.acquire(D, 0, &claim("other"), None).unwrap();
-        assert!(!matches!(next, Acquire::Granted(_)), "{next:?}");
+        assert!(!matches!(next, LeaseResponse::Granted(_)), "{next:?}");
         assert!(store.release(&lease).unwrap());
     });
-    assert!(patient.pause(D, &Scope::Key("k1".into())).unwrap());
+    assert!(patient.pause(D, &OperationScope::Key("k1".into())).unwrap());
     relay.join().unwrap();
     assert_eq!(outbox.requests(), []);
     assert_eq!(outbox.cursors(|lane| lane.owner), [None]);
@@ -79,18 +79,18 @@ pub(super) fn other_requests_stay_and_a_dry_run_requests_nothing(create: Create)
     let mut outbox = Outbox::new(create, 5, 2);
     let lease = outbox.acquire(0, LONG_MS);
     outbox.write(|tx| tx.request_lanes(Some(D), "other", "{}", 60_000));
-    assert!(outbox.operator().dry_run(true).pause(D, &Scope::Destination).unwrap(), "it would be");
+    assert!(outbox.operator().dry_run(true).pause(D, &OperationScope::Destination).unwrap(), "it would be");
     assert_eq!(outbox.read(|state| state.pauses()), []);
     assert_eq!(outbox.audit(), [""; 0]);
     assert!(outbox.lanes.renew(&lease).unwrap());
-    assert!(refused(outbox.operator().pause(D, &Scope::Destination)).contains("is held by"));
+    assert!(refused(outbox.operator().pause(D, &OperationScope::Destination)).contains("is held by"));
     assert_eq!(outbox.requests(), [(0, "other".into()), (1, "other".into())]);
     assert_eq!(
-        refused(outbox.operator().pause("shop.none", &Scope::Destination)),
+        refused(outbox.operator().pause("shop.none", &OperationScope::Destination)),
         "destination shop.none is not registered in this outbox"
     );
     assert_eq!(
-        refused(outbox.operator().dry_run(true).pause("shop.none", &Scope::Destination)),
+        refused(outbox.operator().dry_run(true).pause("shop.none", &OperationScope::Destination)),
         "destination shop.none is not registered in this outbox"
     );
 }
@@ -107,6 +107,7 @@ pub(super) fn a_lease_that_is_renewed_is_never_taken(create: Create) {
         *calls += 1;
         *calls == 10
     };
-    let answer = outbox.operator().patience(Duration::MAX).until(renew_ten_times).pause(D, &Scope::Destination);
+    let answer =
+        outbox.operator().patience(Duration::MAX).until(renew_ten_times).pause(D, &OperationScope::Destination);
     assert!(matches!(answer, Err(StoreError::LaneHeld { .. })), "{answer:?}");
 }

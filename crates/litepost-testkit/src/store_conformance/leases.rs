@@ -2,9 +2,11 @@
 
 use litepost_core::{Millis, Seq};
 use litepost_store::LaneWrite;
-use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Settled, Start, Wish};
+use litepost_store::lanes::{
+    HandoverRequest, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, SettlementOutcome, StartPosition,
+};
 use litepost_store::lease::holder_that_cannot_start;
-use litepost_store::operations::Scope;
+use litepost_store::operations::OperationScope;
 
 use super::Create;
 use super::fixture::{D, Outbox, Renew as _, claim, granted, held, settlement};
@@ -13,17 +15,17 @@ pub(super) fn registering_is_idempotent_and_another_number_of_lanes_is_refused(c
     let outbox = Outbox::empty(create);
     outbox.fill(4);
     let mut store = outbox.store().lanes().unwrap();
-    store.register("a", 3.into(), Start::Earliest).unwrap();
-    store.register("a", 3.into(), Start::Now).unwrap();
+    store.register("a", 3.into(), StartPosition::Earliest).unwrap();
+    store.register("a", 3.into(), StartPosition::Now).unwrap();
     assert_eq!(store.load("a", 2).unwrap().0.acked, Seq(0), "the start of a known destination does not move");
-    store.register("b", 1.into(), Start::Now).unwrap();
+    store.register("b", 1.into(), StartPosition::Now).unwrap();
     assert_eq!(store.load("b", 0).unwrap().0.acked, Seq(4));
     assert_eq!(
-        store.register("a", 2.into(), Start::Now).unwrap_err().to_string(),
+        store.register("a", 2.into(), StartPosition::Now).unwrap_err().to_string(),
         "destination a has 3 lanes in this outbox, but 2 in the configuration"
     );
     assert_eq!(store.load("a", 3).unwrap_err().to_string(), "destination a has no lane 3 in this outbox");
-    assert!(store.register("c", 0.into(), Start::Now).is_err());
+    assert!(store.register("c", 0.into(), StartPosition::Now).is_err());
 }
 
 pub(super) fn a_lease_is_taken_over_only_when_its_heartbeat_has_stopped(create: Create) {
@@ -67,7 +69,7 @@ pub(super) fn one_of_several_simultaneous_takeovers_wins(create: Create) {
                 scope.spawn(move || {
                     let mut own = store.lanes().unwrap();
                     let answer = own.acquire(D, 0, &claim(&format!("o{n}")), Some(seen)).unwrap();
-                    usize::from(matches!(answer, Acquire::Granted(_)))
+                    usize::from(matches!(answer, LeaseResponse::Granted(_)))
                 })
             })
             .collect();
@@ -82,7 +84,7 @@ pub(super) fn released_and_superseded_leases_write_nothing(create: Create) {
     let nothing = |store: &mut Box<dyn LaneWrite>, lease: &Lease, why: &str| {
         assert_eq!(
             store.settle(&[(lease, &settlement(5, &[], Vec::new()))], Millis(1)).unwrap(),
-            [Settled::LeaseLost],
+            [SettlementOutcome::LeaseLost],
             "{why}"
         );
         assert!(!store.renew(lease).unwrap() && !store.release(lease).unwrap(), "{why}");
@@ -94,7 +96,10 @@ pub(super) fn released_and_superseded_leases_write_nothing(create: Create) {
     nothing(&mut store, &first, "given back");
     let second = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
     nothing(&mut store, &first, "an older one");
-    assert_eq!(store.settle(&[(&second, &settlement(5, &[], Vec::new()))], Millis(1)).unwrap(), [Settled::Committed]);
+    assert_eq!(
+        store.settle(&[(&second, &settlement(5, &[], Vec::new()))], Millis(1)).unwrap(),
+        [SettlementOutcome::Committed]
+    );
 }
 
 pub(super) fn acquiring_respects_heartbeats_requests_and_pauses(create: Create) {
@@ -103,7 +108,10 @@ pub(super) fn acquiring_respects_heartbeats_requests_and_pauses(create: Create) 
     let first = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
     assert!(!first.taken_over);
     let seen = held(store.acquire(D, 0, &claim("b"), None).unwrap());
-    for other in [Beat { token: seen.token - 1, ..seen.clone() }, Beat { beat: seen.beat - 1, ..seen.clone() }] {
+    for other in [
+        LeaseHeartbeat { token: seen.token - 1, ..seen.clone() },
+        LeaseHeartbeat { beat: seen.beat - 1, ..seen.clone() },
+    ] {
         held(store.acquire(D, 0, &claim("b"), Some(&other)).unwrap());
     }
     assert!(store.renew(&first).unwrap());
@@ -113,20 +121,22 @@ pub(super) fn acquiring_respects_heartbeats_requests_and_pauses(create: Create) 
 
     // A free lane goes only to the relay that has requested it.
     outbox.write(|tx| tx.request_lanes(Some(D), "b", "{}", 100));
-    assert!(matches!(store.acquire(D, 1, &claim("a"), None).unwrap(), Acquire::WantedBy(wish) if wish.nonce == "b"));
+    assert!(
+        matches!(store.acquire(D, 1, &claim("a"), None).unwrap(), LeaseResponse::WantedBy(wish) if wish.nonce == "b")
+    );
     let lease = granted(store.acquire(D, 1, &claim("b"), None).unwrap());
     assert_eq!(outbox.requests(), [(0, "b".into())]);
     assert!(store.release(&lease).unwrap());
 
     let mut operator = outbox.operator().force(true);
-    operator.pause(D, &Scope::Topic("orders".into())).unwrap();
+    operator.pause(D, &OperationScope::Topic("orders".into())).unwrap();
     let lease = granted(store.acquire(D, 1, &claim("a"), None).unwrap());
     assert!(store.release(&lease).unwrap());
-    operator.pause(D, &Scope::Destination).unwrap();
-    assert!(matches!(store.acquire(D, 1, &claim("a"), None).unwrap(), Acquire::Paused));
-    operator.resume(D, &Scope::Destination).unwrap();
+    operator.pause(D, &OperationScope::Destination).unwrap();
+    assert!(matches!(store.acquire(D, 1, &claim("a"), None).unwrap(), LeaseResponse::Paused));
+    operator.resume(D, &OperationScope::Destination).unwrap();
     operator.change_lanes(D, 3).unwrap();
-    store.register(D, 2.into(), Start::Earliest).unwrap_err();
+    store.register(D, 2.into(), StartPosition::Earliest).unwrap_err();
     let refused = store.acquire(D, 1, &claim("a"), None).unwrap_err();
     assert!(refused.to_string().contains("has 3 lanes in this outbox"), "{refused}");
 }
@@ -134,7 +144,7 @@ pub(super) fn acquiring_respects_heartbeats_requests_and_pauses(create: Create) 
 pub(super) fn a_report_that_the_handler_cannot_start_allows_a_request_under_that_lease_only(create: Create) {
     let outbox = Outbox::empty(create);
     let mut store = outbox.store().lanes().unwrap();
-    store.register(D, 1.into(), Start::Earliest).unwrap();
+    store.register(D, 1.into(), StartPosition::Earliest).unwrap();
     let (healthy, broken) = (claim("a").holder_json, holder_that_cannot_start(&claim("a").holder_json));
     let ask = |store: &mut Box<dyn LaneWrite>, owner: &str| store.ask_for_share(D, 0, &claim(owner)).unwrap();
     let earlier = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
@@ -159,8 +169,8 @@ pub(super) fn relays_request_one_lane_at_a_time_until_their_shares_are_equal(cre
         |owner: &str| LeaseClaim { holder_json: format!("{{\"host\":\"{owner}\"}}"), lease_ms: 70, ..claim(owner) };
     let outbox = Outbox::empty(create);
     let mut store = outbox.store().lanes().unwrap();
-    store.register(D, 4.into(), Start::Earliest).unwrap();
-    store.register("shop.other", 4.into(), Start::Earliest).unwrap();
+    store.register(D, 4.into(), StartPosition::Earliest).unwrap();
+    store.register("shop.other", 4.into(), StartPosition::Earliest).unwrap();
     let mut leases: Vec<Lease> =
         (0..4).map(|lane| granted(store.acquire(D, lane, &claim("a"), None).unwrap())).collect();
     let ask = |store: &mut Box<dyn LaneWrite>, owner: &str, lane| store.ask_for_share(D, lane, &claim(owner)).unwrap();
@@ -175,11 +185,16 @@ pub(super) fn relays_request_one_lane_at_a_time_until_their_shares_are_equal(cre
     assert!(store.renew(&leases[3]).unwrap(), "a request takes nothing");
     assert!(store.release(&leases.pop().unwrap()).unwrap());
     let wish = match store.acquire(D, 3, &claim("c"), None).unwrap() {
-        Acquire::WantedBy(wish) => wish,
+        LeaseResponse::WantedBy(wish) => wish,
         other => panic!("{other:?}"),
     };
-    let expected =
-        Wish { destination: D.into(), lane: 3, nonce: "b".into(), holder: "{\"host\":\"b\"}".into(), patience_ms: 70 };
+    let expected = HandoverRequest {
+        destination: D.into(),
+        lane: 3,
+        nonce: "b".into(),
+        holder: "{\"host\":\"b\"}".into(),
+        patience_ms: 70,
+    };
     assert_eq!(wish, expected);
     granted(store.acquire(D, 3, &claim("b"), None).unwrap());
     assert_eq!(outbox.requests(), []);
@@ -194,6 +209,6 @@ pub(super) fn relays_request_one_lane_at_a_time_until_their_shares_are_equal(cre
     assert!(ask(&mut store, "c", 3) || ask(&mut store, "c", 1));
     let (lane, nonce) = outbox.requests().remove(0);
     assert_eq!(nonce, "c");
-    let wish = Wish { lane, nonce, ..wish };
+    let wish = HandoverRequest { lane, nonce, ..wish };
     assert!(store.lapse(&wish).unwrap() && !store.lapse(&wish).unwrap(), "once");
 }

@@ -2,7 +2,7 @@
 
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{Millis, Seq};
-use litepost_store::lanes::Retention;
+use litepost_store::lanes::RetentionPolicy;
 
 use super::fixture::{Outbox, key, settlement, waits};
 use super::{Create, Input};
@@ -36,7 +36,7 @@ pub(super) fn another_connections_commit_changes_the_data_version(create: Create
 }
 
 /// Prunes all that may go, and returns the oldest position left in the log.
-fn prune(outbox: &mut Outbox, keep: Retention, now: Millis) -> i64 {
+fn prune(outbox: &mut Outbox, keep: RetentionPolicy, now: Millis) -> i64 {
     while outbox.lanes.prune_some(keep, now).unwrap().rows > 0 {}
     outbox.read(|state| state.bounds()).unwrap().0.0
 }
@@ -44,11 +44,14 @@ fn prune(outbox: &mut Outbox, keep: Retention, now: Millis) -> i64 {
 pub(super) fn pruning_keeps_pending_and_retained_events_and_the_newest(create: Create) {
     let mut outbox = Outbox::new(create, 0, 1);
     outbox.harness.enqueue(&vec![Input { created_at: Some(1_000), ..Input::new("orders", "k", "{}") }; 200]);
-    assert_eq!(prune(&mut outbox, Retention::default(), Millis(1_000)), 1, "nothing is delivered");
+    assert_eq!(prune(&mut outbox, RetentionPolicy::default(), Millis(1_000)), 1, "nothing is delivered");
     outbox.delivered(200, &[]);
-    let young = Retention { retain_ms: Some(60_000), ..Retention::default() };
+    let young = RetentionPolicy { retain_ms: Some(60_000), ..RetentionPolicy::default() };
     assert_eq!(prune(&mut outbox, young, Millis(1_000)), 1);
-    assert_eq!(prune(&mut outbox, Retention { retain_rows: Some(150), ..Retention::default() }, Millis(1_000)), 51);
+    assert_eq!(
+        prune(&mut outbox, RetentionPolicy { retain_rows: Some(150), ..RetentionPolicy::default() }, Millis(1_000)),
+        51
+    );
     assert_eq!(prune(&mut outbox, young, Millis(61_001)), 200);
     outbox.healthy();
 }
@@ -56,7 +59,7 @@ pub(super) fn pruning_keeps_pending_and_retained_events_and_the_newest(create: C
 pub(super) fn blocked_events_stay_readable_after_pruning(create: Create) {
     let mut outbox = Outbox::new(create, 30, 1);
     outbox.settle(0, &settlement(30, &[], vec![(key("k3"), waits(14, 2, BlockedState::Backoff))]));
-    prune(&mut outbox, Retention::default(), litepost_store::clock::wall());
+    prune(&mut outbox, RetentionPolicy::default(), litepost_store::clock::wall());
     let found = outbox.store().log().unwrap().fetch(&[Seq(14), Seq(24)]).unwrap();
     assert_eq!(found.iter().map(|event| event.seq).collect::<Vec<_>>(), [Seq(14), Seq(24)]);
     outbox.healthy();
@@ -68,6 +71,6 @@ pub(super) fn pruning_does_not_end_a_deduplication_window(create: Create) {
     outbox.harness.enqueue(&[None, Some("d"), None, None].map(event));
     outbox.delivered(4, &[]);
     let day = 86_400_000;
-    assert_eq!(prune(&mut outbox, Retention::default(), Millis(day)), 2);
-    assert_eq!(prune(&mut outbox, Retention::default(), Millis(1_000 + day)), 4);
+    assert_eq!(prune(&mut outbox, RetentionPolicy::default(), Millis(day)), 2);
+    assert_eq!(prune(&mut outbox, RetentionPolicy::default(), Millis(1_000 + day)), 4);
 }

@@ -2,15 +2,15 @@
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, HeaderFilter, Millis, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
-use litepost_store::browse::{self, DeadSelection, Position, Wait};
+use litepost_store::browse::{self, DeadSelection, WaitReason, WaitingListPosition};
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::{Retention, Routing, Start};
+use litepost_store::lanes::{DestinationFilter, RetentionPolicy, StartPosition};
 use litepost_store::ledger::LaneHistory;
-use litepost_store::locate::{Found, State, locate};
-use litepost_store::search::{self, Search};
-use litepost_store::status::{self, Condition};
-use litepost_store::verify::{Verified, verify};
-use litepost_store::{Value, aside};
+use litepost_store::locate::{DeliveryState, LookupMethod, locate};
+use litepost_store::search::{self, SearchQuery};
+use litepost_store::status::{self, DestinationCondition};
+use litepost_store::verify::{VerifyReport, verify};
+use litepost_store::{StoredValue, aside};
 
 use super::fixture::{D, Outbox, claim, granted};
 use super::{Create, Input};
@@ -34,9 +34,9 @@ fn event(n: i64) -> Input {
     Input { id: Some(id(n)), created_at: Some(written(n).0), ..input }
 }
 
-fn routing(destination: &str) -> Routing {
+fn routing(destination: &str) -> DestinationFilter {
     let (topics, headers) = (TopicFilter::exact(["orders"]), HeaderFilter::default());
-    Routing { destination: destination.into(), topics, headers, statements_only: false }
+    DestinationFilter { destination: destination.into(), topics, headers, statements_only: false }
 }
 
 fn blocked(
@@ -87,9 +87,9 @@ fn deliver(create: Create, settlement: &Settlement) -> Outbox {
     let mut outbox = Outbox::empty(create);
     outbox.harness.enqueue(&(1..=200).map(event).collect::<Vec<_>>());
     let lanes = &mut outbox.lanes;
-    lanes.register(D, 1.into(), Start::Earliest).unwrap();
+    lanes.register(D, 1.into(), StartPosition::Earliest).unwrap();
     let lease = granted(lanes.acquire(D, 0, &claim("relay"), None).unwrap());
-    let configured = litepost_store::routing::Configured::list(&routing(D), Start::Earliest, &[]);
+    let configured = litepost_store::routing::ConfiguredDestination::list(&routing(D), StartPosition::Earliest, &[]);
     lanes.set_routing(&lease, &configured, false, written(200)).unwrap();
     lanes.settle(&[(&lease, settlement)], written(200)).unwrap();
     while lanes.write_receipts(86_400_000, written(201), 1_000).unwrap() > 0 {}
@@ -100,7 +100,7 @@ fn deliver(create: Create, settlement: &Settlement) -> Outbox {
 
 fn prune(outbox: &Outbox) {
     let mut lanes = outbox.store().lanes().unwrap();
-    while lanes.prune_some(Retention::default(), written(203)).unwrap().rows > 0 {}
+    while lanes.prune_some(RetentionPolicy::default(), written(203)).unwrap().rows > 0 {}
 }
 
 pub(super) fn status_counts_events_in_every_state(create: Create) {
@@ -114,7 +114,7 @@ pub(super) fn status_counts_events_in_every_state(create: Create) {
     assert_eq!((one.pending, one.blocked_keys, one.held_keys, one.scheduled), (25, 2, 1, 2));
     assert_eq!((one.delivered, one.dead, one.dead_total), (169, 3, 3));
     assert_eq!((one.oldest_age_ms, one.blocked_age_ms), (Some(470_000), Some(200_000)));
-    assert_eq!((one.blocked_error.as_deref(), one.condition), (Some("no stock"), Condition::NoRelayRunning));
+    assert_eq!((one.blocked_error.as_deref(), one.condition), (Some("no stock"), DestinationCondition::NoRelayRunning));
     assert_eq!(status::pending(&*snapshot).unwrap(), [(D.to_owned(), 25)]);
     assert_eq!(status::unserved(&*snapshot, &TopicFilter::exact(["other"])).unwrap(), (4, Some(written(50))));
     let history = LaneHistory::read(&*snapshot, D).unwrap();
@@ -136,27 +136,29 @@ pub(super) fn locate_reports_every_state(create: Create) {
     let outbox = deliver(create, &settlement());
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
-    let life = |n, routing: &[Routing]| locate(&*snapshot, &id(n), routing, |_, _| {}).unwrap();
+    let life = |n, routing: &[DestinationFilter]| locate(&*snapshot, &id(n), routing, |_, _| {}).unwrap();
     for n in [1, 2, 99, 200] {
         let found = life(n, &[]);
-        assert_eq!((found.seq, found.found, found.created_at), (Some(Seq(n)), Found::ByTime, Some(written(n))));
+        assert_eq!((found.seq, found.found, found.created_at), (Some(Seq(n)), LookupMethod::ByTime, Some(written(n))));
         assert!(found.rows_read <= 17, "{} rows read for event {n}", found.rows_read);
     }
     let state = |n| life(n, &[routing(D)]).destinations.remove(0).state;
-    let State::Delivered { routed: true, receipt: Some(receipt) } = state(153) else { panic!("{:?}", state(153)) };
+    let DeliveryState::Delivered { routed: true, receipt: Some(receipt) } = state(153) else {
+        panic!("{:?}", state(153))
+    };
     assert_eq!((receipt.first, receipt.last, receipt.to), (Seq(1), Seq(180), written(201)));
-    assert!(matches!(state(8), State::Dead { dead_id: 2, ref reason, attempts: 3, .. } if reason == "max_age"));
+    assert!(matches!(state(8), DeliveryState::Dead { dead_id: 2, ref reason, attempts: 3, .. } if reason == "max_age"));
     let (line, why, error) = ("key \"k3\"".into(), "backoff".into(), Some("no stock".into()));
     assert_eq!(
         state(173),
-        State::Blocked { line, why, first: Seq(163), attempts: 4, error, next_attempt: written(300) }
+        DeliveryState::Blocked { line, why, first: Seq(163), attempts: 4, error, next_attempt: written(300) }
     );
-    assert_eq!(state(191), State::Pending { before_it: 10, error: None });
-    assert_eq!(state(50), State::NotForIt);
-    assert_eq!(life(50, &[]).destinations[0].state, State::NotForIt, "by the stored filter");
+    assert_eq!(state(191), DeliveryState::Pending { before_it: 10, error: None });
+    assert_eq!(state(50), DeliveryState::NotForIt);
+    assert_eq!(life(50, &[]).destinations[0].state, DeliveryState::NotForIt, "by the stored filter");
     let unregistered = life(7, &[routing("shop.new")]).destinations.remove(1);
     assert_eq!(unregistered.destination, "shop.new");
-    assert!(matches!(unregistered.state, State::Pending { before_it: 6, .. }));
+    assert!(matches!(unregistered.state, DeliveryState::Pending { before_it: 6, .. }));
 }
 
 pub(super) fn locate_scans_for_ids_without_a_time(create: Create) {
@@ -171,9 +173,9 @@ pub(super) fn locate_scans_for_ids_without_a_time(create: Create) {
         let life = locate(&*snapshot, id, &[], |read, of| progress.push((read, of))).unwrap();
         (life.seq, life.found)
     };
-    assert_eq!(find("order-41"), (Some(Seq(41)), Found::ByScan));
-    assert_eq!(find(&id(-9_000)), (Some(Seq(42)), Found::ByScan));
-    assert_eq!(find("nothing"), (None, Found::Nowhere));
+    assert_eq!(find("order-41"), (Some(Seq(41)), LookupMethod::ByScan));
+    assert_eq!(find(&id(-9_000)), (Some(Seq(42)), LookupMethod::ByScan));
+    assert_eq!(find("nothing"), (None, LookupMethod::Nowhere));
     assert_eq!(progress, [(50, 50)]);
 }
 
@@ -183,15 +185,18 @@ pub(super) fn locate_finds_a_pruned_event_among_the_dead_letters(create: Create)
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
     let life = |n| locate(&*snapshot, &id(n), &[], |_, _| {}).unwrap();
-    assert_eq!([30, 163, 5_000].map(|n| life(n).found), [Found::PrunedOrNever, Found::ByScan, Found::Nowhere]);
+    assert_eq!(
+        [30, 163, 5_000].map(|n| life(n).found),
+        [LookupMethod::PrunedOrNever, LookupMethod::ByScan, LookupMethod::Nowhere]
+    );
     let dead = life(7);
-    assert_eq!((dead.found, dead.seq, dead.key.as_deref()), (Found::AmongDead, Some(Seq(7)), Some("k7")));
-    assert!(matches!(dead.destinations[0].state, State::Dead { dead_id: 1, .. }));
+    assert_eq!((dead.found, dead.seq, dead.key.as_deref()), (LookupMethod::AmongDead, Some(Seq(7)), Some("k7")));
+    assert!(matches!(dead.destinations[0].state, DeliveryState::Dead { dead_id: 1, .. }));
 }
 
 pub(super) fn verify_passes_before_and_after_pruning(create: Create) {
     let outbox = deliver(create, &settlement());
-    let whole = Verified {
+    let whole = VerifyReport {
         oldest: Some(Seq(1)),
         newest: Some(Seq(200)),
         events: 200,
@@ -203,7 +208,10 @@ pub(super) fn verify_passes_before_and_after_pruning(create: Create) {
     };
     assert_eq!(verify(outbox.store()).unwrap(), whole);
     prune(&outbox);
-    assert_eq!(verify(outbox.store()).unwrap(), Verified { oldest: Some(Seq(181)), events: 20, receipts: 0, ..whole });
+    assert_eq!(
+        verify(outbox.store()).unwrap(),
+        VerifyReport { oldest: Some(Seq(181)), events: 20, receipts: 0, ..whole }
+    );
 }
 
 pub(super) fn verify_reports_counters_that_do_not_reconcile(create: Create) {
@@ -228,17 +236,18 @@ pub(super) fn search_pages_backwards(create: Create) {
     prune(&outbox);
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
-    let page = |search: Search| {
+    let page = |search: SearchQuery| {
         let results = search::search(&*snapshot, &search).unwrap();
         (results.events.iter().map(|event| event.seq.0).collect::<Vec<_>>(), results.next_before.map(|seq| seq.0))
     };
-    let by_key = |before: Option<i64>| Search { key: Some("k3".into()), before: before.map(Seq), ..Search::newest(3) };
+    let by_key =
+        |before: Option<i64>| SearchQuery { key: Some("k3".into()), before: before.map(Seq), ..SearchQuery::newest(3) };
     assert_eq!(page(by_key(None)), (vec![193, 183, 173], Some(173)));
     assert_eq!(page(by_key(Some(173))), (vec![163], None));
-    assert_eq!(page(Search { rows_max: 10, ..by_key(None) }), (vec![193], Some(191)));
-    assert_eq!(page(Search { id: Some(id(185)), ..Search::newest(9) }), (vec![185], None));
+    assert_eq!(page(SearchQuery { rows_max: 10, ..by_key(None) }), (vec![193], Some(191)));
+    assert_eq!(page(SearchQuery { id: Some(id(185)), ..SearchQuery::newest(9) }), (vec![185], None));
     let (since, until) = (Some(written(190)), Some(written(192)));
-    assert_eq!(page(Search { since, until, ..Search::newest(9) }), (vec![191, 190], None));
+    assert_eq!(page(SearchQuery { since, until, ..SearchQuery::newest(9) }), (vec![191, 190], None));
 }
 
 pub(super) fn a_truncated_payload_ends_at_a_character(create: Create) {
@@ -250,10 +259,10 @@ pub(super) fn a_truncated_payload_ends_at_a_character(create: Create) {
         // One event is in the log, and one is set aside.
         for seq in [200, 163] {
             let body = search::body(&*snapshot, Seq(seq), bytes_max).unwrap().unwrap();
-            assert_eq!((body.payload, body.event.payload_bytes), (Value::Text(text.into()), 5));
+            assert_eq!((body.payload, body.event.payload_bytes), (StoredValue::Text(text.into()), 5));
         }
         let (letter, size) = snapshot.dead_letter(1, bytes_max).unwrap().unwrap();
-        assert_eq!((letter.payload, size, letter.created_at), (Value::Text(text.into()), 5, written(7)));
+        assert_eq!((letter.payload, size, letter.created_at), (StoredValue::Text(text.into()), 5, written(7)));
     }
     assert_eq!(search::body(&*snapshot, Seq(1), 9).unwrap(), None);
 }
@@ -263,10 +272,11 @@ pub(super) fn blocked_and_scheduled_events_are_paged(create: Create) {
     let mut reader = outbox.store().reader().unwrap();
     let snapshot = reader.snapshot().unwrap();
     let list = |wait, destination| {
-        let (mut rows, mut next) = (Vec::new(), Some(Position::default()));
+        let (mut rows, mut next) = (Vec::new(), Some(WaitingListPosition::default()));
         while let Some(after) = next {
             let page = browse::waiting(&*snapshot, wait, destination, &after, 1).unwrap();
-            let row = |row: browse::Waiting| (row.seq.0, row.key.unwrap(), row.state, row.next_attempt, page.total);
+            let row =
+                |row: browse::WaitingEvent| (row.seq.0, row.key.unwrap(), row.state, row.next_attempt, page.total);
             rows.extend(page.rows.into_iter().map(row));
             next = page.next;
         }
@@ -276,13 +286,13 @@ pub(super) fn blocked_and_scheduled_events_are_paged(create: Create) {
         |seq, key: &str, state: &str, due: Option<i64>| (seq, key.to_owned(), state.to_owned(), due.map(written), 2);
     for destination in [None, Some(D)] {
         assert_eq!(
-            list(Wait::Blocked, destination),
+            list(WaitReason::Blocked, destination),
             [row(163, "k3", "backoff", Some(300)), row(174, "k4", "held", None)]
         );
         let scheduled = [row(176, "k6", "scheduled", Some(400)), row(175, "k5", "scheduled", Some(500))];
-        assert_eq!(list(Wait::Scheduled, destination), scheduled);
+        assert_eq!(list(WaitReason::Scheduled, destination), scheduled);
     }
-    assert_eq!(list(Wait::Blocked, Some("shop.new")), []);
+    assert_eq!(list(WaitReason::Blocked, Some("shop.new")), []);
 }
 
 pub(super) fn dead_letters_are_filtered_and_grouped(create: Create) {

@@ -1,7 +1,7 @@
 //! Writing and deleting receipts.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::lanes::Retention;
+use litepost_store::lanes::RetentionPolicy;
 
 use super::Create;
 use super::fixture::Outbox;
@@ -22,7 +22,7 @@ pub(super) fn receipts_grow_for_an_hour_limit_pruning_and_expire_except_the_last
     assert_eq!(ranges(&outbox), [(1, 10, 10), (11, 20, 10)]);
     outbox.healthy();
 
-    let keep = Retention { retain_receipts_ms: Some(10 * HOUR), ..Retention::default() };
+    let keep = RetentionPolicy { retain_receipts_ms: Some(10 * HOUR), ..RetentionPolicy::default() };
     while outbox.lanes.prune_some(keep, Millis(HOUR)).unwrap().rows > 0 {}
     assert_eq!(outbox.read(|state| state.bounds()), Some((Seq(21), Seq(30))));
 

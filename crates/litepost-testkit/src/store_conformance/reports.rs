@@ -2,8 +2,10 @@
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, HeaderFilter, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
-use litepost_store::lanes::{HolderInfo, Routing, Start};
-use litepost_store::operations::{Progress, Resumed, Scope, destinations, head, journeys, progress};
+use litepost_store::lanes::{DestinationFilter, HolderInfo, StartPosition};
+use litepost_store::operations::{
+    DeliveryProgress, OperationScope, ResumeReport, destinations, head, journeys, progress,
+};
 use litepost_store::relays::{registered, set_registration};
 use serde_json::json;
 
@@ -26,13 +28,17 @@ pub(super) fn a_pause_lasts_until_the_same_scope_is_resumed(create: Create) {
         ..Settlement::default()
     };
     outbox.settle(0, &settlement);
-    let scopes = [Scope::Destination, Scope::Key("k1".into()), Scope::Topic("orders".into())];
+    let scopes =
+        [OperationScope::Destination, OperationScope::Key("k1".into()), OperationScope::Topic("orders".into())];
     for scope in &scopes {
         assert!(outbox.operator().pause(D, scope).unwrap());
         assert!(!outbox.operator().pause(D, scope).unwrap(), "it was");
     }
-    assert!(outbox.operator().pause(D, &Scope::Key(String::new())).unwrap(), "a key may be empty");
-    assert_eq!(refused(outbox.operator().pause(D, &Scope::Topic(String::new()))), "the topic must not be empty");
+    assert!(outbox.operator().pause(D, &OperationScope::Key(String::new())).unwrap(), "a key may be empty");
+    assert_eq!(
+        refused(outbox.operator().pause(D, &OperationScope::Topic(String::new()))),
+        "the topic must not be empty"
+    );
     let shown: Vec<String> = outbox
         .read(|state| state.pauses())
         .iter()
@@ -49,14 +55,14 @@ pub(super) fn a_pause_lasts_until_the_same_scope_is_resumed(create: Create) {
             })
             .join(", ")
     };
-    let resume = |scope: &Scope| outbox.operator().resume(D, scope).unwrap();
-    assert_eq!(resume(&scopes[0]), Resumed { pauses: 1, lines: 0 });
+    let resume = |scope: &OperationScope| outbox.operator().resume(D, scope).unwrap();
+    assert_eq!(resume(&scopes[0]), ResumeReport { pauses: 1, lines: 0 });
     assert_eq!(states(), "k1 held, k2 heldpaused, orders held");
-    assert_eq!(resume(&scopes[1]), Resumed { pauses: 1, lines: 1 });
+    assert_eq!(resume(&scopes[1]), ResumeReport { pauses: 1, lines: 1 });
     assert_eq!(states(), "k1 held, k2 releasing, orders held");
-    assert_eq!(resume(&scopes[2]), Resumed { pauses: 1, lines: 0 });
+    assert_eq!(resume(&scopes[2]), ResumeReport { pauses: 1, lines: 0 });
     for scope in &scopes[1..] {
-        assert_eq!(resume(scope), Resumed { pauses: 0, lines: 1 }, "held, and not paused");
+        assert_eq!(resume(scope), ResumeReport { pauses: 0, lines: 1 }, "held, and not paused");
     }
     for scope in &scopes {
         assert!(refused(outbox.operator().resume(D, scope)).contains("no matching pause or hold"));
@@ -90,11 +96,12 @@ pub(super) fn progress_separates_retries_from_held_and_scheduled_events(create: 
     };
     outbox.settle(0, &settlement);
     let now = |until| outbox.read(|state| progress(state, D, Seq(until)));
-    assert_eq!(now(20), Progress { until: Seq(20), acked: Seq(20), retrying: 4, waiting: 5 });
-    assert_eq!(now(17), Progress { until: Seq(17), acked: Seq(20), retrying: 3, waiting: 5 });
-    assert_eq!(now(1), Progress { until: Seq(1), acked: Seq(20), retrying: 0, waiting: 0 });
-    let done =
-        |until, acked, retrying| Progress { until: Seq(until), acked: Seq(acked), retrying, waiting: 3 }.is_done();
+    assert_eq!(now(20), DeliveryProgress { until: Seq(20), acked: Seq(20), retrying: 4, waiting: 5 });
+    assert_eq!(now(17), DeliveryProgress { until: Seq(17), acked: Seq(20), retrying: 3, waiting: 5 });
+    assert_eq!(now(1), DeliveryProgress { until: Seq(1), acked: Seq(20), retrying: 0, waiting: 0 });
+    let done = |until, acked, retrying| {
+        DeliveryProgress { until: Seq(until), acked: Seq(acked), retrying, waiting: 3 }.is_done()
+    };
     assert!(done(20, 20, 0) && done(20, 21, 0));
     assert!(!done(21, 20, 0) && !done(20, 20, 1) && !done(20, 21, 1) && !done(21, 20, 1));
 }
@@ -120,7 +127,7 @@ pub(super) fn a_journey_follows_from_the_stored_state(create: Create) {
     outbox.operator().replay(&ids(&[2])).unwrap();
     outbox.operator().discard(&ids(&[3])).unwrap();
     outbox.operator().skip(D, &[Seq(22)]).unwrap();
-    outbox.lanes.register("shop.new", 1.into(), Start::Now).unwrap();
+    outbox.lanes.register("shop.new", 1.into(), StartPosition::Now).unwrap();
     outbox.healthy();
     let at = |seq| {
         let journey = outbox.journeys(seq).remove(0);
@@ -154,7 +161,7 @@ pub(super) fn a_journey_follows_from_the_stored_state(create: Create) {
     assert_eq!(told[1].detail, "dead letter 2 as event 31");
     // The routing decides whether "settled" is "delivered".
     for (topics, standing) in [("orders", "delivered"), ("other", "not_for_it")] {
-        let rules = Routing {
+        let rules = DestinationFilter {
             destination: D.into(),
             topics: TopicFilter::parse([topics]).unwrap(),
             headers: HeaderFilter::default(),

@@ -2,7 +2,7 @@
 
 use litepost_core::pipeline::{BlockedState, Settlement};
 use litepost_core::{HeaderFilter, Millis, Seq, TopicFilter};
-use litepost_store::lanes::{Retention, Routing, Start};
+use litepost_store::lanes::{DestinationFilter, RetentionPolicy, StartPosition};
 use litepost_store::operations::RewindTo;
 
 use super::Create;
@@ -12,7 +12,7 @@ const DAY: i64 = 86_400_000;
 
 /// Does the housekeeping of `retain = "7d"` on the given day, and returns the positions that are still stored.
 fn stored_on(outbox: &Outbox, day: i64) -> Vec<i64> {
-    let (keep, now) = (Retention { retain_ms: Some(7 * DAY), ..Retention::default() }, Millis(day * DAY));
+    let (keep, now) = (RetentionPolicy { retain_ms: Some(7 * DAY), ..RetentionPolicy::default() }, Millis(day * DAY));
     let mut lanes = outbox.store().lanes().unwrap();
     while lanes.prune_some(keep, now).unwrap().rows > 0 {}
     lanes.tend_aside(20, now).unwrap();
@@ -27,7 +27,7 @@ fn passing(acked: i64) -> Settlement {
 
 pub(super) fn retention_counts_from_the_last_destination_while_events_keep_coming(create: Create) {
     let mut outbox = Outbox::new(create, 30, 1);
-    outbox.lanes.register("shop.slow", 1.into(), Start::Earliest).unwrap();
+    outbox.lanes.register("shop.slow", 1.into(), StartPosition::Earliest).unwrap();
     outbox.settle(0, &passing(30));
     assert_eq!([1, 20].map(|day| stored_on(&outbox, day)[0]), [1, 1]);
     for event in 1..=20 {
@@ -43,8 +43,8 @@ pub(super) fn retention_starts_again_after_a_rewind(create: Create) {
     outbox.operator().rewind(D, RewindTo::Seq(Seq(4))).unwrap();
     let lease = outbox.acquire(0, 1_000);
     let (topics, headers) = (TopicFilter::all(), HeaderFilter::default());
-    let routing = Routing { destination: D.into(), topics, headers, statements_only: false };
-    let configured = litepost_store::routing::Configured::list(&routing, Start::Earliest, &[]);
+    let routing = DestinationFilter { destination: D.into(), topics, headers, statements_only: false };
+    let configured = litepost_store::routing::ConfiguredDestination::list(&routing, StartPosition::Earliest, &[]);
     outbox.lanes.set_routing(&lease, &configured, false, Millis(1)).unwrap();
     outbox.settle(0, &passing(10));
     assert_eq!([5, 8, 11, 12].map(|day| stored_on(&outbox, day)[0]), [1, 4, 4, 10]);

@@ -5,35 +5,35 @@ use litepost_core::{
     AppliedEvents, HeaderFilter, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges,
     TopicFilter,
 };
-use litepost_store::lanes::{Retention, Routing, Start};
-use litepost_store::routing::{self, Configured, Routed};
+use litepost_store::lanes::{DestinationFilter, RetentionPolicy, StartPosition};
+use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome};
 
 use super::fixture::{D, Outbox, key, settlement, waits};
 use super::{Create, Input};
 
 const WEEK: i64 = 7 * 86_400_000;
 
-fn takes(topics: &[&str]) -> Routing {
+fn takes(topics: &[&str]) -> DestinationFilter {
     let topics = TopicFilter::parse(topics).unwrap();
-    Routing { destination: D.into(), topics, headers: HeaderFilter::default(), statements_only: true }
+    DestinationFilter { destination: D.into(), topics, headers: HeaderFilter::default(), statements_only: true }
 }
 
-fn configured(topics: &[&str]) -> Vec<Configured> {
-    Configured::list(&takes(topics), Start::Earliest, &[])
+fn configured(topics: &[&str]) -> Vec<ConfiguredDestination> {
+    ConfiguredDestination::list(&takes(topics), StartPosition::Earliest, &[])
 }
 
 /// Acquires the lane with this filter, and returns the number of queued events.
 fn route(outbox: &mut Outbox, topics: &[&str]) -> usize {
     let lease = outbox.acquire(0, 1_000);
     let routed = outbox.lanes.set_routing(&lease, &configured(topics), true, Millis(1)).unwrap();
-    let Routed::Applied(queued) = routed else { panic!("{routed:?}") };
+    let FilterChangeOutcome::Applied(queued) = routed else { panic!("{routed:?}") };
     assert!(outbox.lanes.release(&lease).unwrap());
     queued
 }
 
 /// Returns the positions that are still stored.
 fn prune(outbox: &mut Outbox) -> Vec<i64> {
-    while outbox.lanes.prune_some(Retention::default(), Millis(1)).unwrap().rows > 0 {}
+    while outbox.lanes.prune_some(RetentionPolicy::default(), Millis(1)).unwrap().rows > 0 {}
     let mut stored = Vec::new();
     outbox.read(|state| state.each_envelope(Seq::ZERO, Seq(i64::MAX), &mut |event| stored.push(event.seq.0)));
     stored
@@ -89,10 +89,16 @@ pub(super) fn what_a_ledger_applied_under_the_old_filter_is_remembered(create: C
     let mut change = |topics, ledger_is_read| {
         outbox.lanes.set_routing(&lease, &configured(topics), ledger_is_read, Millis(1)).unwrap()
     };
-    assert_eq!([change(&["orders"], false), change(&["other"], false)], [Routed::Applied(0), Routed::NeedsLedger]);
+    assert_eq!(
+        [change(&["orders"], false), change(&["other"], false)],
+        [FilterChangeOutcome::Applied(0), FilterChangeOutcome::NeedsLedger]
+    );
     outbox.lanes.record_applied(&lease, &AppliedEvents { in_order: Seq(2), ..AppliedEvents::default() }).unwrap();
     assert_eq!(outbox.cursors(|lane| (lane.acked, lane.counters.unrouted, lane.counters.delivered)), [(Seq(2), 1, 1)]);
-    assert_eq!(outbox.lanes.set_routing(&lease, &configured(&["other"]), true, Millis(1)).unwrap(), Routed::Applied(1));
+    assert_eq!(
+        outbox.lanes.set_routing(&lease, &configured(&["other"]), true, Millis(1)).unwrap(),
+        FilterChangeOutcome::Applied(1)
+    );
     outbox.healthy();
     let found = routing::predecessors(&*outbox.store().stored_state().unwrap(), "shop.next", &[new]).unwrap();
     let settled_in = |seq| found[0].settled_in(&outbox.read(|state| state.envelope(Seq(seq))).unwrap());
@@ -125,14 +131,16 @@ pub(super) fn pruning_stops_at_a_blocked_line_while_a_gap_follows(create: Create
     outbox.settle(0, &settlement(8, &[], vec![(key("k2"), waits(3, 1, BlockedState::Backoff))]));
     outbox.harness.lose(&[5]);
     assert_eq!(prune(&mut outbox), [3, 4, 6, 7, 8]);
-    outbox.write(|tx| tx.accept_gap(Seq(5), Seq(5), &litepost_store::operations::Who::default(), Millis(1)));
+    outbox
+        .write(|tx| tx.accept_gap(Seq(5), Seq(5), &litepost_store::operations::AuditAttribution::default(), Millis(1)));
     assert_eq!(prune(&mut outbox), [3, 8]);
 }
 
 pub(super) fn a_destination_starts_where_it_is_told(create: Create) {
     let mut outbox = Outbox::empty(create);
     outbox.harness.enqueue(&[10, 30, 20].map(|at| Input { created_at: Some(at), ..Input::new("orders", "k", "{}") }));
-    let starts = [Start::Earliest, Start::At(Millis(20)), Start::At(Millis(31)), Start::Now];
+    let starts =
+        [StartPosition::Earliest, StartPosition::At(Millis(20)), StartPosition::At(Millis(31)), StartPosition::Now];
     for (n, start) in starts.into_iter().enumerate() {
         outbox.lanes.register(&format!("shop.d{n}"), 1.into(), start).unwrap();
     }
@@ -145,7 +153,7 @@ pub(super) fn closed_routes_still_show_what_a_destination_has_taken(create: Crea
     outbox.harness.enqueue(&[Input::new("orders", "k", "{}"), Input::new("orders", "j", "{}")]);
     route(&mut outbox, &["orders"]);
     outbox.settle(0, &settlement(2, &[], vec![(key("j"), waits(2, 1, BlockedState::Backoff))]));
-    let lanes = [routing::FinalState { lane: 0, settled: SeqRanges::parse("1-1").unwrap(), unsettled: None }];
+    let lanes = [routing::FinalLaneState { lane: 0, settled: SeqRanges::parse("1-1").unwrap(), unsettled: None }];
     outbox.write(|tx| routing::close(tx.stored(), D, &lanes));
     let has_taken =
         |seq| outbox.read(|state| routing::has_taken(state.stored(), D, &state.envelope(Seq(seq))?.unwrap()));

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use litepost_core::pipeline::{BlockedGroup, BlockedState, ScheduledRows};
 use litepost_core::{LaneAssignment, Millis, OrderingGroup, Seq, TopicFilter};
-use litepost_store::lanes::Acquire;
+use litepost_store::lanes::LeaseResponse;
 
 use super::Create;
 use super::fixture::{D, Outbox, claim, key, settlement, waits};
@@ -59,7 +59,7 @@ pub(super) fn an_interrupted_change_of_lanes_is_finished_or_undone(create: Creat
         let mut operator = outbox.operator().until(move || left.fetch_add(1, Ordering::Relaxed) >= steps);
         if operator.change_lanes(D, to.clone()).is_err() {
             interrupted += 1;
-            assert!(matches!(outbox.lanes.acquire(D, 0, &claim("relay"), None), Ok(Acquire::Paused) | Err(_)));
+            assert!(matches!(outbox.lanes.acquire(D, 0, &claim("relay"), None), Ok(LeaseResponse::Paused) | Err(_)));
         }
         let (split, found) = (outbox.read(|state| state.split(D)), rows(&outbox));
         assert!(owned(&split).iter().all(|row| found.contains(row)), "after {steps} steps");

@@ -5,9 +5,9 @@ use litepost_core::pipeline::{
 };
 use litepost_core::{DeadReason, LaneAssignment, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use litepost_store::dead::DeadFilter;
-use litepost_store::lanes::{FormerSplit, Settled, Start};
-use litepost_store::operations::{Scope, Who};
-use litepost_store::{LaneWrite, StoreError, Value, status};
+use litepost_store::lanes::{FormerAssignment, SettlementOutcome, StartPosition};
+use litepost_store::operations::{AuditAttribution, OperationScope};
+use litepost_store::{LaneWrite, StoreError, StoredValue, status};
 
 use super::Create;
 use super::fixture::{D, Outbox, claim, granted, held};
@@ -20,9 +20,9 @@ fn acked(seq: i64) -> Settlement {
     }
 }
 
-fn former() -> FormerSplit {
+fn former() -> FormerAssignment {
     let split = LaneAssignment { ordering: Ordering::Strict, ..5.into() };
-    FormerSplit { generation: 0, split, counts: true, reached: vec![Seq(7), Seq(0), Seq(12)] }
+    FormerAssignment { generation: 0, split, counts: true, reached: vec![Seq(7), Seq(0), Seq(12)] }
 }
 
 pub(super) fn a_settlement_is_refused_if_its_witness_is_not_in_the_log(create: Create) {
@@ -32,16 +32,16 @@ pub(super) fn a_settlement_is_refused_if_its_witness_is_not_in_the_log(create: C
     let id = outbox.read(|state| state.event(Seq(2))).unwrap().id.to_string();
     let about = |seq, id: &str| Settlement { witness: Some(WitnessEvent { seq: Seq(seq), id: id.into() }), ..acked(2) };
     for (seq, id) in [(2, "another"), (9, id.as_str()), (1, id.as_str())] {
-        assert_eq!(store.settle(&[(&lease, &about(seq, id))], Millis(1)).unwrap(), [Settled::LeaseLost]);
+        assert_eq!(store.settle(&[(&lease, &about(seq, id))], Millis(1)).unwrap(), [SettlementOutcome::LeaseLost]);
         assert_eq!(outbox.cursors(|lane| lane.acked), [Seq(0)]);
     }
-    assert_eq!(store.settle(&[(&lease, &about(2, &id))], Millis(1)).unwrap(), [Settled::Committed]);
+    assert_eq!(store.settle(&[(&lease, &about(2, &id))], Millis(1)).unwrap(), [SettlementOutcome::Committed]);
 }
 
 pub(super) fn a_lost_lease_writes_nothing_and_harms_no_other(create: Create) {
     let outbox = Outbox::new(create, 9, 1);
     let mut one = outbox.store().lanes().unwrap();
-    one.register("shop.other", 1.into(), Start::Earliest).unwrap();
+    one.register("shop.other", 1.into(), StartPosition::Earliest).unwrap();
     let lost = granted(one.acquire(D, 0, &claim("a"), None).unwrap());
     let seen = held(one.acquire(D, 0, &claim("b"), None).unwrap());
     granted(one.acquire(D, 0, &claim("b"), Some(&seen)).unwrap());
@@ -55,14 +55,14 @@ pub(super) fn a_lost_lease_writes_nothing_and_harms_no_other(create: Create) {
     };
     let full = Settlement { dead: vec![letter], durable: true, ..acked(5) };
     let answer = one.settle(&[(&lost, &full), (&other, &full)], Millis(77)).unwrap();
-    assert_eq!(answer, [Settled::LeaseLost, Settled::Committed]);
+    assert_eq!(answer, [SettlementOutcome::LeaseLost, SettlementOutcome::Committed]);
     assert_eq!(one.load(D, 0).unwrap().0.acked, Seq(0));
     assert_eq!(one.load("shop.other", 0).unwrap().0.acked, Seq(5));
     let letters = outbox.read(|state| state.dead_letters(&DeadFilter::default()));
     let [only] = letters.as_slice() else { panic!("{letters:?}") };
     assert_eq!((only.destination.as_str(), only.seq, only.reason.as_str()), ("shop.other", Seq(2), "permanent"));
     let whole = outbox.read(|state| state.dead_letter(only.dead_id, usize::MAX)).unwrap().0;
-    assert_eq!(whole.payload, Value::Text("{\"n\":1}".into()));
+    assert_eq!(whole.payload, StoredValue::Text("{\"n\":1}".into()));
     assert_eq!(outbox.read(|state| state.dead_letter(99, 0)), None);
 }
 
@@ -85,7 +85,7 @@ pub(super) fn what_was_settled_is_loaded_again(create: Create) {
     above.insert_range(Seq(12), Seq(14));
     let settlement =
         Settlement { acked_above: above.clone(), blocked: vec![(line.clone(), waits.clone())], ..acked(10) };
-    assert_eq!(store.settle(&[(&lease, &settlement)], Millis(9)).unwrap(), [Settled::Committed]);
+    assert_eq!(store.settle(&[(&lease, &settlement)], Millis(9)).unwrap(), [SettlementOutcome::Committed]);
     let (state, row) = store.load(D, 0).unwrap();
     assert_eq!((state.acked, &state.acked_above), (Seq(10), &above));
     assert_eq!(state.blocked.get(&line), Some(&waits));
@@ -121,7 +121,7 @@ pub(super) fn a_scheduled_event_ages_only_from_its_due_time(create: Create) {
     };
     let settle = |store: &mut Box<dyn LaneWrite>, name: &str, waits| {
         let settlement = Settlement { acked: Seq(3), blocked: vec![(line(name), waits)], ..Settlement::default() };
-        assert_eq!(store.settle(&[(&lease, &settlement)], Millis(9)).unwrap(), [Settled::Committed]);
+        assert_eq!(store.settle(&[(&lease, &settlement)], Millis(9)).unwrap(), [SettlementOutcome::Committed]);
     };
     let at = |now| {
         let status = outbox.read(|state| status::read(state, Millis(now)));
@@ -194,15 +194,16 @@ pub(super) fn a_settlement_updates_all_counters_and_removes_used_skip_marks(crea
 
 pub(super) fn a_lane_is_loaded_with_operator_decisions_and_former_splits(create: Create) {
     let mut outbox = Outbox::new(create, 30, 2);
-    outbox.lanes.register("shop.other", 1.into(), Start::Earliest).unwrap();
+    outbox.lanes.register("shop.other", 1.into(), StartPosition::Earliest).unwrap();
     let mut operator = outbox.operator();
     for (destination, seq, key) in [(D, 3, "k1"), ("shop.other", 4, "k2")] {
         operator.skip(destination, &[Seq(seq)]).unwrap();
-        operator.pause(destination, &Scope::Key(key.into())).unwrap();
+        operator.pause(destination, &OperationScope::Key(key.into())).unwrap();
     }
-    operator.pause(D, &Scope::Topic("bulk".into())).unwrap();
+    operator.pause(D, &OperationScope::Topic("bulk".into())).unwrap();
     outbox.write(|tx| {
-        tx.accept_gap(Seq(40), Seq(44), &Who::default(), Millis(0)).and_then(|()| tx.save_split(D, &former()))
+        tx.accept_gap(Seq(40), Seq(44), &AuditAttribution::default(), Millis(0))
+            .and_then(|()| tx.save_split(D, &former()))
     });
     let (state, row) = outbox.lanes.load(D, 0).unwrap();
     let mut expected = OperatorDecisions {

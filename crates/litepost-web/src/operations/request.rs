@@ -4,9 +4,9 @@ use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::Seq;
-use litepost_store::Value as Payload;
+use litepost_store::StoredValue;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{DeadLetters, NewBody, Occurrence, RewindTo, Scope};
+use litepost_store::operations::{DeadLetters, NewBody, OperationScope, RecurringOccurrence, RewindTo};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -62,7 +62,7 @@ pub(crate) struct Request {
     pub(crate) name: Option<String>,
     /// Looked up from `name`.
     #[serde(skip)]
-    pub(crate) occurrence: Occurrence,
+    pub(crate) occurrence: RecurringOccurrence,
 }
 
 /// Reads a time that is a string or a number as text for the shared parser.
@@ -100,11 +100,11 @@ impl Request {
         Ok(DeadLetters { filter: self.filter()?, same_error_as: self.same_error_as, all: self.all })
     }
 
-    pub(super) fn scope(&self) -> Result<Scope, Refusal> {
+    pub(super) fn scope(&self) -> Result<OperationScope, Refusal> {
         match (&self.topic, &self.key) {
-            (None, None) => Ok(Scope::Destination),
-            (Some(topic), None) => Ok(Scope::Topic(topic.clone())),
-            (None, Some(key)) => Ok(Scope::Key(key.clone())),
+            (None, None) => Ok(OperationScope::Destination),
+            (Some(topic), None) => Ok(OperationScope::Topic(topic.clone())),
+            (None, Some(key)) => Ok(OperationScope::Key(key.clone())),
             (Some(_), Some(_)) => Err(bad("give a topic or a key, not both", "")),
         }
     }
@@ -121,9 +121,9 @@ impl Request {
     pub(super) fn new_body(&self) -> Result<NewBody, Refusal> {
         let payload = match (&self.payload, &self.payload_base64) {
             (Some(_), Some(_)) => return Err(bad("give payload or payload_base64, not both", "")),
-            (Some(text), None) => Some(Payload::Text(text.clone())),
+            (Some(text), None) => Some(StoredValue::Text(text.clone())),
             (None, Some(text)) => {
-                Some(Payload::Blob(BASE64.decode(text).map_err(|_| bad("payload_base64 is not valid base64", ""))?))
+                Some(StoredValue::Blob(BASE64.decode(text).map_err(|_| bad("payload_base64 is not valid base64", ""))?))
             }
             (None, None) => None,
         };

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the list is empty only if `/ready` succeeds and nothing is blocked, dead-lettered, paused or unrouted.
 
-use litepost_store::health::{Finding, Severity};
+use litepost_store::health::{HealthFinding, Severity};
 use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
@@ -52,7 +52,7 @@ pub(super) fn of_destination(
 ) -> Vec<Problem> {
     let name = found.destination.as_str();
     let list = |text, path| Some((text, link(path, index, &[("destination", name)])));
-    let problem = |Finding { kind, severity, summary, cause, next_step, .. }| {
+    let problem = |HealthFinding { kind, severity, summary, cause, next_step, .. }| {
         let action = match kind {
             _ if found.lanes.is_empty() => None,
             "held" | "rejected" => list("View blocked keys", "/blocked"),

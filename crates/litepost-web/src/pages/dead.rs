@@ -9,7 +9,7 @@ use axum::extract::{Query as Asked, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use litepost_store::Snapshot;
-use litepost_store::browse::{DeadGroup, DeadGroups, DeadSelection, Preview};
+use litepost_store::browse::{DeadGroup, DeadGroups, DeadSelection, EventPreview};
 use litepost_store::dead::{DeadFilter, DeadSummary};
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -116,7 +116,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
     let read = move |snapshot: &dyn Snapshot| {
         let letters = selection.newest(snapshot, before)?;
         let preview =
-            |letter: &DeadSummary| Preview::of_dead(snapshot, letter, limits.get(&*letter.destination).copied());
+            |letter: &DeadSummary| EventPreview::of_dead(snapshot, letter, limits.get(&*letter.destination).copied());
         let previews = letters.iter().map(preview).collect::<Result<Vec<_>, _>>()?;
         Ok((selection.groups(snapshot)?, letters, previews))
     };
@@ -209,8 +209,8 @@ fn search(admin: &Admin, query: &Query) -> Markup {
     }
 }
 
-fn table(query: &Query, letters: &[DeadSummary], previews: &[Preview]) -> Markup {
-    let cells = |(letter, preview): (&DeadSummary, &Preview)| {
+fn table(query: &Query, letters: &[DeadSummary], previews: &[EventPreview]) -> Markup {
+    let cells = |(letter, preview): (&DeadSummary, &EventPreview)| {
         let id = letter.dead_id;
         LETTERS.cells([
             html! {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::get;
-use litepost_store::Value;
+use litepost_store::StoredValue;
 use litepost_store::dead::{DeadEvent, DeadSummary};
 use maud::{Markup, html};
 
@@ -70,7 +70,7 @@ fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
     let (kind, name) = letter.summary.key.as_ref().map_or(("topic", &letter.summary.topic), |key| ("key", key));
     let group = [("file", file.as_str()), ("destination", letter.summary.destination.as_str()), (kind, name.as_str())];
     let text = match &letter.payload {
-        Value::Text(_) if bytes <= SHOWN_BYTES_MAX => Some(pretty(&letter.payload)),
+        StoredValue::Text(_) if bytes <= SHOWN_BYTES_MAX => Some(pretty(&letter.payload)),
         _ => None,
     };
     let headers = letter.headers.as_deref().unwrap_or_default();

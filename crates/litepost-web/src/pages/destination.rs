@@ -6,8 +6,8 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Extension, Router};
 use litepost_store::breaker::BreakerState;
-use litepost_store::browse::Wait;
-use litepost_store::operations::Pause;
+use litepost_store::browse::WaitReason;
+use litepost_store::operations::PauseRecord;
 use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
@@ -39,7 +39,7 @@ async fn destination(
     let status = looked.status.as_ref().ok_or_else(missing)?;
     let found = status.destinations.iter().find(|found| found.destination == name).ok_or_else(missing)?;
     let query = WaitingQuery { file, destination: name.clone(), limit: Some(BLOCKED_MAX), ..WaitingQuery::default() };
-    let blocked = query.read(&admin, Wait::Blocked).await?;
+    let blocked = query.read(&admin, WaitReason::Blocked).await?;
     let table = blocked_table(&admin, &query, &blocked.rows).await?;
     let rows: Vec<(&str, String)> = vec![
         ("Outbox", looked.database.clone()),
@@ -96,7 +96,7 @@ fn totals(file: usize, found: &DestinationStatus) -> Markup {
     }
 }
 
-fn paused(this: &[(&str, &str)], pause: &Pause) -> Markup {
+fn paused(this: &[(&str, &str)], pause: &PauseRecord) -> Markup {
     let mut hidden = this.to_vec();
     let words = if pause.kind == "destination" {
         "the destination".to_owned()

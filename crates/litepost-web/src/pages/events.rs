@@ -7,8 +7,8 @@ use axum::extract::{Path, Query as Asked, State};
 use axum::routing::get;
 use litepost_core::Seq;
 use litepost_store::Snapshot;
-use litepost_store::operations::{self, Journey};
-use litepost_store::search::Found;
+use litepost_store::operations::{self, DeliveryHistory};
+use litepost_store::search::SearchHit;
 use maud::{Markup, html};
 
 use super::parts::{Table, badge, clip, destination_link, event_link, link, notices, optional, pager, relative};
@@ -46,7 +46,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
     let running = RunningCalls::now(&admin.shown);
     let read = move |snapshot: &dyn Snapshot| {
         let results = litepost_store::search::search(snapshot, &search)?;
-        let delivery = |event: &Found| {
+        let delivery = |event: &SearchHit| {
             operations::journeys(snapshot, event.seq, &routing)
                 .map(|found| delivery(&running.mark(file, event.seq, found)))
         };
@@ -54,7 +54,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
     };
     let (deliveries, results) = admin.read(file, read).await?;
     let warnings = query.warnings(&admin, &results).await;
-    let cells = |event: &Found, delivery: Markup| {
+    let cells = |event: &SearchHit, delivery: Markup| {
         EVENTS.cells([
             event_link(file, event.seq),
             delivery,
@@ -99,7 +99,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
 }
 
 /// One badge for each state that the event has at some destination, with the destinations as a tooltip.
-pub(super) fn delivery(journeys: &[Journey]) -> Markup {
+pub(super) fn delivery(journeys: &[DeliveryHistory]) -> Markup {
     let mut states: Vec<((&str, &str), Vec<&str>)> = Vec::new();
     for journey in journeys {
         let state = match journey.standing.as_str() {
@@ -160,7 +160,7 @@ async fn event(State(admin): State<Arc<Admin>>, Path((file, name)): Path<(usize,
 }
 
 /// An event that the log does not hold any more may still be a dead letter.
-fn gone(seq: i64, file: usize, journeys: &[Journey]) -> Result<Markup, Trouble> {
+fn gone(seq: i64, file: usize, journeys: &[DeliveryHistory]) -> Result<Markup, Trouble> {
     if journeys.iter().all(|journey| journey.moments.is_empty()) {
         return Err(Refusal::not_found(format!("event {seq} is not in the log")).into());
     }
@@ -171,7 +171,7 @@ fn gone(seq: i64, file: usize, journeys: &[Journey]) -> Result<Markup, Trouble> 
     Ok(page("/events", &format!("Event {seq}"), &body))
 }
 
-fn timeline(file: usize, journeys: &[Journey]) -> Markup {
+fn timeline(file: usize, journeys: &[DeliveryHistory]) -> Markup {
     html! {
         h2 { "Delivery history" }
         @if journeys.is_empty() { p { "No destination is registered in this outbox yet." } } @else {

@@ -4,10 +4,10 @@
 
 use std::borrow::Cow;
 
-use litepost_store::browse::Preview;
+use litepost_store::browse::EventPreview;
 use litepost_store::clock::wall;
 use litepost_store::health::Severity;
-use litepost_store::status::{Condition, DestinationStatus};
+use litepost_store::status::{DestinationCondition, DestinationStatus};
 use maud::{Markup, html};
 
 use super::{age, when};
@@ -85,11 +85,15 @@ pub(super) fn badge(class: &str, text: &str) -> Markup {
 pub(super) fn state(found: &DestinationStatus) -> (&'static str, &'static str) {
     let label = found.condition.label();
     match found.condition {
-        Condition::Delivering if found.problems.iter().any(|problem| problem.severity() > Severity::Notice) => {
+        DestinationCondition::Delivering
+            if found.problems.iter().any(|problem| problem.severity() > Severity::Notice) =>
+        {
             ("warn", "needs attention")
         }
-        Condition::Delivering => ("good", label),
-        Condition::Retrying | Condition::Paused | Condition::PartlyPaused => ("warn", label),
+        DestinationCondition::Delivering => ("good", label),
+        DestinationCondition::Retrying | DestinationCondition::Paused | DestinationCondition::PartlyPaused => {
+            ("warn", label)
+        }
         _ => ("bad", label),
     }
 }
@@ -125,7 +129,7 @@ pub(super) fn optional(text: Option<&str>) -> Markup {
 }
 
 /// An event's type and the start of its payload.
-pub(super) fn event_summary(kind: &str, preview: &Preview) -> Markup {
+pub(super) fn event_summary(kind: &str, preview: &EventPreview) -> Markup {
     html! { (optional(Some(kind))) small { (preview.payload_start) } }
 }
 

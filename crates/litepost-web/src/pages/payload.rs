@@ -10,7 +10,7 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use litepost_core::Seq;
-use litepost_store::Value;
+use litepost_store::StoredValue;
 use maud::{Markup, html};
 
 use super::{Trouble, size};
@@ -28,7 +28,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 }
 
 /// Shows `start`, the beginning of a payload of `bytes` bytes. `path` is the path of the page.
-pub(super) fn section(path: &str, start: &Value, bytes: u64) -> Markup {
+pub(super) fn section(path: &str, start: &StoredValue, bytes: u64) -> Markup {
     let shown = SHOWN_BYTES_MAX as u64;
     html! {
         div class="toolbar" {
@@ -55,10 +55,10 @@ async fn of_dead_letter(
     Ok(download(&format!("dead-letter-{dead_id}"), letter.payload))
 }
 
-fn download(name: &str, payload: Value) -> Response {
+fn download(name: &str, payload: StoredValue) -> Response {
     let (extension, bytes) = match payload {
-        Value::Text(text) => ("txt", text.into_bytes()),
-        Value::Blob(bytes) => ("bin", bytes),
+        StoredValue::Text(text) => ("txt", text.into_bytes()),
+        StoredValue::Blob(bytes) => ("bin", bytes),
         _ => ("bin", Vec::new()),
     };
     let headers = [

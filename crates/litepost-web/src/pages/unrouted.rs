@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::{Query, State};
 use litepost_core::Millis;
 use litepost_store::aside::{self, UnroutedTopic};
-use litepost_store::browse::Unrouted;
+use litepost_store::browse::UnroutedListEntry;
 use maud::{Markup, html};
 
 use super::parts::{Table, clip, count, event_link, link, notices, number, optional, pager, relative};
@@ -38,7 +38,7 @@ pub(super) async fn unrouted(
         let name = html! { a href=(link("/unrouted", file, &[("topic", &name)])) { (name) } };
         TOPICS.cells([name, html! { (number(row.events)) }, deleted(row.expires_at)])
     };
-    let event = |row: &Unrouted| {
+    let event = |row: &UnroutedListEntry| {
         let (topic, key) = (optional(Some(&row.topic)), optional(row.key.as_deref()));
         EVENTS.cells([event_link(file, row.seq), topic, key, relative(row.since.0), deleted(row.expires_at)])
     };

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::extract::{Query, State};
 use axum::routing::get;
 use litepost_store::Snapshot;
-use litepost_store::browse::{Page, Position, Preview, Wait, Waiting};
+use litepost_store::browse::{EventPreview, ListPage, WaitReason, WaitingEvent, WaitingListPosition};
 use maud::{Markup, html};
 
 use super::parts::{
@@ -47,7 +47,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 }
 
 async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
-    let found = query.read(&admin, Wait::Blocked).await?;
+    let found = query.read(&admin, WaitReason::Blocked).await?;
     let table = blocked_table(&admin, &query, &found.rows).await?;
     let file = query.file.to_string();
     let mut retriable: Vec<&str> =
@@ -73,13 +73,20 @@ async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQue
     Ok(page("/blocked", "Blocked keys", &body))
 }
 
-pub(super) async fn blocked_table(admin: &Admin, query: &WaitingQuery, rows: &[Waiting]) -> Result<Markup, Trouble> {
+pub(super) async fn blocked_table(
+    admin: &Admin,
+    query: &WaitingQuery,
+    rows: &[WaitingEvent],
+) -> Result<Markup, Trouble> {
     let (limits, listed) = (admin.shown.attempt_limits(query.file), rows.to_vec());
     let read = move |snapshot: &dyn Snapshot| {
-        listed.iter().map(|row| Preview::of_waiting(snapshot, row, limits.get(&*row.destination).copied())).collect()
+        listed
+            .iter()
+            .map(|row| EventPreview::of_waiting(snapshot, row, limits.get(&*row.destination).copied()))
+            .collect()
     };
-    let previews: Vec<Preview> = admin.read(query.file, read).await?;
-    let cells = |(row, preview): (&Waiting, &Preview)| {
+    let previews: Vec<EventPreview> = admin.read(query.file, read).await?;
+    let cells = |(row, preview): (&WaitingEvent, &EventPreview)| {
         let name = match (row.blocks.as_str(), &row.key) {
             ("topic", _) | (_, None) => format!("topic {}", clip(&row.topic)),
             (_, Some(key)) => clip(key).into_owned(),
@@ -106,7 +113,7 @@ pub(super) async fn blocked_table(admin: &Admin, query: &WaitingQuery, rows: &[W
     Ok(html! { @if !rows.is_empty() { (BLOCKED.render(&body)) } })
 }
 
-fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {
+fn actions(query: &WaitingQuery, row: &WaitingEvent) -> Markup {
     let (file, seq) = (query.file.to_string(), row.seq.to_string());
     let (file, destination) = (("file", file.as_str()), ("destination", row.destination.as_str()));
     let retry = [file, destination, ("seq", seq.as_str()), ("confirmed", "yes"), ("back", query.destination.as_str())];
@@ -125,7 +132,7 @@ fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {
     }
 }
 
-fn skip_form(file: usize, row: &Waiting) -> Markup {
+fn skip_form(file: usize, row: &WaitingEvent) -> Markup {
     let (file, seq) = (file.to_string(), row.seq.to_string());
     operation_form(
         "destinations/skip",
@@ -136,8 +143,8 @@ fn skip_form(file: usize, row: &Waiting) -> Markup {
 }
 
 async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
-    let found = query.read(&admin, Wait::Scheduled).await?;
-    let cells = |row: &Waiting| {
+    let found = query.read(&admin, WaitReason::Scheduled).await?;
+    let cells = |row: &WaitingEvent| {
         SCHEDULED.cells([
             event_link(query.file, row.seq),
             html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
@@ -178,7 +185,7 @@ fn filter(admin: &Admin, query: &WaitingQuery) -> Markup {
     }
 }
 
-fn pages(path: &str, query: &WaitingQuery, found: &Page<Waiting, Position>) -> Markup {
+fn pages(path: &str, query: &WaitingQuery, found: &ListPage<WaitingEvent, WaitingListPosition>) -> Markup {
     let at = |cursor: &str| link(path, query.file, &[("destination", &query.destination), ("cursor", cursor)]);
     pager((!query.cursor.is_empty()).then(|| at("")), found.next.as_ref().map(|next| at(&next.to_string())))
 }

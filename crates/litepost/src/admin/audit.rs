@@ -2,7 +2,7 @@
 //!
 //! Invariant: an entry is written in the transaction of its operation, and never changed.
 
-use litepost_store::operations::Who;
+use litepost_store::operations::AuditAttribution;
 use rusqlite::{Connection, params};
 use serde_json::Value as Json;
 
@@ -12,7 +12,7 @@ use crate::error::StoreError;
 
 pub(crate) fn write(
     tx: &Connection,
-    who: &Who,
+    who: &AuditAttribution,
     action: &str,
     destination: Option<&str>,
     detail: &Json,

@@ -1,8 +1,8 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
 use litepost_core::{LaneAssignment, Millis, Seq};
-use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
-use litepost_store::lanes::FormerSplit;
+use litepost_store::admin::{BlockedGroupInLane, CursorAdmin, KeyFilter};
+use litepost_store::lanes::FormerAssignment;
 use litepost_store::routing;
 use litepost_store::snapshot::Cursor;
 use rusqlite::types::{ToSqlOutput, ValueRef};
@@ -81,7 +81,7 @@ impl CursorAdmin for SqliteTx<'_> {
         })
     }
 
-    fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError> {
+    fn save_key(&self, destination: &str, key: &BlockedGroupInLane) -> Result<(), StoreError> {
         lanes::block(self.connection, destination, key.lane, &key.line, &key.row)
     }
 
@@ -98,7 +98,7 @@ impl CursorAdmin for SqliteTx<'_> {
         self.change_keys("UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?)", Some(now), filter)
     }
 
-    fn save_split(&self, destination: &str, former: &FormerSplit) -> Result<(), StoreError> {
+    fn save_split(&self, destination: &str, former: &FormerAssignment) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_split (destination, generation, lanes, ordering, priority, counts, reached, \
             ended_at, newest) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) \
             ON CONFLICT (destination, generation) DO UPDATE SET counts = ?6, reached = ?7";

@@ -1,7 +1,7 @@
 //! Replays, resolves and deletes dead letters.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::admin::{DeadAdmin, OwnEvent};
+use litepost_store::admin::{DeadAdmin, RelayEvent};
 use litepost_store::operations::NewBody;
 use rusqlite::{Params, params};
 
@@ -66,8 +66,8 @@ impl DeadAdmin for SqliteTx<'_> {
         self.append(&sql, params![seq.0, destination], &format!("the copy of event {seq}"))
     }
 
-    fn append_event(&self, event: OwnEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError> {
-        let OwnEvent { id, topic, key, kind, payload, headers } = event;
+    fn append_event(&self, event: RelayEvent<'_>, now: Millis) -> Result<Option<Seq>, StoreError> {
+        let RelayEvent { id, topic, key, kind, payload, headers } = event;
         let sql = "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, created_at) \
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
         self.append(sql, params![id, topic, key, kind, payload, headers, now.0], &format!("the event {id}"))

@@ -4,7 +4,7 @@ use litepost_core::{Millis, Seq};
 use litepost_store::Cancellation;
 use litepost_store::StoredState as _;
 use litepost_store::admin::DecisionAdmin;
-use litepost_store::operations::{Pause, Who};
+use litepost_store::operations::{AuditAttribution, PauseRecord};
 use rusqlite::params;
 
 use super::SqliteTx;
@@ -14,7 +14,7 @@ use crate::error::StoreError;
 const MARKING: &str = "skipping events";
 
 impl DecisionAdmin for SqliteTx<'_> {
-    fn save_pause(&self, pause: &Pause) -> Result<(), StoreError> {
+    fn save_pause(&self, pause: &PauseRecord) -> Result<(), StoreError> {
         let sql = "INSERT OR REPLACE INTO main.litepost_pause (destination, kind, name, paused_at, actor, reason) \
             VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
         self.run(
@@ -53,7 +53,7 @@ impl DecisionAdmin for SqliteTx<'_> {
         Ok(crate::cancelled::is_available(self.connection)?.then(insert).transpose()?.map(|rows| rows > 0))
     }
 
-    fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError> {
+    fn accept_gap(&self, first: Seq, last: Seq, who: &AuditAttribution, now: Millis) -> Result<(), StoreError> {
         let sql = "INSERT INTO main.litepost_hole (first_seq, last_seq, accepted_at, actor, reason) VALUES (?1, ?2, ?3, ?4, ?5) \
             ON CONFLICT (first_seq) DO UPDATE SET last_seq = max(last_seq, excluded.last_seq)";
         self.run("skipping gaps", sql, params![first.0, last.0, now.0, who.actor, who.reason])

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use litepost_core::Seq;
-use litepost_store::admin::Selection;
+use litepost_store::admin::SelectedDeadLetters;
 use rusqlite::Connection;
 
 use crate::cached::Cached as _;
@@ -17,7 +17,7 @@ const DOING: &str = "listing the selected dead letters in a temporary file";
 /// Dead letters per read.
 const PAGE: u32 = 10_000;
 
-pub(super) fn select(connection: &Connection, filter: &DeadFilter) -> Result<(Selection, i64), StoreError> {
+pub(super) fn select(connection: &Connection, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError> {
     let database = Connection::open("").doing(DOING)?;
     database
         .execute_batch("BEGIN; CREATE TABLE selected (rank, dead_id, seq, PRIMARY KEY (rank, dead_id)) WITHOUT ROWID")

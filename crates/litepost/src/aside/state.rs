@@ -6,8 +6,8 @@ use std::ops::{Deref, DerefMut};
 use litepost_core::pipeline::{BlockedGroup, LaneState};
 use litepost_core::{Event, Millis, OrderingGroup, Seq, SeqRanges};
 use litepost_store::StoredState;
-use litepost_store::operations::Who;
-use litepost_store::routing::{Envelope, EnvelopeVisitor, LanePosition, Transaction};
+use litepost_store::operations::AuditAttribution;
+use litepost_store::routing::{EnvelopeVisitor, EventEnvelope, LanePosition, StateTransaction};
 use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
@@ -39,7 +39,7 @@ impl DerefMut for SqliteState<Connection> {
 
 struct Open<'a>(rusqlite::Transaction<'a>, &'static str);
 
-impl Transaction for Open<'_> {
+impl StateTransaction for Open<'_> {
     fn commit(self: Box<Self>) -> Result<(), StoreError> {
         let Self(transaction, doing) = *self;
         transaction.commit().doing(doing)
@@ -70,12 +70,12 @@ impl<C: Borrow<Connection>> SqliteState<C> {
 }
 
 impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
-    fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
+    fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         let begun = rusqlite::Transaction::new_unchecked(self.connection(), TransactionBehavior::Deferred);
         Ok(Box::new(Open(begun.doing(doing)?, doing)))
     }
 
-    fn begin_write(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
+    fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         Ok(Box::new(Open(crate::write_lock::begin(self.connection()).doing(doing)?, doing)))
     }
 
@@ -274,7 +274,7 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         self.execute(sql, params![at.destination, at.lane, acked.0, above.to_text(usize::MAX), events]).map(drop)
     }
 
-    fn write_audit(&self, who: &Who, action: &str, detail: &Json) -> Result<(), StoreError> {
+    fn write_audit(&self, who: &AuditAttribution, action: &str, detail: &Json) -> Result<(), StoreError> {
         crate::admin::audit::write(self.connection(), who, action, None, detail)
     }
 }
@@ -282,7 +282,7 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
 /// A row of [`StoredState::each_stored`].
 struct Stored<'a>(&'a Row<'a>);
 
-impl Envelope for Stored<'_> {
+impl EventEnvelope for Stored<'_> {
     fn seq(&self) -> Seq {
         Seq(self.0.get_ref_unwrap(0).as_i64().unwrap_or_default())
     }

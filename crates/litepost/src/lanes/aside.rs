@@ -5,12 +5,12 @@
 
 use litepost_core::{AppliedEvents, Millis};
 use litepost_store::LaneWrite;
-use litepost_store::routing::{self, Checked, Configured, Routed};
+use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome, UnroutedCheckpoint};
 
-use super::{LaneStore, Lease, Start, Tended};
+use super::{AsideCleanupReport, LaneStore, Lease, StartPosition};
 use crate::aside::{self, SqliteState, keep};
 use crate::error::{Doing as _, StoreError};
-use crate::locate::Routing;
+use crate::locate::DestinationFilter;
 
 /// Events that are set aside and inspected in one step.
 const INSPECT_MAX: u32 = 500;
@@ -25,16 +25,18 @@ impl LaneStore {
     pub fn set_routing(
         &mut self,
         lease: &Lease,
-        routing: &Routing,
-        configured: &[Routing],
-        start: Start,
+        routing: &DestinationFilter,
+        configured: &[DestinationFilter],
+        start: StartPosition,
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
-        let wanted = Configured::list(routing, start, configured);
+        let wanted = ConfiguredDestination::list(routing, start, configured);
         match routing::set_routing(&self.connection, lease, &wanted, true, now_wall)? {
-            Routed::Applied(queued) => Ok(queued),
-            Routed::Waiting { reason, .. } => Err(StoreError::Refused { message: reason, way_out: "try again later" }),
-            Routed::NeedsLedger | Routed::LeaseLost => Ok(0),
+            FilterChangeOutcome::Applied(queued) => Ok(queued),
+            FilterChangeOutcome::Waiting { reason, .. } => {
+                Err(StoreError::Refused { message: reason, way_out: "try again later" })
+            }
+            FilterChangeOutcome::NeedsLedger | FilterChangeOutcome::LeaseLost => Ok(0),
         }
     }
 
@@ -43,10 +45,14 @@ impl LaneStore {
     pub fn changes_filter(
         &mut self,
         lease: &Lease,
-        routing: &Routing,
-        configured: &[Routing],
+        routing: &DestinationFilter,
+        configured: &[DestinationFilter],
     ) -> Result<bool, StoreError> {
-        routing::needs_ledger(&self.connection, lease, &Configured::list(routing, Start::Earliest, configured))
+        routing::needs_ledger(
+            &self.connection,
+            lease,
+            &ConfiguredDestination::list(routing, StartPosition::Earliest, configured),
+        )
     }
 
     /// The destinations for which [`LaneStore::set_routing`] has a change to finish, even if their filter stays the same.
@@ -58,7 +64,7 @@ impl LaneStore {
     pub fn record_applied(
         &mut self,
         lease: &Lease,
-        _routing: &Routing,
+        _routing: &DestinationFilter,
         applied: &AppliedEvents,
     ) -> Result<(), StoreError> {
         LaneWrite::record_applied(self, lease, applied)
@@ -82,7 +88,7 @@ impl LaneStore {
 
     /// Records new unrouted events, ends the retention of old ones, and deletes events that are set aside and no longer
     /// needed. Each of the three takes at most `steps` short transactions, and resumes where the last call stopped.
-    pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
+    pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
         let (mut tended, checked) = routing::tend(&self.connection, steps, now_wall)?;
         if !aside::is_available(&self.connection)? {
             return Ok(tended);
@@ -97,7 +103,7 @@ impl LaneStore {
         Ok(tended)
     }
 
-    fn delete_unneeded(&mut self, checked: Checked) -> Result<u32, StoreError> {
+    fn delete_unneeded(&mut self, checked: UnroutedCheckpoint) -> Result<u32, StoreError> {
         let doing = "deleting set-aside events";
         let events = keep::inspect(&self.connection, self.inspected_upto + 1, checked.upto.0, INSPECT_MAX)?;
         self.inspected_upto = events.get(INSPECT_MAX as usize - 1).map_or(0, |&(seq, _)| seq);

@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::{BlockedGroup, ScheduledRows, Settlement};
 use litepost_core::{EventRef, LaneAssignment, LogChunk, Millis, Seq};
-use litepost_store::lease::Holding;
-use litepost_store::receipts::{PruneBudget, Written};
-use litepost_store::{LaneWrite, Loaded, LogRead, StoreError, StoredState};
+use litepost_store::lease::LaneHolder;
+use litepost_store::receipts::{PruneBudget, ReceiptWriteReport};
+use litepost_store::{LaneWrite, LoadedLane, LogRead, StoreError, StoredState};
 
-use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
+use super::{
+    AsideCleanupReport, HandoverRequest, LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
+    RetentionPolicy, SettlementOutcome, StartPosition,
+};
 use crate::cached::Cached as _;
 use crate::error::Doing as _;
 use crate::log::LogReader;
@@ -51,7 +54,7 @@ impl LogRead for LogReader {
         Self::data_version(self)
     }
 
-    fn wishes(&self) -> Result<Vec<Wish>, StoreError> {
+    fn wishes(&self) -> Result<Vec<HandoverRequest>, StoreError> {
         Self::wishes(self)
     }
 
@@ -77,7 +80,7 @@ impl LaneWrite for LaneStore {
         &self.connection
     }
 
-    fn register(&mut self, destination: &str, split: LaneAssignment, start: Start) -> Result<(), StoreError> {
+    fn register(&mut self, destination: &str, split: LaneAssignment, start: StartPosition) -> Result<(), StoreError> {
         Self::register(self, destination, split, start)
     }
 
@@ -94,12 +97,12 @@ impl LaneWrite for LaneStore {
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        observed: Option<&Beat>,
-    ) -> Result<Acquire, StoreError> {
+        observed: Option<&LeaseHeartbeat>,
+    ) -> Result<LeaseResponse, StoreError> {
         Self::acquire(self, destination, lane, claim, observed)
     }
 
-    fn holdings(&mut self, destination: &str) -> Result<Vec<Holding>, StoreError> {
+    fn holdings(&mut self, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
         super::lease::holdings(&self.connection, destination)
     }
 
@@ -120,7 +123,7 @@ impl LaneWrite for LaneStore {
         self.write("testing the write lock").map(drop)
     }
 
-    fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {
+    fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError> {
         Self::lapse(self, wish)
     }
 
@@ -132,7 +135,7 @@ impl LaneWrite for LaneStore {
         Self::release(self, lease)
     }
 
-    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError> {
+    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<LoadedLane, StoreError> {
         let snapshot = self.connection.unchecked_transaction().doing("loading a lane")?;
         super::register::load_until(&snapshot, destination, lane, horizon)
     }
@@ -147,7 +150,11 @@ impl LaneWrite for LaneStore {
         crate::cancelled::claim(&self.connection, destination, seqs).map(Some)
     }
 
-    fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
+    fn settle(
+        &mut self,
+        items: &[(&Lease, &Settlement)],
+        now_wall: Millis,
+    ) -> Result<Vec<SettlementOutcome>, StoreError> {
         Self::settle(self, items, now_wall)
     }
 
@@ -171,11 +178,11 @@ impl LaneWrite for LaneStore {
         now_wall: Millis,
         limit: u32,
         budget: PruneBudget,
-    ) -> Result<Written, StoreError> {
+    ) -> Result<ReceiptWriteReport, StoreError> {
         self.write_receipts_and_prune(keep_ms, now_wall, limit, Some(budget))
     }
 
-    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
+    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
         Self::tend_aside(self, steps, now_wall)
     }
 
@@ -183,7 +190,7 @@ impl LaneWrite for LaneStore {
         self.sweeper()?.0.pragma_query_value(None, "data_version", |row| row.get(0)).doing("checking for commits")
     }
 
-    fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
+    fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
         Self::prune_some(self, keep, now_wall)
     }
 }

@@ -5,19 +5,19 @@
 use std::sync::Arc;
 
 use litepost_core::{LaneAssignment, Millis, Seq};
-use litepost_store::lanes::Routing;
+use litepost_store::lanes::DestinationFilter;
 use litepost_store::meta;
 use litepost_store::routing::{self, LanePosition};
 use rusqlite::params;
 
-use super::{Demand, LaneStore};
+use super::{LaneDemand, LaneStore};
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::log;
 
 impl LaneStore {
     /// The work that the relay named `owner` has to do for `destinations`.
-    pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
+    pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<LaneDemand, StoreError> {
         self.pending(destinations, owner, now_wall, &[])
     }
 
@@ -27,7 +27,7 @@ impl LaneStore {
         owner: &str,
         now_wall: Millis,
         waiting: &[(Arc<str>, u32)],
-    ) -> Result<Demand, StoreError> {
+    ) -> Result<LaneDemand, StoreError> {
         let doing = "checking for pending events";
         let head = self.head()?;
         let sql = "SELECT lane, acked, acked + delivered + dead, state = 'closed', coalesce(owner, ?2) <> ?2, \
@@ -36,7 +36,7 @@ impl LaneStore {
                  (SELECT min(iif(b.state = 'releasing', 0, next_attempt)) FROM main.litepost_blocked AS b \
                      WHERE b.destination = ?1 AND b.lane = c.lane AND b.state <> 'held') \
                  FROM main.litepost_cursor AS c WHERE destination = ?1";
-        let mut demand = Demand::default();
+        let mut demand = LaneDemand::default();
         for destination in destinations {
             let read = |row: &rusqlite::Row<'_>| <(u32, i64, i64, bool, bool, bool, Option<i64>)>::try_from(row);
             let rows = self.connection.rows(doing, sql, params![destination, owner], read)?;
@@ -64,11 +64,11 @@ impl LaneStore {
     #[doc(hidden)]
     pub fn demand_of(
         &self,
-        wanted: &[(Routing, LaneAssignment)],
+        wanted: &[(DestinationFilter, LaneAssignment)],
         owner: &str,
         now_wall: Millis,
         waiting: &[(Arc<str>, u32)],
-    ) -> Result<Demand, StoreError> {
+    ) -> Result<LaneDemand, StoreError> {
         let names: Vec<String> = wanted.iter().map(|(routing, _)| routing.destination.clone()).collect();
         let mut demand = self.pending(&names, owner, now_wall, waiting)?;
         let changing = routing::lanes_to_change(&self.connection, wanted)?;

@@ -18,17 +18,17 @@
 
 use std::sync::Arc;
 
-pub(super) use litepost_store::lease::Shown;
-use litepost_store::lease::{Asks, Holding, LeaseRow, may_request};
+pub(super) use litepost_store::lease::WrittenHeartbeats;
+use litepost_store::lease::{LaneHolder, LeaseRequester, LeaseRow, may_request};
 use litepost_store::meta;
 use rusqlite::{Connection, params};
 
 use super::register::split_of;
-use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Wish};
+use super::{HandoverRequest, LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse};
 use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 
 /// Stores [`meta::IDLE_BEFORE_UPGRADE`] before this version first changes a lease. One that was not released may have been used until it
 /// expired, or until a command of an earlier version took it.
@@ -48,12 +48,12 @@ impl LaneStore {
         destination: &str,
         lane: u32,
         claim: &LeaseClaim,
-        observed: Option<&Beat>,
-    ) -> Result<Acquire, StoreError> {
+        observed: Option<&LeaseHeartbeat>,
+    ) -> Result<LeaseResponse, StoreError> {
         let doing = "acquiring a lease";
         let known = self.registered.get(destination);
         // A standby asks many times and gets nothing: it must not take the write lock for that.
-        let asks = Asks { owner: &claim.owner, known, observed };
+        let asks = LeaseRequester { owner: &claim.owner, known, observed };
         if let Some(refusal) = refusal(&self.connection, destination, lane, &asks)? {
             return Ok(refusal);
         }
@@ -76,9 +76,9 @@ impl LaneStore {
         }
         // What we may have asked for is ours now.
         forget_wish(&tx, destination, lane, &claim.owner)?;
-        failpoint::pass(Point::AcquireBeforeCommit, doing)?;
+        failpoint::pass(Failpoint::AcquireBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
-        failpoint::hit(Point::AcquireAfterCommit);
+        failpoint::hit(Failpoint::AcquireAfterCommit);
         let lease = Lease {
             destination: destination.into(),
             lane,
@@ -88,7 +88,7 @@ impl LaneStore {
             taken_over: row.owner.is_some(),
         };
         self.shown.set(&lease, row.beat + 1);
-        Ok(Acquire::Granted(lease))
+        Ok(LeaseResponse::Granted(lease))
     }
 
     /// Requests a handover of `lane` from the relay that holds most of a destination's lanes, if it is the next one to
@@ -117,7 +117,7 @@ impl LaneStore {
     }
 
     /// Deletes a handover request that has timed out, or whose process is gone. False if it was already deleted.
-    pub fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {
+    pub fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError> {
         let doing = "clearing an operator's handover request";
         let tx = self.write(doing)?;
         let changed = forget_wish(&tx, &wish.destination, wish.lane, &wish.nonce)?;
@@ -135,7 +135,7 @@ impl LaneStore {
         let leases: Vec<_> = leases.iter().map(|lease| (*lease, self.shown.of(lease))).collect();
         let before = self.connection.total_changes();
         let renewed = self.on_leases(
-            [Point::RenewBeforeCommit, Point::RenewAfterCommit],
+            [Failpoint::RenewBeforeCommit, Failpoint::RenewAfterCommit],
             "renewing a lease",
             "UPDATE main.litepost_cursor SET holder = coalesce(?8, holder), beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
@@ -158,7 +158,7 @@ impl LaneStore {
         let watcher = self.watcher.clone();
         // Whatever pulse it has: what is ours by its token is nobody's afterwards.
         self.on_leases(
-            [Point::ReleaseBeforeCommit, Point::ReleaseAfterCommit],
+            [Failpoint::ReleaseBeforeCommit, Failpoint::ReleaseAfterCommit],
             "releasing a lease",
             "UPDATE main.litepost_cursor SET owner = NULL, holder = ?8, beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
@@ -169,7 +169,7 @@ impl LaneStore {
 
     fn on_leases(
         &mut self,
-        [before, after]: [Point; 2],
+        [before, after]: [Failpoint; 2],
         doing: &'static str,
         sql: &str,
         leases: &[(&Lease, (i64, i64))],
@@ -211,8 +211,8 @@ fn refusal(
     connection: &Connection,
     destination: &str,
     lane: u32,
-    asks: &Asks<'_>,
-) -> Result<Option<Acquire>, StoreError> {
+    asks: &LeaseRequester<'_>,
+) -> Result<Option<LeaseResponse>, StoreError> {
     let row = read(connection, destination, lane)?;
     let wish = wishes(connection, Some((destination, lane)))?.pop();
     let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination')";
@@ -221,11 +221,11 @@ fn refusal(
 }
 
 /// The lanes operators ask for: one, or all there are.
-pub(crate) fn wishes(connection: &Connection, lane: Option<(&str, u32)>) -> Result<Vec<Wish>, StoreError> {
+pub(crate) fn wishes(connection: &Connection, lane: Option<(&str, u32)>) -> Result<Vec<HandoverRequest>, StoreError> {
     let sql = "SELECT destination, lane, nonce, holder, patience_ms FROM main.litepost_wanted \
              WHERE ?1 IS NULL OR (destination = ?1 AND lane = ?2)";
     connection.rows("reading operator requests", sql, params![lane.map(|l| l.0), lane.map(|l| l.1)], |row| {
-        Ok(Wish {
+        Ok(HandoverRequest {
             destination: row.get::<_, String>(0)?.into(),
             lane: row.get(1)?,
             nonce: row.get(2)?,
@@ -244,9 +244,9 @@ fn asked_for(connection: &Connection, destination: &str, lane: u32, owner: &str)
 }
 
 /// Who has each lane of a destination.
-pub(super) fn holdings(connection: &Connection, destination: &str) -> Result<Vec<Holding>, StoreError> {
+pub(super) fn holdings(connection: &Connection, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
     let sql = "SELECT owner, holder FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane";
-    let holding = |row: &rusqlite::Row<'_>| Ok(Holding { owner: row.get(0)?, holder: row.get(1)? });
+    let holding = |row: &rusqlite::Row<'_>| Ok(LaneHolder { owner: row.get(0)?, holder: row.get(1)? });
     connection.rows("reading the lease holders", sql, [destination], holding)
 }
 
@@ -321,7 +321,7 @@ mod tests {
             lease_ms: 1,
             taken_over: false,
         };
-        let mut shown = Shown::default();
+        let mut shown = WrittenHeartbeats::default();
         shown.set(&lease(7), 5);
         let mut uncertain = shown.clone();
         uncertain.set(&lease(7), 6);

@@ -30,8 +30,8 @@ use std::time::Instant;
 pub(crate) use self::prune::has_replica;
 pub use litepost_core::LaneAssignment;
 pub use litepost_store::lanes::{
-    Acquire, Beat, CursorRow, Demand, FormerSplit, HolderInfo, Lease, LeaseClaim, Pruned, Retention, Settled, Start,
-    Tended, Wish, holder_is_gone,
+    AsideCleanupReport, CursorRow, FormerAssignment, HandoverRequest, HolderInfo, LaneDemand, Lease, LeaseClaim,
+    LeaseHeartbeat, LeaseResponse, PruneReport, RetentionPolicy, SettlementOutcome, StartPosition, holder_is_gone,
 };
 use rusqlite::Connection;
 
@@ -52,7 +52,11 @@ pub use vacuum::Vacuumed;
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::LaneAssignment as Split;
+pub use self::{
+    AsideCleanupReport as Tended, FormerAssignment as FormerSplit, HandoverRequest as Wish, LaneAssignment as Split,
+    LaneDemand as Demand, LeaseHeartbeat as Beat, LeaseResponse as Acquire, PruneReport as Pruned,
+    RetentionPolicy as Retention, SettlementOutcome as Settled, StartPosition as Start,
+};
 
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
 const PAGES_KIB: usize = 2_000;
@@ -70,7 +74,7 @@ pub struct LaneStore {
     /// How each destination is split, as far as this process knows.
     registered: HashMap<Box<str>, LaneAssignment>,
     /// The pulses of the lanes that were granted here.
-    shown: lease::Shown,
+    shown: lease::WrittenHeartbeats,
     pace: pace::Pace,
     /// Made when something is pruned for the first time.
     sweeper: Option<sweep::Sweeper>,
@@ -120,7 +124,7 @@ impl LaneStore {
             durable: Durable::default(),
             busy_timeout_ms,
             registered: HashMap::new(),
-            shown: lease::Shown::default(),
+            shown: lease::WrittenHeartbeats::default(),
             pace: pace::Pace::default(),
             sweeper: None,
             pages_kib: PAGES_KIB,

@@ -11,14 +11,14 @@ use litepost_store::{retention, routing};
 use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
 use super::pace::{Pace, ROWS_MAX};
-use super::{LaneStore, Pruned, Retention, sweep, tally};
+use super::{LaneStore, PruneReport, RetentionPolicy, sweep, tally};
 use crate::aside::{self, SqliteState};
 use crate::cached::Cached as _;
 use crate::clock;
 use crate::connection::set_patience;
 use crate::durable::sync_database;
 use crate::error::{Doing as _, StoreError};
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 use crate::log;
 
 /// Fails if positions have started again at 1, because a tool emptied the log. The cursors would pass over the new events.
@@ -69,7 +69,7 @@ const PINNED_FRAMES_MAX: i64 = 10_000;
 impl LaneStore {
     /// Deletes some of the oldest events that are no longer needed, in one transaction. Their number adapts to the
     /// duration of earlier calls, so that producers wait only briefly. Call it again until it deletes nothing.
-    pub fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
+    pub fn prune_some(&mut self, keep: RetentionPolicy, now_wall: Millis) -> Result<PruneReport, StoreError> {
         let mut rows = self.pruner()?.0.batch_rows()?;
         let pruned = loop {
             match self.with_space(|store| store.prune_at_most(keep, now_wall, rows)) {
@@ -86,11 +86,16 @@ impl LaneStore {
 
     /// Deletes at most `limit` (at most 500) of the oldest events that nobody needs; returns how many. Call again while
     /// it returns `limit`.
-    pub fn prune(&mut self, keep: Retention, now_wall: Millis, limit: u32) -> Result<u32, StoreError> {
+    pub fn prune(&mut self, keep: RetentionPolicy, now_wall: Millis, limit: u32) -> Result<u32, StoreError> {
         self.prune_at_most(keep, now_wall, limit).map(|pruned| pruned.rows)
     }
 
-    fn prune_at_most(&mut self, keep: Retention, now_wall: Millis, limit: u32) -> Result<Pruned, StoreError> {
+    fn prune_at_most(
+        &mut self,
+        keep: RetentionPolicy,
+        now_wall: Millis,
+        limit: u32,
+    ) -> Result<PruneReport, StoreError> {
         self.pruner()?.0.prune_at_most(keep, now_wall, limit, &|| Ok(()))
     }
 }
@@ -116,11 +121,11 @@ impl Pruner<'_> {
     /// Deletes at most `limit` events in one transaction.
     pub(super) fn prune_at_most(
         &mut self,
-        keep: Retention,
+        keep: RetentionPolicy,
         now_wall: Millis,
         limit: u32,
         before_commit: BeforeCommit<'_>,
-    ) -> Result<Pruned, StoreError> {
+    ) -> Result<PruneReport, StoreError> {
         loop {
             if let Some(pruned) = self.try_prune(keep, now_wall, limit, before_commit)? {
                 return Ok(pruned);
@@ -131,11 +136,11 @@ impl Pruner<'_> {
     /// `None` if another process has pruned the range meanwhile, so that the next one must be looked for.
     fn try_prune(
         &mut self,
-        keep: Retention,
+        keep: RetentionPolicy,
         now_wall: Millis,
         limit: u32,
         before_commit: BeforeCommit<'_>,
-    ) -> Result<Option<Pruned>, StoreError> {
+    ) -> Result<Option<PruneReport>, StoreError> {
         let doing = "pruning the log";
         // Rows never change, so they are looked through outside the write lock: once read, they are in memory, too. Most
         // calls find nothing to do, and end here.
@@ -144,25 +149,25 @@ impl Pruner<'_> {
         let snapshot = connection.unchecked_transaction().doing(doing)?;
         let found = prunable(&snapshot, keep, expired, now_wall, limit.min(ROWS_MAX))?;
         let Some(Prunable { first: found_first, last: found_last, topics }) = found else {
-            return Ok(Some(Pruned::default()));
+            return Ok(Some(PruneReport::default()));
         };
         require_continuous(&snapshot)?;
         snapshot.commit().doing(doing)?;
         let checked = routing::check_upto(&SqliteState(connection), Seq(found_last), now_wall)?;
         if checked.upto.0 < found_first {
-            return Ok(Some(Pruned::default()));
+            return Ok(Some(PruneReport::default()));
         }
         // What the guards allow may have changed meanwhile: a destination was rewound, a line blocked.
         let tx = crate::write_lock::begin(connection).doing(doing)?;
         let locked = clock::mono();
         // Somebody has just given the log a trigger: the next call looks whose it is.
         if sweep::schema_version(&tx)? != version || routing::routes_version(&SqliteState(&*tx))? != checked.version {
-            return Ok(Some(Pruned::default()));
+            return Ok(Some(PruneReport::default()));
         }
-        let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(Pruned::default())) };
+        let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(PruneReport::default())) };
         let last = aside::keep::limit(&tx, first, found_last.min(bound).min(checked.upto.0))?;
         if last < first {
-            return Ok((first <= found_last).then(Pruned::default));
+            return Ok((first <= found_last).then(PruneReport::default));
         }
         // Another program may have pruned meanwhile, too.
         let topics = if (first, last) == (found_first, found_last) { topics } else { tally::topics_up_to(&tx, last)? };
@@ -176,12 +181,12 @@ impl Pruner<'_> {
         }
         // What was to be skipped and turned out to be settled.
         aside::keep::forget_marks(&tx, first, last)?;
-        failpoint::pass(Point::PruneBeforeCommit, doing)?;
+        failpoint::pass(Failpoint::PruneBeforeCommit, doing)?;
         before_commit()?;
         tx.commit().doing(doing)?;
         let held = clock::mono().duration_since(locked);
-        failpoint::hit(Point::PruneAfterCommit);
-        Ok(Some(Pruned { rows: u32::try_from(deleted).unwrap_or(u32::MAX), held }))
+        failpoint::hit(Failpoint::PruneAfterCommit);
+        Ok(Some(PruneReport { rows: u32::try_from(deleted).unwrap_or(u32::MAX), held }))
     }
 }
 
@@ -240,7 +245,7 @@ impl LaneStore {
         {
             return Ok(pinned);
         }
-        failpoint::pass(Point::CheckpointBefore, doing)?;
+        failpoint::pass(Failpoint::CheckpointBefore, doing)?;
         let (sql, patience) = match mode {
             Mode::Passive => ("PRAGMA main.wal_checkpoint(PASSIVE)", None),
             Mode::Truncate => ("PRAGMA main.wal_checkpoint(TRUNCATE)", Some(TRUNCATE_PATIENCE_MS)),
@@ -253,7 +258,7 @@ impl LaneStore {
         if patience.is_some() {
             set_patience(&mut self.connection, self.busy_timeout_ms).doing(doing)?;
         }
-        failpoint::pass(Point::CheckpointAfter, doing)?;
+        failpoint::pass(Failpoint::CheckpointAfter, doing)?;
         match result.doing(doing) {
             // Another connection is checkpointing: the work is being done.
             Err(StoreError::Busy { .. }) => Ok(CheckpointResult::BUSY),
@@ -300,7 +305,7 @@ impl CheckpointResult {
 
 /// What the guards allow: the oldest event, and the last position that is passed by all cursors, in a
 /// receipt where those are kept, and not the newest. No cursor: nothing is settled.
-fn allowed(tx: &Transaction<'_>, keep: Retention) -> Result<Option<(i64, i64)>, StoreError> {
+fn allowed(tx: &Transaction<'_>, keep: RetentionPolicy) -> Result<Option<(i64, i64)>, StoreError> {
     let sql = "SELECT (SELECT min(seq) FROM main.litepost_outbox), \
              (SELECT min(bound) FROM ( \
                 SELECT coalesce(min(acked), 0) AS bound FROM main.litepost_cursor \
@@ -335,7 +340,7 @@ const CANDIDATES: &str = concat!(
 /// At most `limit` events and [`MAX_BYTES`] of payload. The first event that is kept ends the range, since the log has no holes.
 fn prunable(
     tx: &Transaction<'_>,
-    keep: Retention,
+    keep: RetentionPolicy,
     expired: Seq,
     now: Millis,
     limit: u32,

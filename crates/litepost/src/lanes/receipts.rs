@@ -5,7 +5,7 @@
 //! per call, however many events it speaks of.
 
 use litepost_core::Millis;
-use litepost_store::receipts::{self, Change, LaneReceipts, PruneBudget, Range, Written};
+use litepost_store::receipts::{self, LaneReceipts, PruneBudget, ReceiptRow, ReceiptWrite, ReceiptWriteReport};
 use rusqlite::{Connection, params};
 
 use super::LaneStore;
@@ -35,14 +35,14 @@ impl LaneStore {
         now_wall: Millis,
         limit: u32,
         budget: Option<PruneBudget>,
-    ) -> Result<Written, StoreError> {
+    ) -> Result<ReceiptWriteReport, StoreError> {
         let has_backlog = lanes(&self.connection)?.iter().any(|lane| lane.unwritten() > i64::from(limit));
         let before = now_wall.0.saturating_sub(keep_ms);
         let read = |snapshot: &Connection| Plan::read(snapshot, before, now_wall, limit);
         let (plan, pruned) = self.read_while_pruning(read, budget.filter(|_| has_backlog), now_wall)?;
         let Plan { changes, more, old, old_of_sqloutbox } = plan;
         if changes.is_empty() && old.is_empty() && !old_of_sqloutbox {
-            return Ok(Written { more: 0, pruned });
+            return Ok(ReceiptWriteReport { more: 0, pruned });
         }
         // A commit on the other connection would look like another program's, see `LaneWrite::data_version`.
         let tx = crate::write_lock::begin(self.sweeper()?.0).doing(DOING)?;
@@ -56,13 +56,13 @@ impl LaneStore {
         }
         let forgotten = if old_of_sqloutbox { retention::forget(&tx, before)? } else { 0 };
         tx.commit().doing(DOING)?;
-        Ok(Written { more: more + usize::from(forgotten > 0), pruned })
+        Ok(ReceiptWriteReport { more: more + usize::from(forgotten > 0), pruned })
     }
 }
 
 /// The receipts to write and to forget.
 pub(crate) struct Plan {
-    changes: Vec<Change>,
+    changes: Vec<ReceiptWrite>,
     /// Lanes that have more to write after these changes.
     more: usize,
     old: Vec<(String, i64, i64)>,
@@ -93,14 +93,14 @@ fn lanes(connection: &Connection) -> Result<Vec<LaneReceipts>, StoreError> {
     Ok(lanes)
 }
 
-fn last_of(connection: &Connection, destination: &str, lane: i64) -> Result<Option<Range>, StoreError> {
+fn last_of(connection: &Connection, destination: &str, lane: i64) -> Result<Option<ReceiptRow>, StoreError> {
     let sql = "SELECT first_seq, last_seq, events, delivered, delivered_total, digest, first_at FROM \
          main.litepost_receipt WHERE destination = ?1 AND lane = ?2 ORDER BY first_seq DESC LIMIT 1";
     let values = params![destination, lane];
     let found = connection.row(DOING, sql, values, |row| {
         let (events, digest): (i64, String) = (row.get(2)?, row.get(5)?);
         let last = |digest| -> rusqlite::Result<_> {
-            Ok(Range {
+            Ok(ReceiptRow {
                 first_seq: row.get(0)?,
                 last_seq: row.get(1)?,
                 digest,
@@ -144,7 +144,7 @@ fn expired(connection: &Connection, before: i64) -> Result<Vec<(String, i64, i64
     Ok(found)
 }
 
-fn save(connection: &Connection, change: &Change, now: i64) -> Result<(), StoreError> {
+fn save(connection: &Connection, change: &ReceiptWrite, now: i64) -> Result<(), StoreError> {
     let sql = if change.extends.is_some() {
         "UPDATE main.litepost_receipt SET last_seq = ?4, events = ?5, delivered = ?6, delivered_total = ?7, \
          digest = ?8, last_at = max(last_at, ?9) \

@@ -2,18 +2,18 @@
 
 use litepost_core::pipeline::{DeliveryCounters, LaneState, OperatorDecisions};
 use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
-use litepost_store::Loaded;
+use litepost_store::LoadedLane;
 use litepost_store::StoredState as _;
 use litepost_store::lease::{check_lanes, must_be};
 use litepost_store::routing::check_ledger_change;
 use rusqlite::{Connection, Row, params};
 
 use super::blocked::{self, settled_by_all};
-use super::{Beat, CursorRow, FormerSplit, LaneAssignment, LaneStore, Start};
+use super::{CursorRow, FormerAssignment, LaneAssignment, LaneStore, LeaseHeartbeat, StartPosition};
 use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 use crate::log::newest;
 
 /// The position before the first event behind `passed` that was written at `time` or later; the newest when there is none.
@@ -36,7 +36,7 @@ impl LaneStore {
         &mut self,
         destination: &str,
         split: impl Into<LaneAssignment>,
-        start: Start,
+        start: StartPosition,
     ) -> Result<(), StoreError> {
         let doing = "registering a destination";
         let split = split.into();
@@ -51,8 +51,8 @@ impl LaneStore {
         }
         // Times have no index. The log is walked without the write lock, and under it only what has come since.
         let passed = match start {
-            Start::At(time) => before_time(&self.connection, time, 0).doing(doing)?,
-            Start::Earliest | Start::Now => 0,
+            StartPosition::At(time) => before_time(&self.connection, time, 0).doing(doing)?,
+            StartPosition::Earliest | StartPosition::Now => 0,
         };
         let now = clock::wall();
         let tx = self.write(doing)?;
@@ -60,15 +60,15 @@ impl LaneStore {
         // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
         let sql = "SELECT 1 FROM main.litepost_tally WHERE destination = ?1 LIMIT 1";
         let was_known = tx.exists(doing, sql, [destination])?;
-        let start = if was_known { Start::Earliest } else { start };
+        let start = if was_known { StartPosition::Earliest } else { start };
         let begin = match (found.iter().map(|&(_, start_after)| start_after).min(), start) {
             // A row of a known destination is gone: from its beginning on, rather than past anything.
             (Some(first), _) => first,
-            (None, Start::Earliest) => tx
+            (None, StartPosition::Earliest) => tx
                 .query_row("SELECT coalesce(min(seq), 1) - 1 FROM main.litepost_outbox", [], |row| row.get(0))
                 .doing(doing)?,
-            (None, Start::Now) => newest(&tx)?.0,
-            (None, Start::At(time)) => before_time(&tx, time, passed).doing(doing)?,
+            (None, StartPosition::Now) => newest(&tx)?.0,
+            (None, StartPosition::At(time)) => before_time(&tx, time, passed).doing(doing)?,
         };
         {
             // After a repair, tokens start above those that ledgers remember, and surviving dead letters are counted.
@@ -89,12 +89,12 @@ impl LaneStore {
                 insert.execute(params![destination, lane, lanes, begin, now.0, ordering, priority]).doing(doing)?;
             }
         }
-        if found.is_empty() && start != Start::Earliest {
+        if found.is_empty() && start != StartPosition::Earliest {
             litepost_store::lineage::record_registration(&crate::aside::SqliteState(&*tx), destination, now)?;
         }
-        failpoint::pass(Point::RegisterBeforeCommit, doing)?;
+        failpoint::pass(Failpoint::RegisterBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
-        failpoint::hit(Point::RegisterAfterCommit);
+        failpoint::hit(Failpoint::RegisterAfterCommit);
         Ok(())
     }
 
@@ -159,7 +159,7 @@ pub(super) fn load_until(
     destination: &str,
     lane: u32,
     horizon: Option<Millis>,
-) -> Result<Loaded, StoreError> {
+) -> Result<LoadedLane, StoreError> {
     let doing = "loading a lane";
     let sql = concat!(
         "SELECT c.lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, \
@@ -177,7 +177,7 @@ pub(super) fn load_until(
     let first_blocked = horizon.map_or(Ok(None), |at| blocked::first_if_distant(connection, destination, lane, at))?;
     let blocked = blocked::until(connection, destination, lane, horizon)?;
     let decisions = decisions(connection, destination)?;
-    Ok(Loaded {
+    Ok(LoadedLane {
         state: LaneState { acked, acked_above, blocked, decisions, ..LaneState::default() },
         row,
         first_blocked,
@@ -185,7 +185,7 @@ pub(super) fn load_until(
 }
 
 /// The splits that were there before, oldest first.
-pub(crate) fn former(connection: &Connection, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+pub(crate) fn former(connection: &Connection, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
     let doing = "loading a lane";
     let mut statement = connection
         .prepare_cached(
@@ -199,7 +199,7 @@ pub(crate) fn former(connection: &Connection, destination: &str) -> Result<Vec<F
         let reached: String = row.get(5).doing(doing)?;
         let reached: Result<Vec<Seq>, _> =
             reached.split(',').filter(|lane| !lane.is_empty()).map(|lane| lane.parse().map(Seq)).collect();
-        found.push(FormerSplit {
+        found.push(FormerAssignment {
             generation: row.get(0).doing(doing)?,
             split: split_of(row, 2, "litepost_split")?,
             counts: row.get(1).doing(doing)?,
@@ -251,9 +251,13 @@ pub(crate) fn split(connection: &Connection, destination: &str) -> Result<LaneAs
 fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)> {
     let owner: Option<String> = row.get(9)?;
     let held_by = match owner {
-        Some(owner) => {
-            Some(Beat { owner, holder: row.get(10)?, token: row.get(11)?, beat: row.get(12)?, lease_ms: row.get(13)? })
-        }
+        Some(owner) => Some(LeaseHeartbeat {
+            owner,
+            holder: row.get(10)?,
+            token: row.get(11)?,
+            beat: row.get(12)?,
+            lease_ms: row.get(13)?,
+        }),
         None => None,
     };
     let cursor = CursorRow {

@@ -42,7 +42,7 @@ impl LaneStore {
     #[doc(hidden)]
     pub fn reset(&mut self) -> Result<(), StoreError> {
         self.registered.clear();
-        (self.shown, self.durable) = (lease::Shown::default(), Durable::default());
+        (self.shown, self.durable) = (lease::WrittenHeartbeats::default(), Durable::default());
         (self.sweeper, self.watcher, self.inspected_upto) = (None, None, 0);
         self.connection.execute_batch("PRAGMA shrink_memory").doing(DOING)
     }

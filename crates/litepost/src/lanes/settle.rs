@@ -8,12 +8,12 @@ use litepost_core::pipeline::{BlockedGroup, DeadLetter, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, Seq};
 use rusqlite::{Connection, Transaction, params};
 
-use super::lease::Shown;
-use super::{LaneStore, Lease, Settled, tally};
+use super::lease::WrittenHeartbeats;
+use super::{LaneStore, Lease, SettlementOutcome, tally};
 use crate::aside::{all_events, released};
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 
 const DOING: &str = "settling";
 
@@ -23,34 +23,46 @@ const MAX_RANGES: usize = usize::MAX;
 
 impl LaneStore {
     /// Writes `items` in one transaction. If it fails, nothing is written and all of them may be retried. A settlement
-    /// that was committed but could not be synced is [`Settled::Unsynced`].
-    pub fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
+    /// that was committed but could not be synced is [`SettlementOutcome::Unsynced`].
+    pub fn settle(
+        &mut self,
+        items: &[(&Lease, &Settlement)],
+        now_wall: Millis,
+    ) -> Result<Vec<SettlementOutcome>, StoreError> {
         if items.is_empty() {
             return Ok(Vec::new());
         }
         self.with_space(|store| store.try_settle(items, now_wall))
     }
 
-    fn try_settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
+    fn try_settle(
+        &mut self,
+        items: &[(&Lease, &Settlement)],
+        now_wall: Millis,
+    ) -> Result<Vec<SettlementOutcome>, StoreError> {
         let mut shown = self.shown.clone();
         let tx = self.write(DOING)?;
         let mut settled = Vec::with_capacity(items.len());
         for (lease, settlement) in items {
             settled.push(settle_one(&tx, lease, settlement, now_wall, &mut shown)?);
         }
-        failpoint::pass(Point::SettleBeforeCommit, DOING)?;
+        failpoint::pass(Failpoint::SettleBeforeCommit, DOING)?;
         if let Err(error) = tx.commit().doing(DOING) {
             self.shown.doubt(shown);
             return Err(error);
         }
         self.shown = shown;
-        let durable =
-            |(item, outcome): (&(&Lease, &Settlement), &Settled)| item.1.durable && *outcome == Settled::Committed;
+        let durable = |(item, outcome): (&(&Lease, &Settlement), &SettlementOutcome)| {
+            item.1.durable && *outcome == SettlementOutcome::Committed
+        };
         let must_sync = items.iter().zip(&settled).any(durable);
-        let synced = failpoint::pass(Point::SettleAfterCommit, DOING)
+        let synced = failpoint::pass(Failpoint::SettleAfterCommit, DOING)
             .and_then(|()| if must_sync { self.durable.sync(&self.connection) } else { Ok(()) });
         if synced.is_err() {
-            settled.iter_mut().filter(|one| **one == Settled::Committed).for_each(|one| *one = Settled::Unsynced);
+            settled
+                .iter_mut()
+                .filter(|one| **one == SettlementOutcome::Committed)
+                .for_each(|one| *one = SettlementOutcome::Unsynced);
         }
         Ok(settled)
     }
@@ -80,10 +92,10 @@ fn settle_one(
     lease: &Lease,
     settlement: &Settlement,
     now: Millis,
-    shown: &mut Shown,
-) -> Result<Settled, StoreError> {
+    shown: &mut WrittenHeartbeats,
+) -> Result<SettlementOutcome, StoreError> {
     if !move_cursor(tx, lease, settlement, now, shown)? {
-        return Ok(Settled::LeaseLost);
+        return Ok(SettlementOutcome::LeaseLost);
     }
     released::record(tx, lease, settlement)?;
     for (line, waits) in &settlement.blocked {
@@ -102,7 +114,7 @@ fn settle_one(
         of_no_topic -= count;
     }
     tally::delivered(tx, &lease.destination, "", of_no_topic)?;
-    Ok(Settled::Committed)
+    Ok(SettlementOutcome::Committed)
 }
 
 /// A line waits no more.
@@ -122,7 +134,7 @@ fn move_cursor(
     lease: &Lease,
     settlement: &Settlement,
     now: Millis,
-    shown: &mut Shown,
+    shown: &mut WrittenHeartbeats,
 ) -> Result<bool, StoreError> {
     let added = &settlement.added;
     let (from, to) = shown.of(lease);

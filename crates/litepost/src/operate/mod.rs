@@ -8,16 +8,26 @@ use litepost_core::Seq;
 use litepost_store::admin::StateRead as _;
 use litepost_store::operations;
 pub use litepost_store::operations::{
-    AuditEntry, DEFAULT_PATIENCE, Delivered, Forgotten, InOrder, Incarnated, Journey, LanesChanged, Lost, LostLane,
-    Moment, Moved, Pause, Progress, Replayed, Resumed, RewindTo, Rewound, Scope, Who,
+    AuditAttribution, AuditEntry, CursorMove, DEFAULT_PATIENCE, DeliveryHistory, DeliveryProgress, DestinationLoss,
+    EpochChangeReport, ForgetReport, HistoryEntry, InOrderReplayReport, LaneChangeReport, LostLane, OperationScope,
+    PauseRecord, RenameCandidate, ReplayedDeadLetter, ResumeReport, RewindReport, RewindTo,
 };
 use litepost_store::snapshot::CursorRead as _;
 use rusqlite::Connection;
 
 pub use self::operator::{NewBody, Operator};
 use crate::error::StoreError;
-use crate::locate::Routing;
+use crate::locate::DestinationFilter;
 use crate::snapshot::SqliteSnapshot;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    AuditAttribution as Who, CursorMove as Moved, DeliveryHistory as Journey, DeliveryProgress as Progress,
+    DestinationLoss as Lost, EpochChangeReport as Incarnated, ForgetReport as Forgotten, HistoryEntry as Moment,
+    InOrderReplayReport as InOrder, LaneChangeReport as LanesChanged, OperationScope as Scope, PauseRecord as Pause,
+    RenameCandidate as Delivered, ReplayedDeadLetter as Replayed, ResumeReport as Resumed, RewindReport as Rewound,
+};
 
 /// The registered destinations, sorted.
 pub fn destinations(connection: &Connection) -> Result<Vec<String>, StoreError> {
@@ -25,7 +35,7 @@ pub fn destinations(connection: &Connection) -> Result<Vec<String>, StoreError> 
 }
 
 /// Every pause.
-pub fn pauses(connection: &Connection) -> Result<Vec<Pause>, StoreError> {
+pub fn pauses(connection: &Connection) -> Result<Vec<PauseRecord>, StoreError> {
     SqliteSnapshot::begin(connection)?.pauses()
 }
 
@@ -35,7 +45,7 @@ pub fn head(connection: &Connection) -> Result<Seq, StoreError> {
 }
 
 /// How close a destination is to `until`.
-pub fn progress(connection: &Connection, destination: &str, until: Seq) -> Result<Progress, StoreError> {
+pub fn progress(connection: &Connection, destination: &str, until: Seq) -> Result<DeliveryProgress, StoreError> {
     operations::progress(&SqliteSnapshot::begin(connection)?, destination, until)
 }
 
@@ -49,12 +59,16 @@ pub fn audit_trail(
 }
 
 /// The state and history of the event at `seq` at every destination. `routing` says what they take, as far as that is known.
-pub fn journeys(connection: &Connection, seq: Seq, routing: &[Routing]) -> Result<Vec<Journey>, StoreError> {
+pub fn journeys(
+    connection: &Connection,
+    seq: Seq,
+    routing: &[DestinationFilter],
+) -> Result<Vec<DeliveryHistory>, StoreError> {
     operations::journeys(&SqliteSnapshot::begin(connection)?, seq, routing)
 }
 
 /// The destinations that keep a ledger, with the topics that they have delivered.
-pub fn delivered_with_ledger(connection: &Connection) -> Result<Vec<Delivered>, StoreError> {
+pub fn delivered_with_ledger(connection: &Connection) -> Result<Vec<RenameCandidate>, StoreError> {
     operations::delivered_with_ledger(&SqliteSnapshot::begin(connection)?)
 }
 

@@ -10,7 +10,10 @@ use rusqlite::Connection;
 use rusqlite::types::Value;
 use serde_json::Value as Json;
 
-use super::{Forgotten, InOrder, Incarnated, LanesChanged, Lost, Replayed, Resumed, RewindTo, Rewound, Scope, Who};
+use super::{
+    AuditAttribution, DestinationLoss, EpochChangeReport, ForgetReport, InOrderReplayReport, LaneChangeReport,
+    OperationScope, ReplayedDeadLetter, ResumeReport, RewindReport, RewindTo,
+};
 use crate::admin::SqliteAdmin;
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::value::from_sqlite;
@@ -31,7 +34,7 @@ pub struct Operator(operations::Operator);
 
 impl Operator {
     /// Opens the outbox in `path`, which must be migrated.
-    pub fn open(path: impl AsRef<Path>, who: Who) -> Result<Self, StoreError> {
+    pub fn open(path: impl AsRef<Path>, who: AuditAttribution) -> Result<Self, StoreError> {
         operations::Operator::open(&SqliteStore::new(path.as_ref()), who).map(Self)
     }
 
@@ -85,12 +88,12 @@ impl Operator {
     }
 
     /// Stops delivery of a destination, topic or key.
-    pub fn pause(&mut self, destination: &str, scope: &Scope) -> Result<bool, StoreError> {
+    pub fn pause(&mut self, destination: &str, scope: &OperationScope) -> Result<bool, StoreError> {
         self.0.pause(destination, scope)
     }
 
     /// Ends a pause.
-    pub fn resume(&mut self, destination: &str, scope: &Scope) -> Result<Resumed, StoreError> {
+    pub fn resume(&mut self, destination: &str, scope: &OperationScope) -> Result<ResumeReport, StoreError> {
         self.0.resume(destination, scope)
     }
 
@@ -100,7 +103,12 @@ impl Operator {
     }
 
     /// Marks the pending events in `scope` that are stored now, up to `up_to` if given.
-    pub fn skip_all(&mut self, destination: &str, scope: &Scope, up_to: Option<Seq>) -> Result<Vec<Seq>, StoreError> {
+    pub fn skip_all(
+        &mut self,
+        destination: &str,
+        scope: &OperationScope,
+        up_to: Option<Seq>,
+    ) -> Result<Vec<Seq>, StoreError> {
         self.0.skip_all(destination, scope, up_to)
     }
 
@@ -110,7 +118,7 @@ impl Operator {
     }
 
     /// Replays the unresolved dead letters that `filter` selects, at most `filter.limit`, in the order of the log.
-    pub fn replay(&mut self, filter: &DeadFilter) -> Result<Vec<Replayed>, StoreError> {
+    pub fn replay(&mut self, filter: &DeadFilter) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
         self.0.replay(filter)
     }
 
@@ -126,19 +134,19 @@ impl Operator {
     }
 
     /// Replays one dead letter with another body.
-    pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<Replayed, StoreError> {
+    pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<ReplayedDeadLetter, StoreError> {
         let body =
             operations::NewBody { payload: body.payload.clone().map(from_sqlite), headers: body.headers.clone() };
         self.0.replay_edited(dead_id, &body)
     }
 
     /// Replays the unresolved dead letters of a key in the order of the log.
-    pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrder, StoreError> {
+    pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrderReplayReport, StoreError> {
         self.0.replay_in_order(destination, key)
     }
 
     /// Moves a destination's cursors back in one transaction, then resolves the dead letters of that range in chunks.
-    pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<Rewound, StoreError> {
+    pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<RewindReport, StoreError> {
         self.0.rewind(destination, to)
     }
 
@@ -151,9 +159,9 @@ impl Operator {
     pub fn reapply_lost(
         &mut self,
         destination: &str,
-        lost: &Lost,
+        lost: &DestinationLoss,
         from: Option<RewindTo>,
-    ) -> Result<Rewound, StoreError> {
+    ) -> Result<RewindReport, StoreError> {
         self.0.reapply_lost(destination, lost, from)
     }
 
@@ -162,23 +170,27 @@ impl Operator {
         &mut self,
         destination: &str,
         to: impl Into<LaneAssignment>,
-    ) -> Result<LanesChanged, StoreError> {
+    ) -> Result<LaneChangeReport, StoreError> {
         self.0.change_lanes(destination, to)
     }
 
     /// Starts a new epoch that is delivered from the saved cursors on.
-    pub fn adopt(&mut self) -> Result<Incarnated, StoreError> {
+    pub fn adopt(&mut self) -> Result<EpochChangeReport, StoreError> {
         self.0.adopt()
     }
 
     /// Starts a new epoch, and counts the events up to `to` (or all) as delivered, including blocked ones, for `destination` or
     /// for all destinations.
-    pub fn fast_forward(&mut self, destination: Option<&str>, to: Option<Seq>) -> Result<Incarnated, StoreError> {
+    pub fn fast_forward(
+        &mut self,
+        destination: Option<&str>,
+        to: Option<Seq>,
+    ) -> Result<EpochChangeReport, StoreError> {
         self.0.fast_forward(destination, to)
     }
 
     /// Removes all state of a destination.
-    pub fn forget(&mut self, destination: &str) -> Result<Forgotten, StoreError> {
+    pub fn forget(&mut self, destination: &str) -> Result<ForgetReport, StoreError> {
         self.0.forget(destination)
     }
 }

@@ -376,7 +376,7 @@ fn recount_lines(tx: &Connection) -> Result<(), StoreError> {
         .doing(DOING)
 }
 
-/// Records a [`litepost_store::lineage::Repair`]. The cursors of an earlier one stay, because its events may still be held.
+/// Records a [`litepost_store::lineage::RepairRecord`]. The cursors of an earlier one stay, because its events may still be held.
 fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
     let sql = "INSERT OR REPLACE INTO litepost_meta (name, value) \
         SELECT ?1, json_array(coalesce(max(seq), 0), ?2, json(coalesce((SELECT value -> 2 FROM litepost_meta WHERE name = ?1), \

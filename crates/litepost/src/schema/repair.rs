@@ -13,7 +13,7 @@ use super::state::{self, APPLIED_BY, MAX_PENDING_TRIGGER, Migrated, SchemaState}
 use super::{VERSION, definitions, record};
 use crate::admin::audit;
 use crate::error::{Doing as _, StoreError};
-use crate::operate::Who;
+use crate::operate::AuditAttribution;
 
 pub(super) const DOING: &str = "repairing the schema";
 
@@ -120,7 +120,13 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
         repair.recreated.extend((!is_upgrade).then(|| name.into()));
     }
     if !repair.is_empty() {
-        audit::write(&tx, &Who { actor: APPLIED_BY.into(), reason: None }, "repair", None, &json!(repair))?;
+        audit::write(
+            &tx,
+            &AuditAttribution { actor: APPLIED_BY.into(), reason: None },
+            "repair",
+            None,
+            &json!(repair),
+        )?;
     }
     objects::reformat(&tx).doing(DOING)?;
     drop(current);

@@ -2,10 +2,10 @@
 
 use litepost_core::pipeline::{DeliveryCounters, LaneState};
 use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
-use litepost_store::browse::{Position, Wait};
-use litepost_store::lanes::{CursorRow, FormerSplit};
+use litepost_store::browse::{WaitReason, WaitingListPosition};
+use litepost_store::lanes::{CursorRow, FormerAssignment};
 use litepost_store::locate::Receipt;
-use litepost_store::operations::Pause;
+use litepost_store::operations::PauseRecord;
 use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
 use rusqlite::{Connection, Row, params};
 
@@ -36,15 +36,15 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         lanes::split(self.connection, destination)
     }
 
-    fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+    fn former_splits(&self, destination: &str) -> Result<Vec<FormerAssignment>, StoreError> {
         lanes::former(self.connection, destination)
     }
 
-    fn pauses(&self) -> Result<Vec<Pause>, StoreError> {
+    fn pauses(&self) -> Result<Vec<PauseRecord>, StoreError> {
         let sql = "SELECT destination, kind, name, paused_at, actor, reason FROM main.litepost_pause ORDER BY 1, 2, 3";
         self.connection.rows("reading pauses", sql, [], |row| {
             let (destination, kind, name, paused_at, actor, reason) = row.try_into()?;
-            Ok(Pause { destination, kind, name, paused_at: Millis(paused_at), actor, reason })
+            Ok(PauseRecord { destination, kind, name, paused_at: Millis(paused_at), actor, reason })
         })
     }
 
@@ -96,7 +96,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         self.connection.row(DOING, sql, [destination], |row| text(row, 0))
     }
 
-    fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
+    fn count_blocked(&self, wait: WaitReason, destination: Option<&str>) -> Result<i64, StoreError> {
         let sql = format!(
             "SELECT count(*) FROM main.litepost_blocked WHERE {}",
             matching(self.connection, wait, destination)?
@@ -106,15 +106,15 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
 
     fn blocked_after(
         &self,
-        wait: Wait,
+        wait: WaitReason,
         destination: Option<&str>,
-        after: &Position,
+        after: &WaitingListPosition,
         limit: i64,
     ) -> Result<Vec<BlockedKey>, StoreError> {
         // One sequential pass that keeps the first rows is faster than an index that leads through the other kind's rows.
         let (due, order) = match wait {
-            Wait::Blocked => ("0", "+first_seq, destination"),
-            Wait::Scheduled => ("next_attempt", "next_attempt, first_seq, destination"),
+            WaitReason::Blocked => ("0", "+first_seq, destination"),
+            WaitReason::Scheduled => ("next_attempt", "next_attempt, first_seq, destination"),
         };
         let sql = format!(
             "{BLOCKED_KEYS} WHERE {} AND ({due}, +first_seq, destination) > (?2, ?3, ?4) ORDER BY {order} LIMIT ?5",
@@ -130,8 +130,8 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
 }
 
 /// The condition on `litepost_blocked`, with the destination as `?1`. An `OR` would keep SQLite from using the primary key.
-fn matching(connection: &Connection, wait: Wait, destination: Option<&str>) -> Result<String, StoreError> {
-    let state = if wait == Wait::Scheduled { "state = 'scheduled'" } else { "state <> 'scheduled'" };
+fn matching(connection: &Connection, wait: WaitReason, destination: Option<&str>) -> Result<String, StoreError> {
+    let state = if wait == WaitReason::Scheduled { "state = 'scheduled'" } else { "state <> 'scheduled'" };
     let destination = if destination.is_some() { "destination = ?1" } else { "?1 IS NULL" };
     Ok(format!("{state} AND {destination} AND {}", not_cancelled(connection)?))
 }

@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use litepost_core::{Millis, Seq};
-use litepost_store::Value;
+use litepost_store::StoredValue;
 use litepost_store::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
-use litepost_store::snapshot::{DeadError, DeadRead, Direction};
+use litepost_store::snapshot::{DeadError, DeadRead, ScanDirection};
 use rusqlite::types::Value as Bound;
 use rusqlite::{Row, params, params_from_iter};
 
@@ -43,7 +43,7 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         &self,
         filter: &DeadFilter,
         before: i64,
-        direction: Direction,
+        direction: ScanDirection,
         visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
         let (conditions, mut values) = conditions(filter, true);
@@ -172,7 +172,7 @@ pub(super) fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
 fn letter_without_payload(row: &Row<'_>) -> rusqlite::Result<DeadEvent> {
     Ok(DeadEvent {
         summary: summary(row)?,
-        payload: Value::Null,
+        payload: StoredValue::Null,
         headers: optional_text(row, 15)?,
         version: row.get(16)?,
         source: optional_text(row, 17)?,

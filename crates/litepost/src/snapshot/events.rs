@@ -3,9 +3,9 @@
 use std::ops::RangeInclusive;
 
 use litepost_core::{Event, EventRef, Seq};
-use litepost_store::Value;
-use litepost_store::search::{Body, Found};
-use litepost_store::snapshot::{Direction, EventRead, TopicCount, Visitor};
+use litepost_store::StoredValue;
+use litepost_store::search::{EventWithBody, SearchHit};
+use litepost_store::snapshot::{EventRead, RowVisitor, ScanDirection, TopicCount};
 use rusqlite::{Row, params};
 
 use super::{SqliteSnapshot, optional_text, order, text};
@@ -30,8 +30,8 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     fn each_event(
         &self,
         range: RangeInclusive<Seq>,
-        direction: Direction,
-        visit: Visitor<'_, Found>,
+        direction: ScanDirection,
+        visit: RowVisitor<'_, SearchHit>,
     ) -> Result<(), StoreError> {
         let (events, order) = (all_events(self.connection)?, order(direction));
         let sql = format!("SELECT {FOUND} FROM {events} WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq {order}");
@@ -58,7 +58,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
         litepost_store::routing::envelope(&aside::SqliteState(self.connection), seq)
     }
 
-    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
+    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<EventWithBody>, StoreError> {
         let set_aside = aside::is_available(self.connection)?.then_some("litepost_aside");
         for table in std::iter::once("litepost_outbox").chain(set_aside) {
             let sql = format!(
@@ -66,8 +66,8 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
             );
             if let Some(body) = self.connection.row(DOING, &sql, [seq.0], body_without_payload)? {
                 let (payload, size) = self.payload(table, seq.0, bytes_max)?;
-                let event = Found { payload_bytes: i64::try_from(size).unwrap_or(i64::MAX), ..body.event };
-                return Ok(Some(Body { event, payload, ..body }));
+                let event = SearchHit { payload_bytes: i64::try_from(size).unwrap_or(i64::MAX), ..body.event };
+                return Ok(Some(EventWithBody { event, payload, ..body }));
             }
         }
         Ok(None)
@@ -81,8 +81,8 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     }
 }
 
-fn found(row: &Row<'_>) -> rusqlite::Result<Found> {
-    Ok(Found {
+fn found(row: &Row<'_>) -> rusqlite::Result<SearchHit> {
+    Ok(SearchHit {
         seq: Seq(row.get(0)?),
         id: text(row, 1)?,
         topic: text(row, 2)?,
@@ -93,10 +93,10 @@ fn found(row: &Row<'_>) -> rusqlite::Result<Found> {
     })
 }
 
-fn body_without_payload(row: &Row<'_>) -> rusqlite::Result<Body> {
-    Ok(Body {
+fn body_without_payload(row: &Row<'_>) -> rusqlite::Result<EventWithBody> {
+    Ok(EventWithBody {
         event: found(row)?,
-        payload: Value::Null,
+        payload: StoredValue::Null,
         headers: optional_text(row, 7)?,
         version: row.get(8)?,
         source: optional_text(row, 9)?,

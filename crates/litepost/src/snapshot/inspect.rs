@@ -4,8 +4,10 @@ use std::ops::RangeInclusive;
 
 use litepost_core::Seq;
 use litepost_store::digest::RangeDigest;
-use litepost_store::snapshot::{BlockedKey, Inspect, StoredReceipt, Tally, TopicCount, VersionedEvent};
-use litepost_store::verify::Problem;
+use litepost_store::snapshot::{
+    BlockedKey, StoredReceipt, TopicCount, TopicCounters, VerifiableSnapshot, VersionedEvent,
+};
+use litepost_store::verify::VerifyProblem;
 use rusqlite::Row;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
@@ -18,7 +20,7 @@ use crate::{aside, digest, sqloutbox};
 
 pub(super) const DOING: &str = "verifying the file";
 
-impl Inspect for SqliteSnapshot<'_> {
+impl VerifiableSnapshot for SqliteSnapshot<'_> {
     fn missing_object(&self) -> Result<Option<String>, StoreError> {
         match schema::version(self.connection)? {
             SchemaState::Damaged { missing } => Ok(Some(missing)),
@@ -26,13 +28,13 @@ impl Inspect for SqliteSnapshot<'_> {
         }
     }
 
-    fn check_storage(&self, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+    fn check_storage(&self, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError> {
         let reports = integrity::reports(self.connection, Check::Whole, DOING)?;
-        problems.extend(reports.into_iter().map(|report| Problem::Damaged { report }));
+        problems.extend(reports.into_iter().map(|report| VerifyProblem::Damaged { report }));
         triggers::check(self.connection, problems)
     }
 
-    fn check_imported_receipts(&self, problems: &mut Vec<Problem>) -> Result<usize, StoreError> {
+    fn check_imported_receipts(&self, problems: &mut Vec<VerifyProblem>) -> Result<usize, StoreError> {
         sqloutbox::check_receipts(self.connection, problems)
     }
 
@@ -56,10 +58,10 @@ impl Inspect for SqliteSnapshot<'_> {
             .doing(DOING)
     }
 
-    fn tallies(&self) -> Result<Vec<Tally>, StoreError> {
+    fn tallies(&self) -> Result<Vec<TopicCounters>, StoreError> {
         let sql = "SELECT destination, topic, delivered, buried, purged, again FROM main.litepost_tally";
         self.connection.rows(DOING, sql, [], |row| {
-            Ok(Tally {
+            Ok(TopicCounters {
                 destination: text(row, 0)?,
                 topic: text(row, 1)?,
                 delivered: row.get(2)?,

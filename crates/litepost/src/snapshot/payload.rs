@@ -1,7 +1,7 @@
 //! Reads a payload, or only its start. A captured row change is read as the JSON that destinations receive.
 
 use litepost_core::change;
-use litepost_store::Value;
+use litepost_store::StoredValue;
 use rusqlite::types::ValueRef;
 
 use super::SqliteSnapshot;
@@ -12,7 +12,12 @@ const DOING: &str = "reading a payload";
 
 impl<Tx> SqliteSnapshot<'_, Tx> {
     /// At most the first `bytes_max` bytes of the payload in an existing row, and its full size. `table` is one of ours.
-    pub(super) fn payload(&self, table: &str, rowid: i64, bytes_max: usize) -> Result<(Value, usize), StoreError> {
+    pub(super) fn payload(
+        &self,
+        table: &str,
+        rowid: i64,
+        bytes_max: usize,
+    ) -> Result<(StoredValue, usize), StoreError> {
         if let Some(start) = self.payload_start(table, rowid, bytes_max)? {
             return Ok(start);
         }
@@ -26,11 +31,16 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
             };
             Ok(cut(all[..all.len().min(bytes_max)].to_vec(), all.len(), matches!(value, ValueRef::Text(_))))
         })?;
-        Ok(whole.unwrap_or((Value::Null, 0)))
+        Ok(whole.unwrap_or((StoredValue::Null, 0)))
     }
 
     /// Reads the start of a longer payload by incremental I/O, because any SQL expression would load all of it.
-    fn payload_start(&self, table: &str, rowid: i64, bytes_max: usize) -> Result<Option<(Value, usize)>, StoreError> {
+    fn payload_start(
+        &self,
+        table: &str,
+        rowid: i64,
+        bytes_max: usize,
+    ) -> Result<Option<(StoredValue, usize)>, StoreError> {
         let Ok(limit) = i64::try_from(bytes_max) else { return Ok(None) };
         // Incremental I/O returns text in the database's encoding, which may be UTF-16.
         let sql = format!(
@@ -52,16 +62,16 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
     }
 }
 
-fn cut(start: Vec<u8>, size: usize, is_text: bool) -> (Value, usize) {
+fn cut(start: Vec<u8>, size: usize, is_text: bool) -> (StoredValue, usize) {
     let is_cut = start.len() < size;
-    (if is_text { Value::from_text(start, is_cut) } else { Value::Blob(start) }, size)
+    (if is_text { StoredValue::from_text(start, is_cut) } else { StoredValue::Blob(start) }, size)
 }
 
 #[cfg(test)]
 mod tests {
     use litepost_core::Seq;
     use litepost_store::snapshot::DeadRead as _;
-    use litepost_store::{Value, search};
+    use litepost_store::{StoredValue, search};
     use rusqlite::Connection;
     use rusqlite::limits::Limit;
 
@@ -89,15 +99,15 @@ mod tests {
         db.set_limit(Limit::SQLITE_LIMIT_LENGTH, 10_000).unwrap();
         assert!(search::body(&snapshot, Seq(1), usize::MAX).is_err(), "the limit must prevent loading it");
         let start = |seq| search::body(&snapshot, Seq(seq), 5).unwrap().unwrap().payload;
-        assert_eq!([start(1), start(2)], [Value::Text("éé".into()), Value::Blob(vec![0; 5])]);
+        assert_eq!([start(1), start(2)], [StoredValue::Text("éé".into()), StoredValue::Blob(vec![0; 5])]);
         let (letter, size) = snapshot.dead_letter(1, 5).unwrap().unwrap();
-        assert_eq!((letter.payload, size), (Value::Text("éé".into()), 20_000));
+        assert_eq!((letter.payload, size), (StoredValue::Text("éé".into()), 20_000));
     }
 
     #[test]
     fn the_start_of_utf16_text_is_returned_as_utf8() {
         let (_folder, db) = large_payloads("PRAGMA encoding = 'UTF-16le'");
         let start = search::body(&SqliteSnapshot::begin(&db).unwrap(), Seq(1), 5).unwrap().unwrap();
-        assert_eq!(start.payload, Value::Text("éé".into()));
+        assert_eq!(start.payload, StoredValue::Text("éé".into()));
     }
 }

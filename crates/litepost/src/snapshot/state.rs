@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 use litepost_core::pipeline::{BlockedState, OperatorDecisions};
 use litepost_core::{Event, Millis, Seq};
 use litepost_store::StoredState;
-use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
+use litepost_store::admin::{BlockedGroupInLane, KeyFilter, KeyTotals, SelectorField, StateRead};
 use litepost_store::dead::DeadSummary;
-use litepost_store::lanes::Wish;
-use litepost_store::operations::{AuditEntry, Scope};
+use litepost_store::lanes::HandoverRequest;
+use litepost_store::operations::{AuditEntry, OperationScope};
 use litepost_store::routing;
 use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
@@ -76,7 +76,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     fn positions(
         &self,
         destination: &str,
-        scope: &Scope,
+        scope: &OperationScope,
         after: Seq,
         last: Seq,
         limit: u32,
@@ -129,13 +129,13 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         crate::limits::free_bytes(self.connection)
     }
 
-    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<Blocked>, StoreError> {
+    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<BlockedGroupInLane>, StoreError> {
         let (conditions, values) = key_conditions(filter);
         let sql = format!("{BLOCKED_KEYS} WHERE {conditions} ORDER BY +first_seq LIMIT {limit}");
         self.connection
             .rows(STATE, &sql, params_from_iter(values), blocked_key)?
             .into_iter()
-            .map(Blocked::try_from)
+            .map(BlockedGroupInLane::try_from)
             .collect()
     }
 
@@ -160,7 +160,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         Ok(self.connection.value::<i64>(STATE, sql, params![destination, seq.0])? > 0)
     }
 
-    fn lane_requests(&self) -> Result<Vec<Wish>, StoreError> {
+    fn lane_requests(&self) -> Result<Vec<HandoverRequest>, StoreError> {
         lanes::wishes(self.connection, None)
     }
 
@@ -210,16 +210,20 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         Ok(usize::try_from(rows).unwrap_or(usize::MAX))
     }
 
-    fn each_value(&self, field: Field, visit: &mut dyn FnMut(&str) -> ControlFlow<()>) -> Result<(), StoreError> {
+    fn each_value(
+        &self,
+        field: SelectorField,
+        visit: &mut dyn FnMut(&str) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
         let (dead, events) = ("main.litepost_dead", all_events(self.connection)?);
         let (column, tables) = match field {
-            Field::Destination => ("destination", vec!["main.litepost_cursor", "main.litepost_audit", dead]),
-            Field::Topic => ("topic", vec!["main.litepost_pruned", events]),
-            Field::Key => ("key", vec![events]),
-            Field::DeadTopic => ("topic", vec![dead]),
-            Field::DeadKey => ("key", vec![dead]),
-            Field::DeadType => ("type", vec![dead]),
-            Field::DeadErrorCode => ("error_code", vec![dead]),
+            SelectorField::Destination => ("destination", vec!["main.litepost_cursor", "main.litepost_audit", dead]),
+            SelectorField::Topic => ("topic", vec!["main.litepost_pruned", events]),
+            SelectorField::Key => ("key", vec![events]),
+            SelectorField::DeadTopic => ("topic", vec![dead]),
+            SelectorField::DeadKey => ("key", vec![dead]),
+            SelectorField::DeadType => ("type", vec![dead]),
+            SelectorField::DeadErrorCode => ("error_code", vec![dead]),
         };
         let queries: Vec<String> = tables.iter().map(|table| format!("SELECT {column} FROM {table}")).collect();
         self.each_row("checking the selection", &queries.join(" UNION ALL "), [], |row| {

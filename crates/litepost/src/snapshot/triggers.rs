@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 
-use litepost_store::verify::Problem;
+use litepost_store::verify::VerifyProblem;
 use rusqlite::Connection;
 
 use super::inspect::DOING;
 use crate::error::{Doing as _, StoreError};
 use crate::schema;
 
-pub(super) fn check(snapshot: &Connection, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+pub(super) fn check(snapshot: &Connection, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
     let here = texts(snapshot)?;
     let version = if here.contains_key("litepost_relay_cancel_insert") || crate::cancelled::is_available(snapshot)? {
@@ -30,9 +30,9 @@ pub(super) fn check(snapshot: &Connection, problems: &mut Vec<Problem>) -> Resul
     wanted.sort();
     for (name, text) in wanted {
         match here.get(&name) {
-            None => problems.push(Problem::SchemaMissing { object: name }),
+            None => problems.push(VerifyProblem::SchemaMissing { object: name }),
             Some(found) if !schema::text::is_equivalent(found, &text) => {
-                problems.push(Problem::GuardDiffers { object: name });
+                problems.push(VerifyProblem::GuardDiffers { object: name });
             }
             Some(_) => {}
         }

@@ -12,7 +12,7 @@ use super::rows::{DELETE_LETTER, DELETE_WAITING};
 use crate::admin::audit;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
-use crate::operate::Who;
+use crate::operate::AuditAttribution;
 use crate::schema::{self, SchemaState};
 
 /// As sqloutbox writes times.
@@ -22,7 +22,7 @@ const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now')";
 #[derive(Clone, Debug)]
 pub struct Deed {
     /// Recorded in the audit trail, if the file has litepost's tables.
-    pub who: Who,
+    pub who: AuditAttribution,
     /// Whether to only report what would happen.
     pub dry_run: bool,
 }

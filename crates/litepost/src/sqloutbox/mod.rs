@@ -32,7 +32,7 @@ use rusqlite::Connection;
 use crate::clock;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
-use crate::failpoint::{self, Point};
+use crate::failpoint::{self, Failpoint};
 use crate::schema::{self, SchemaState};
 
 pub use chain::{Finding, FindingKind};
@@ -151,9 +151,9 @@ impl Bridge {
             Err(error) => return Err(error),
         }
         let (step, held) = mover.finish();
-        failpoint::pass(Point::BridgeBeforeCommit, DOING)?;
+        failpoint::pass(Failpoint::BridgeBeforeCommit, DOING)?;
         tx.commit().doing(DOING)?;
-        failpoint::hit(Point::BridgeAfterCommit);
+        failpoint::hit(Failpoint::BridgeAfterCommit);
         self.held.extend(held.into_iter().map(|namespace| (namespace, clock::mono())));
         Ok(step)
     }

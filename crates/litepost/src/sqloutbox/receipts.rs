@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::layout::Layout;
 use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
-use crate::verify::Problem;
+use crate::verify::VerifyProblem;
 
 const DOING: &str = "importing sqloutbox receipts";
 
@@ -180,8 +180,8 @@ pub(super) fn forget(tx: &Connection, before_ms: i64) -> Result<usize, StoreErro
 
 /// Looks for receipts that were not brought over so: ranges that overlap or do not count what they hold, and rows that
 /// are delivered by one and wait in the queue. Returns how many receipts there are.
-pub(crate) fn check(connection: &Connection, problems: &mut Vec<Problem>) -> Result<usize, StoreError> {
-    let read = |sql: &str, problem: fn(String, i64, i64) -> Problem| -> Result<Vec<Problem>, StoreError> {
+pub(crate) fn check(connection: &Connection, problems: &mut Vec<VerifyProblem>) -> Result<usize, StoreError> {
+    let read = |sql: &str, problem: fn(String, i64, i64) -> VerifyProblem| -> Result<Vec<VerifyProblem>, StoreError> {
         let mut statement = connection.prepare(sql).doing(DOING)?;
         let rows = statement.query_map([LISTED], |row| Ok(problem(row.get(0)?, row.get(1)?, row.get(2)?)));
         rows.and_then(Iterator::collect).doing(DOING)
@@ -190,13 +190,17 @@ pub(crate) fn check(connection: &Connection, problems: &mut Vec<Problem>) -> Res
         "SELECT namespace, first_seq, last_seq FROM (SELECT *, lead(first_seq) OVER (ORDER BY first_seq) AS next \
          FROM main.litepost_receipt_imported) WHERE events <> last_seq - first_seq + 1 OR events < 1 \
          OR first_at > last_at OR next <= last_seq ORDER BY first_seq LIMIT ?1",
-        |namespace, first, last| Problem::ImportedReceiptDiffers { namespace, first: Seq(first), last: Seq(last) },
+        |namespace, first, last| VerifyProblem::ImportedReceiptDiffers {
+            namespace,
+            first: Seq(first),
+            last: Seq(last),
+        },
     )?);
     if Layout::read(connection)?.is_some() {
         problems.extend(read(
             "SELECT q.namespace, q.seq, q.seq FROM main.litepost_receipt_imported AS r JOIN main.outbox_queue AS q \
              ON q.seq BETWEEN r.first_seq AND r.last_seq AND q.synced = 0 ORDER BY q.seq LIMIT ?1",
-            |namespace, seq, _| Problem::DeliveredWaits { namespace, seq: Seq(seq) },
+            |namespace, seq, _| VerifyProblem::DeliveredWaits { namespace, seq: Seq(seq) },
         )?);
     }
     let count: i64 = connection.value(DOING, "SELECT count(*) FROM main.litepost_receipt_imported", [])?;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use litepost::connection::{self, Access};
-use litepost::lanes::{LaneStore, LeaseClaim, Retention, Start};
+use litepost::lanes::{LaneStore, LeaseClaim, RetentionPolicy, StartPosition};
 use litepost::log::LogReader;
 use litepost::status;
 use litepost_core::{Millis, Seq};
@@ -26,7 +26,7 @@ pub(crate) static WHOLE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         ))
         .unwrap();
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register("app.copy", 2, Start::Earliest).unwrap();
+    store.register("app.copy", 2, StartPosition::Earliest).unwrap();
     drop(store);
     outbox.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
     std::fs::read(&file.path).unwrap()
@@ -44,7 +44,7 @@ fn use_it(path: &Path) {
     let _ = store.acquire("app.copy", 0, &claim, None);
     let _ = store.load("app.copy", 0);
     let _ = store.load("app.copy", 1);
-    let _ = store.prune(Retention::default(), Millis(1), 500);
+    let _ = store.prune(RetentionPolicy::default(), Millis(1), 500);
 }
 
 /// Reads as far as it goes. A row that is handed out stands where it was written.

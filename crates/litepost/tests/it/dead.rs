@@ -1,7 +1,7 @@
 //! Dead letters by filter: each condition picks what it says, and all of them together.
 
 use litepost::dead::{DeadFilter, list};
-use litepost::operate::{Operator, Who};
+use litepost::operate::{AuditAttribution, Operator};
 use litepost_core::Millis;
 
 use crate::support::{file, open};
@@ -29,7 +29,7 @@ fn a_letter_that_is_no_utf8_is_listed_shown_and_discarded_like_any_other() {
     assert_eq!((letters[1].key.as_deref(), letters.len()), (None, 2));
     let whole = litepost::dead::show(&app, 1).unwrap().unwrap();
     assert_eq!(whole.payload, rusqlite::types::Value::Blob(b"z\xff".to_vec()), "the bytes that it has");
-    let who = Who { actor: "test".into(), reason: None };
+    let who = AuditAttribution { actor: "test".into(), reason: None };
     assert_eq!(Operator::open(&file.path, who).unwrap().discard(&DeadFilter::default()).unwrap().len(), 2);
 }
 
@@ -81,7 +81,7 @@ fn each_condition_picks_what_it_says() {
     };
     assert_eq!(picked(&all, &file.path), [1]);
     // A deed takes the same letters that the list shows.
-    let who = Who { actor: "test".into(), reason: None };
+    let who = AuditAttribution { actor: "test".into(), reason: None };
     let discard = |dry_run: bool| -> Vec<i64> {
         let mut operator = Operator::open(&file.path, who.clone()).unwrap().dry_run(dry_run);
         operator.discard(&all).unwrap().iter().map(|letter| letter.dead_id).collect()

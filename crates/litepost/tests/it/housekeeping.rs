@@ -1,6 +1,6 @@
 //! Pruning and the WAL as somebody else sees them: other people's triggers fire, nobody waits for what is not worth it.
 
-use litepost::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
+use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, StartPosition};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 
@@ -12,9 +12,9 @@ const D: &str = "shop.audit";
 fn delivered(file: &File, events: i64) -> LaneStore {
     fill(&file.path, usize::try_from(events).unwrap());
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
+    store.register(D, 1, StartPosition::Earliest).unwrap();
     let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 1000 };
-    let Acquire::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
+    let LeaseResponse::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
     let added = DeliveryCounters { delivered: events, ..DeliveryCounters::default() };
     let newest = "SELECT coalesce(max(seq), 0) FROM litepost_outbox";
     let acked = Seq(open(&file.path).query_row(newest, [], |row| row.get(0)).unwrap());
@@ -23,7 +23,7 @@ fn delivered(file: &File, events: i64) -> LaneStore {
 }
 
 fn prune(store: &mut LaneStore, limit: u32) -> u32 {
-    store.prune(Retention::default(), Millis(i64::MAX), limit).unwrap()
+    store.prune(RetentionPolicy::default(), Millis(i64::MAX), limit).unwrap()
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn an_event_from_the_future_stops_no_pruning() {
     let ahead = "INSERT INTO litepost_outbox (topic, payload, dedup_key, created_at) VALUES ('t', '', 'daily', ?1)";
     open(&file.path).execute(ahead, [now + 400 * 86_400_000]).unwrap();
     let mut store = delivered(&file, 20);
-    assert_eq!(store.prune(Retention::default(), Millis(now), 500).unwrap(), 20);
+    assert_eq!(store.prune(RetentionPolicy::default(), Millis(now), 500).unwrap(), 20);
 }
 
 /// A negative one says that a replay stands for the event.
@@ -95,7 +95,7 @@ fn an_operators_marks_go_with_their_events() {
 fn pruning_in_steps_comes_to_the_end_of_what_was_settled() {
     let file = file();
     let mut store = delivered(&file, 300);
-    let mut step = || store.prune_some(Retention::default(), Millis(i64::MAX)).unwrap().rows;
+    let mut step = || store.prune_some(RetentionPolicy::default(), Millis(i64::MAX)).unwrap().rows;
     let first = step();
     assert!((1..299).contains(&first), "the first one is careful: {first}");
     assert_eq!(first + std::iter::from_fn(|| Some(step()).filter(|rows| *rows > 0)).sum::<u32>(), 299);

@@ -1,6 +1,8 @@
 //! Leases and pruning, as far as they depend on SQLite. The rest is in the conformance suite.
 
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Mode, Retention, Settled, Start};
+use litepost::lanes::{
+    LaneStore, Lease, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, SettlementOutcome, StartPosition,
+};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 
@@ -14,13 +16,13 @@ fn claim(owner: &str) -> LeaseClaim {
 
 fn store(file: &File) -> LaneStore {
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
+    store.register(D, 1, StartPosition::Earliest).unwrap();
     store
 }
 
-fn granted(answer: Acquire) -> Lease {
+fn granted(answer: LeaseResponse) -> Lease {
     match answer {
-        Acquire::Granted(lease) => lease,
+        LeaseResponse::Granted(lease) => lease,
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -39,21 +41,21 @@ fn a_lease_is_gone_when_an_older_copy_is_written_over_the_file() {
     fill(&file.path, 30);
     let mut store = store(&file);
     let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
-    assert_eq!(store.settle(&[(&lease, &acked(10))], Millis(9)).unwrap(), [Settled::Committed]);
+    assert_eq!(store.settle(&[(&lease, &acked(10))], Millis(9)).unwrap(), [SettlementOutcome::Committed]);
     let mut kept = rusqlite::Connection::open_in_memory().unwrap();
     write_over(&open(&file.path), &mut kept);
     assert_eq!(
         store.settle(&[(&lease, &acked(11)), (&lease, &acked(12))], Millis(9)).unwrap(),
-        [Settled::Committed; 2]
+        [SettlementOutcome::Committed; 2]
     );
     assert!(store.renew(&lease).unwrap());
     write_over(&kept, &mut open(&file.path));
-    assert_eq!(store.settle(&[(&lease, &acked(20))], Millis(9)).unwrap(), [Settled::LeaseLost]);
+    assert_eq!(store.settle(&[(&lease, &acked(20))], Millis(9)).unwrap(), [SettlementOutcome::LeaseLost]);
     assert!(!store.renew(&lease).unwrap());
     assert_eq!(store.load(D, 0).unwrap().0.acked, Seq(10), "the cursor is the older copy's");
     assert!(store.release(&lease).unwrap(), "the lane is free for whoever reads the file anew");
     let again = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
-    assert_eq!(store.settle(&[(&again, &acked(11))], Millis(9)).unwrap(), [Settled::Committed]);
+    assert_eq!(store.settle(&[(&again, &acked(11))], Millis(9)).unwrap(), [SettlementOutcome::Committed]);
 }
 
 #[test]
@@ -61,18 +63,25 @@ fn pruning_keeps_what_anybody_needs() {
     let file = file();
     fill(&file.path, 1200);
     let mut store = store(&file);
-    assert_eq!(store.prune(Retention::default(), Millis(i64::MAX), 500).unwrap(), 0, "nothing is delivered");
+    assert_eq!(store.prune(RetentionPolicy::default(), Millis(i64::MAX), 500).unwrap(), 0, "nothing is delivered");
     let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
     store.settle(&[(&lease, &acked(1200))], Millis(0)).unwrap();
     let now =
         Millis(open(&file.path).query_row("SELECT max(created_at) FROM litepost_outbox", [], |r| r.get(0)).unwrap());
-    let young = Retention { retain_ms: Some(60_000), ..Retention::default() };
+    let young = RetentionPolicy { retain_ms: Some(60_000), ..RetentionPolicy::default() };
     assert_eq!(store.prune(young, now, 500).unwrap(), 0, "too young");
-    assert_eq!(store.prune(Retention { retain_rows: Some(1150), ..Retention::default() }, now, 500).unwrap(), 50);
+    assert_eq!(
+        store.prune(RetentionPolicy { retain_rows: Some(1150), ..RetentionPolicy::default() }, now, 500).unwrap(),
+        50
+    );
     assert_eq!(store.prune(young, now.plus(60_001), 9_999).unwrap(), 500, "never more than 500 at once");
-    assert_eq!(store.prune(Retention::default(), now, 500).unwrap(), 500);
-    assert_eq!(store.prune(Retention::default(), now, 500).unwrap(), 149);
-    assert_eq!((count(&file.path), store.prune(Retention::default(), now, 500).unwrap()), (1, 0), "the newest stays");
+    assert_eq!(store.prune(RetentionPolicy::default(), now, 500).unwrap(), 500);
+    assert_eq!(store.prune(RetentionPolicy::default(), now, 500).unwrap(), 149);
+    assert_eq!(
+        (count(&file.path), store.prune(RetentionPolicy::default(), now, 500).unwrap()),
+        (1, 0),
+        "the newest stays"
+    );
     let result = store.checkpoint(Mode::Truncate).unwrap();
     assert!(!result.busy, "{result:?}");
 }

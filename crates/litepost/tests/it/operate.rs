@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::dead::DeadFilter;
-use litepost::lanes::{Acquire, LaneAssignment, LaneStore, Lease, LeaseClaim, Start};
-use litepost::operate::{Moved, NewBody, Operator, Who};
+use litepost::lanes::{LaneAssignment, LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
+use litepost::operate::{AuditAttribution, CursorMove, NewBody, Operator};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 use rusqlite::Connection;
@@ -27,19 +27,19 @@ impl Desk {
         let file = file();
         fill(&file.path, events);
         let mut store = LaneStore::open(&file.path).unwrap();
-        store.register(D, split, Start::Earliest).unwrap();
+        store.register(D, split, StartPosition::Earliest).unwrap();
         Self { app: open(&file.path), file, store }
     }
 
     fn operator(&self) -> Operator {
-        let who = Who { actor: "ann".into(), reason: Some("why".into()) };
+        let who = AuditAttribution { actor: "ann".into(), reason: Some("why".into()) };
         Operator::open(&self.file.path, who).unwrap().patience(Duration::from_millis(40))
     }
 
     fn acquire(&mut self, lane: u32, lease_ms: i64) -> Lease {
         let claim = LeaseClaim { owner: "relay".into(), holder_json: "{\"host\":\"elsewhere\"}".into(), lease_ms };
         match self.store.acquire(D, lane, &claim, None).unwrap() {
-            Acquire::Granted(lease) => lease,
+            LeaseResponse::Granted(lease) => lease,
             other => panic!("not granted: {other:?}"),
         }
     }
@@ -133,7 +133,7 @@ fn under_way() -> Desk {
 #[test]
 fn adopt_moves_only_what_is_beyond_the_log_and_makes_the_file_another_one() {
     let mut desk = under_way();
-    desk.store.register("shop.beyond", 1, Start::Earliest).unwrap();
+    desk.store.register("shop.beyond", 1, StartPosition::Earliest).unwrap();
     desk.app
         .execute_batch(
             "UPDATE litepost_cursor SET acked = 40, delivered = 40, reached = 40 WHERE destination = 'shop.beyond';
@@ -146,7 +146,7 @@ fn adopt_moves_only_what_is_beyond_the_log_and_makes_the_file_another_one() {
     let lease = desk.acquire(0, 20);
     let mut patient = desk.operator().patience(Duration::from_secs(60));
     let done = patient.adopt().unwrap();
-    let moved = |from, to, taken| Moved {
+    let moved = |from, to, taken| CursorMove {
         destination: "shop.beyond".into(),
         lane: 0,
         from: Seq(from),
@@ -223,7 +223,7 @@ fn an_edit_changes_what_it_names_and_nothing_else() {
 #[test]
 fn a_replay_is_for_a_destination_that_is_known_and_of_its_own_letters_alone() {
     let mut desk = desk();
-    desk.store.register("shop.other", 1, Start::Now).unwrap();
+    desk.store.register("shop.other", 1, StartPosition::Now).unwrap();
     desk.app.execute_batch("UPDATE litepost_dead SET destination = 'shop.other' WHERE seq = 5").unwrap();
     let done = desk.operator().replay_in_order(D, "k4").unwrap();
     assert_eq!(done.replayed.iter().map(|one| one.seq.0).collect::<Vec<_>>(), [15]);

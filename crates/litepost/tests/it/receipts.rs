@@ -1,22 +1,22 @@
 //! Receipts: what is written of lanes that stand at different places, of what comes late, and of nothing at all.
 
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Retention, Start};
-use litepost::{Problem, verify};
+use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
+use litepost::{VerifyProblem, verify};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 use litepost_store::LaneWrite;
-use litepost_store::receipts::{PruneBudget, PrunedBatches, Written};
+use litepost_store::receipts::{PruneBudget, PrunedBatches, ReceiptWriteReport};
 use rusqlite::Connection;
 
 use crate::support::{file, fill, open};
 
 const MONTH_MS: i64 = 30 * 86_400_000;
 
-fn begin(store: &mut LaneStore, destination: &str, start: Start) -> Lease {
+fn begin(store: &mut LaneStore, destination: &str, start: StartPosition) -> Lease {
     store.register(destination, 1, start).unwrap();
     let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 1_000 };
     match store.acquire(destination, 0, &claim, None).unwrap() {
-        Acquire::Granted(lease) => lease,
+        LeaseResponse::Granted(lease) => lease,
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -36,7 +36,7 @@ fn ranges(app: &Connection) -> Vec<(i64, i64, i64, i64)> {
 /// The destinations with a wrong receipt. Other problems are expected, because `settle` keeps no counters by topic.
 fn wrong_receipts(app: &Connection) -> Vec<String> {
     let destination = |problem| match problem {
-        Problem::ReceiptDiffers { destination, .. } | Problem::ReceiptBeyondLog { destination, .. } => {
+        VerifyProblem::ReceiptDiffers { destination, .. } | VerifyProblem::ReceiptBeyondLog { destination, .. } => {
             Some(destination)
         }
         _ => None,
@@ -54,7 +54,7 @@ fn lanes_that_stand_at_different_places_each_have_the_digest_of_their_own_events
     // Each begins where the log ends: at 10, 20, 30, 40, 100.
     for (name, events) in [("a", 10), ("b", 10), ("c", 10), ("d", 10), ("e", 60)] {
         fill(&file.path, events);
-        lanes.push((begin(&mut store, name, Start::Now), 0));
+        lanes.push((begin(&mut store, name, StartPosition::Now), 0));
     }
     fill(&file.path, 100);
     // Ranges that overlap, touch, lie within one another and apart.
@@ -76,7 +76,7 @@ fn what_is_delivered_late_counts_into_the_last_receipt_and_an_idle_lane_writes_n
     fill(&file.path, 10);
     let mut store = LaneStore::open(&file.path).unwrap();
     let app = open(&file.path);
-    let lease = begin(&mut store, "a", Start::Earliest);
+    let lease = begin(&mut store, "a", StartPosition::Earliest);
     settle(&mut store, &lease, 10, 9);
     store.write_receipts(MONTH_MS, Millis(5), 100).unwrap();
     store.write_receipts(MONTH_MS, Millis(6), 100).unwrap();
@@ -92,7 +92,7 @@ fn a_receipt_ends_when_it_is_full_however_much_there_is_to_write() {
     let file = file();
     fill(&file.path, 10_200);
     let mut store = LaneStore::open(&file.path).unwrap();
-    let lease = begin(&mut store, "a", Start::Earliest);
+    let lease = begin(&mut store, "a", StartPosition::Earliest);
     for acked in [9_900, 10_200] {
         settle(&mut store, &lease, acked, acked);
         while store.write_receipts(MONTH_MS, Millis(1), 20_000).unwrap() > 0 {}
@@ -106,14 +106,14 @@ fn behind_a_receipt_that_is_full_a_whole_one_is_written_at_once() {
     let file = file();
     fill(&file.path, 20_000);
     let mut store = LaneStore::open(&file.path).unwrap();
-    let lease = begin(&mut store, "a", Start::Earliest);
+    let lease = begin(&mut store, "a", StartPosition::Earliest);
     settle(&mut store, &lease, 20_000, 20_000);
     assert_eq!(store.write_receipts(MONTH_MS, Millis(1), 10_000).unwrap(), 1, "there is more");
     assert_eq!(store.write_receipts(MONTH_MS, Millis(1), 10_000).unwrap(), 0);
 }
 
 /// Settles 1,000 events, and returns the rounds that write their receipts 300 at a time, and the receipt's digest.
-fn rounds_of_a_backlog(setup: &str) -> (Vec<Written>, String) {
+fn rounds_of_a_backlog(setup: &str) -> (Vec<ReceiptWriteReport>, String) {
     let file = file();
     let app = open(&file.path);
     app.execute_batch(setup).unwrap();
@@ -123,9 +123,9 @@ fn rounds_of_a_backlog(setup: &str) -> (Vec<Written>, String) {
     )
     .unwrap();
     let mut store = LaneStore::open(&file.path).unwrap();
-    let lease = begin(&mut store, "a", Start::Earliest);
+    let lease = begin(&mut store, "a", StartPosition::Earliest);
     settle(&mut store, &lease, 1_000, 1_000);
-    let keep = Retention { retain_receipts_ms: Some(MONTH_MS), ..Retention::default() };
+    let keep = RetentionPolicy { retain_receipts_ms: Some(MONTH_MS), ..RetentionPolicy::default() };
     let version = LaneWrite::data_version(&mut store).unwrap();
     let mut round = || store.write_receipts_ahead(MONTH_MS, Millis(1), 300, PruneBudget { keep, batches: 50 }).unwrap();
     let rounds = vec![round(), round(), round(), round()];

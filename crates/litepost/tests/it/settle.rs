@@ -1,6 +1,6 @@
 //! When a settlement is synced. What it writes is in the conformance suite.
 
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Settled, Start};
+use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, SettlementOutcome, StartPosition};
 use litepost_core::pipeline::Settlement;
 use litepost_core::{Millis, Seq};
 use rusqlite::Connection;
@@ -13,9 +13,9 @@ fn claim(owner: &str) -> LeaseClaim {
     LeaseClaim { owner: owner.into(), holder_json: "{}".into(), lease_ms: 1000 }
 }
 
-fn granted(answer: Acquire) -> Lease {
+fn granted(answer: LeaseResponse) -> Lease {
     match answer {
-        Acquire::Granted(lease) => lease,
+        LeaseResponse::Granted(lease) => lease,
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -25,7 +25,7 @@ fn store() -> (File, LaneStore, Connection) {
     let file = file();
     fill(&file.path, 30);
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 2, Start::Earliest).unwrap();
+    store.register(D, 2, StartPosition::Earliest).unwrap();
     let app = open(&file.path);
     (file, store, app)
 }
@@ -39,7 +39,7 @@ fn settle_once() {
     let durable = std::env::var("LITEPOST_TEST_DURABLE").unwrap().parse().unwrap();
     let one = Settlement { acked: Seq(5), durable, ..Settlement::default() };
     let settled = store.settle(&[(&lease, &one)], Millis(1)).unwrap();
-    assert_eq!(settled, [if durable { Settled::Unsynced } else { Settled::Committed }]);
+    assert_eq!(settled, [if durable { SettlementOutcome::Unsynced } else { SettlementOutcome::Committed }]);
 }
 
 mod system {

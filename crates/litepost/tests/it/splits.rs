@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost::StoreError;
-use litepost::lanes::{Acquire, LaneAssignment, LaneStore, LeaseClaim, Start};
-use litepost::operate::{Operator, Who};
+use litepost::lanes::{LaneAssignment, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
+use litepost::operate::{AuditAttribution, Operator};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, Settlement};
 use litepost_core::{Event, Millis, Ordering, OrderingGroup, OrderingGroupKind, Seq, TopicFilter};
 use proptest::prelude::*;
@@ -64,10 +64,12 @@ impl Desk<'_> {
 
     fn go_on(&mut self, split: &LaneAssignment) {
         let mut store = LaneStore::open(&self.file.path).unwrap();
-        store.register(D, split.clone(), Start::Earliest).unwrap();
+        store.register(D, split.clone(), StartPosition::Earliest).unwrap();
         let claim = LeaseClaim { owner: "test".into(), holder_json: "{}".into(), lease_ms: 1_000 };
         for lane in 0..split.lanes {
-            let Acquire::Granted(lease) = store.acquire(D, lane, &claim, None).unwrap() else { panic!("not free") };
+            let LeaseResponse::Granted(lease) = store.acquire(D, lane, &claim, None).unwrap() else {
+                panic!("not free")
+            };
             let (state, _) = store.load(D, lane).unwrap();
             let mut settlement =
                 Settlement { acked: state.acked, acked_above: state.acked_above.clone(), ..Settlement::default() };
@@ -142,7 +144,7 @@ fn waits(first: Seq, state: BlockedState) -> BlockedGroup {
 }
 
 fn change(file: &File, to: &LaneAssignment) -> Result<(), StoreError> {
-    let who = Who { actor: "test".into(), reason: None };
+    let who = AuditAttribution { actor: "test".into(), reason: None };
     Operator::open(&file.path, who).unwrap().change_lanes(D, to.clone()).map(drop)
 }
 
@@ -153,11 +155,13 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
     let log = write(&file, &[(0, Some(1), false), (1, Some(1), false)]);
     let two = LaneAssignment { lanes: 2, priority: TopicFilter::parse(["alarms"]).unwrap(), ..1.into() };
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, two.clone(), Start::Earliest).unwrap();
+    store.register(D, two.clone(), StartPosition::Earliest).unwrap();
     let claim = LeaseClaim { owner: "test".into(), holder_json: "{}".into(), lease_ms: 1_000 };
     let line = OrderingGroup { kind: OrderingGroupKind::Key, name: "k1".into() };
     for event in &log {
-        let Acquire::Granted(lease) = store.acquire(D, two.lane_of(event), &claim, None).unwrap() else { panic!() };
+        let LeaseResponse::Granted(lease) = store.acquire(D, two.lane_of(event), &claim, None).unwrap() else {
+            panic!()
+        };
         let mut settlement = Settlement { acked: Seq(2), ..Settlement::default() };
         settlement.added.unrouted = 1;
         settlement.blocked = vec![(line.clone(), waits(event.seq, BlockedState::Held))];
@@ -178,7 +182,7 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
     assert!(refused.contains("are blocked by a failed or paused event"), "{refused}");
     let mut relay = LaneStore::open(&file.path).unwrap();
     let other = LaneAssignment { priority: TopicFilter::parse(["bulk"]).unwrap(), ..two };
-    let told = relay.register(D, other, Start::Earliest).unwrap_err().to_string();
+    let told = relay.register(D, other, StartPosition::Earliest).unwrap_err().to_string();
     assert_eq!(told, "destination shop.audit has different priority topics in this outbox and in the configuration");
 }
 
@@ -188,7 +192,7 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
 fn a_former_split_is_forgotten_once_something_was_confirmed_behind_it() {
     let file = file();
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
+    store.register(D, 1, StartPosition::Earliest).unwrap();
     store.note_ledger(D, true).unwrap();
     let app = open(&file.path);
     let long_ago = "UPDATE litepost_split SET ended_at = 0, newest = 0";

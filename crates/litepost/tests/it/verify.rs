@@ -2,8 +2,8 @@
 
 use std::io::{Seek as _, SeekFrom, Write as _};
 
-use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Start};
-use litepost::{Problem, verify, verify_file};
+use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
+use litepost::{VerifyProblem, verify, verify_file};
 use litepost_core::pipeline::{BlockedGroup, BlockedState, DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, OrderingGroup, OrderingGroupKind, Seq};
 use rusqlite::Connection;
@@ -16,7 +16,7 @@ const MONTH_MS: i64 = 30 * 86_400_000;
 fn lease(store: &mut LaneStore) -> Lease {
     let claim = LeaseClaim { owner: "a".into(), holder_json: "{}".into(), lease_ms: 1_000 };
     match store.acquire(D, 0, &claim, None).unwrap() {
-        Acquire::Granted(lease) => lease,
+        LeaseResponse::Granted(lease) => lease,
         other => panic!("not granted: {other:?}"),
     }
 }
@@ -26,7 +26,7 @@ fn used() -> File {
     let file = file();
     fill(&file.path, 2_000);
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
+    store.register(D, 1, StartPosition::Earliest).unwrap();
     let lease = lease(&mut store);
     let waits = BlockedGroup {
         first: Seq(1_404),
@@ -60,7 +60,7 @@ fn used() -> File {
 }
 
 /// The file after `sql` was run around the guards, which are put back.
-fn damaged(sql: &str) -> Vec<Problem> {
+fn damaged(sql: &str) -> Vec<VerifyProblem> {
     let file = used();
     let app = open(&file.path);
     let guards: Vec<(String, String)> = app
@@ -212,11 +212,11 @@ fn a_guard_that_is_gone_or_weakened_is_named() {
     let app = open(&file.path);
     app.execute_batch("DROP TRIGGER litepost_outbox_update").unwrap();
     let found = verify_file(&file.path).unwrap().problems;
-    assert_eq!(found, [Problem::SchemaMissing { object: "litepost_outbox_update".into() }]);
+    assert_eq!(found, [VerifyProblem::SchemaMissing { object: "litepost_outbox_update".into() }]);
     app.execute_batch("CREATE TRIGGER litepost_outbox_update BEFORE UPDATE ON litepost_outbox BEGIN SELECT 1; END")
         .unwrap();
     let found = verify_file(&file.path).unwrap().problems;
-    assert_eq!(found, [Problem::GuardDiffers { object: "litepost_outbox_update".into() }]);
+    assert_eq!(found, [VerifyProblem::GuardDiffers { object: "litepost_outbox_update".into() }]);
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn a_view_that_hides_versions_from_their_guard_is_named() {
     let view = "CREATE VIEW litepost_take_version AS SELECT topic, key, NULL AS version, NULL AS only_for FROM litepost_version";
     app.execute_batch(&format!("DROP VIEW litepost_take_version; {view}; {trigger}")).unwrap();
     let found = verify(&app).unwrap().problems;
-    assert_eq!(found, [Problem::GuardDiffers { object: "litepost_take_version".into() }]);
+    assert_eq!(found, [VerifyProblem::GuardDiffers { object: "litepost_take_version".into() }]);
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_damaged_page_and_a_truncated_file_never_pass() {
     for kept in [pages / 4, pages / 2, pages - 1] {
         std::fs::write(&file.path, &bytes[..kept * 4096]).unwrap();
         let found = verify_file(&file.path).unwrap();
-        assert!(matches!(found.problems[0], Problem::Damaged { .. }), "{kept} of {pages}: {:?}", found.problems);
+        assert!(matches!(found.problems[0], VerifyProblem::Damaged { .. }), "{kept} of {pages}: {:?}", found.problems);
     }
     std::fs::write(&file.path, &bytes).unwrap();
     assert!(verify_file(&file.path).unwrap().is_healthy(), "the whole file is healthy");
@@ -263,7 +263,7 @@ fn a_damaged_page_and_a_truncated_file_never_pass() {
 fn receipts_grow_in_place_and_the_old_ones_go() {
     let file = file();
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
+    store.register(D, 1, StartPosition::Earliest).unwrap();
     let lease = lease(&mut store);
     let day = 86_400_000;
     for round in 1..=25 {

@@ -1,9 +1,10 @@
 //! Versions of aggregates: assigned or checked by the INSERT, and taken once for good.
 
-use litepost::lanes::{Acquire, LaneStore, LeaseClaim, Retention, Start};
-use litepost::operate::{Operator, Who};
+use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
+use litepost::operate::{AuditAttribution, Operator};
 use litepost::{
-    Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, Problem, enqueue, enqueue_many, verify_file,
+    Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, VerifyProblem, enqueue, enqueue_many,
+    verify_file,
 };
 use litepost_core::pipeline::{DeadLetter, DeliveryCounters, Settlement};
 use litepost_core::{DeadReason, Millis, Seq};
@@ -43,9 +44,9 @@ fn log(app: &Connection) -> Vec<(i64, Option<i64>)> {
 /// Everything is delivered, but `dead`, which is a dead letter; then everything but the newest is pruned.
 fn deliver_and_prune(file: &File, dead: Option<i64>) {
     let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
+    store.register(D, 1, StartPosition::Earliest).unwrap();
     let claim = LeaseClaim { owner: "o".into(), holder_json: "{}".into(), lease_ms: 1_000 };
-    let Acquire::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
+    let LeaseResponse::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
     let newest: i64 = open(&file.path).query_row("SELECT max(seq) FROM litepost_outbox", [], |row| row.get(0)).unwrap();
     let letter =
         |seq| DeadLetter { seq: Seq(seq), reason: DeadReason::Permanent, attempts: 1, error_code: None, error: None };
@@ -58,7 +59,7 @@ fn deliver_and_prune(file: &File, dead: Option<i64>) {
     };
     store.settle(&[(&lease, &all)], Millis(1)).unwrap();
     assert!(store.release(&lease).unwrap());
-    let pruned = store.prune(Retention::default(), Millis(i64::MAX / 2), 500).unwrap();
+    let pruned = store.prune(RetentionPolicy::default(), Millis(i64::MAX / 2), 500).unwrap();
     assert_eq!(i64::from(pruned), newest - 1);
 }
 
@@ -268,7 +269,7 @@ fn a_replay_is_the_same_version_again_and_a_copy_remembers() {
     }
     write(&mut app, &NewEvent::new("orders", "{}")).unwrap();
     deliver_and_prune(&file, Some(2));
-    let mut operator = Operator::open(&file.path, Who::default()).unwrap();
+    let mut operator = Operator::open(&file.path, AuditAttribution::default()).unwrap();
     assert_eq!(operator.replay(&litepost::dead::DeadFilter::default()).unwrap().len(), 1);
     assert_eq!(log(&app), [(4, None), (5, Some(2))]);
     assert_eq!(assigned(&mut app, &next("a")), 4, "the replay has not set it back");
@@ -292,7 +293,7 @@ fn verify_finds_what_was_done_to_versions_around_the_guards() {
         verify_file(&file.path).unwrap().problems
     };
     assert_eq!(told(""), []);
-    let forgotten = |key: &str, version, seq| Problem::VersionForgotten {
+    let forgotten = |key: &str, version, seq| VerifyProblem::VersionForgotten {
         topic: "orders".into(),
         key: key.into(),
         version,
@@ -309,6 +310,6 @@ fn verify_finds_what_was_done_to_versions_around_the_guards() {
         "UPDATE litepost_version SET version = 0 WHERE key = 'a';
          INSERT INTO litepost_outbox (topic, key, payload, version) VALUES ('orders', 'a', '{}', 2)",
     );
-    let expected = Problem::VersionTwice { topic: "orders".into(), key: "a".into(), version: 2, seq: Seq(4) };
+    let expected = VerifyProblem::VersionTwice { topic: "orders".into(), key: "a".into(), version: 2, seq: Seq(4) };
     assert_eq!(twice, [expected]);
 }

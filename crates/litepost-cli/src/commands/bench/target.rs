@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use litepost::{Durability, enqueue};
 use litepost_core::{HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
 use litepost_relay::config::Purpose;
-use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, Start};
+use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, StartPosition};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::TransactionBehavior;
 use serde::Serialize;
@@ -79,7 +79,7 @@ impl Target {
             Arc::new(Watched { factory: Arc::clone(&self.destination.factory), seen: Arc::clone(&seen) });
         self.destination.pipeline.topics = TopicFilter::all();
         self.destination.pipeline.headers = HeaderFilter::default();
-        self.destination.start = Start::Earliest;
+        self.destination.start = StartPosition::Earliest;
         self.destination.lanes = 1;
         let destination = self.destination.name.to_string();
         let source = SourceConfig {

@@ -9,15 +9,15 @@ use litepost::connection::{self, Access};
 use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
-use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
+use litepost::{LedgerProblem, StoreError, VerifyProblem, lanes, wal_sharing};
 use litepost_relay::config::{Config, OnCopy};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
 use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::operations::{self, Outlook};
-use litepost_store::routing::{Configured, Profile, check_routing};
+use litepost_store::operations::{self, RoutingForecast};
+use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_routing};
 
 use crate::failure::Failure;
 use crate::{filesystem, store};
@@ -94,12 +94,12 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreErr
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
     let (configured, state) = (crate::commands::locate::routing(file), file.location().store().stored_state()?);
-    let to_wanted = |(routing, (_, policy)): (_, &(Destination, Policy))| Configured {
+    let to_wanted = |(routing, (_, policy)): (_, &(Destination, Policy))| ConfiguredDestination {
         routing,
-        start: lanes::Start::Earliest,
+        start: lanes::StartPosition::Earliest,
         continues: false,
         is_table_file: false,
-        profile: Profile { receiver: None, holds: policy.on_dead == litepost_core::pipeline::OnDead::Hold },
+        profile: DestinationProfile { receiver: None, holds: policy.on_dead == litepost_core::pipeline::OnDead::Hold },
     };
     let wanted: Vec<_> = configured.into_iter().zip(&file.routes).map(to_wanted).collect();
     for own in &wanted {
@@ -109,11 +109,15 @@ fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreErr
     Ok(obstacles)
 }
 
-pub(super) fn outlook(location: &Location, destination: &Destination, policy: &Policy) -> Result<Outlook, StoreError> {
+pub(super) fn outlook(
+    location: &Location,
+    destination: &Destination,
+    policy: &Policy,
+) -> Result<RoutingForecast, StoreError> {
     let start = match policy.start {
-        Start::Earliest => lanes::Start::Earliest,
-        Start::Now => lanes::Start::Now,
-        Start::At(time) => lanes::Start::At(litepost_core::Millis(time)),
+        Start::Earliest => lanes::StartPosition::Earliest,
+        Start::Now => lanes::StartPosition::Now,
+        Start::At(time) => lanes::StartPosition::At(litepost_core::Millis(time)),
     };
     location.store().read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
 }
@@ -167,12 +171,14 @@ pub(super) async fn of_ledger(
         for problem in problems {
             let hint = match problem {
                 // A target that the relay would create has no ledger yet.
-                Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. }
+                VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. }
                     if !has_confirmed(&file, destination) =>
                 {
                     continue;
                 }
-                Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => "check the destination".to_owned(),
+                VerifyProblem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => {
+                    "check the destination".to_owned()
+                }
                 _ => problem.next_step(),
             };
             findings.push(Finding::broken(format!("{}: {problem}", file.path.display()), hint));

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use litepost_relay::stores::Location;
 use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
-use litepost_store::operations::{Operation, Outcome, Replayed, Scope, has_dead_letters};
+use litepost_store::operations::{Operation, OperationOutcome, OperationScope, ReplayedDeadLetter, has_dead_letters};
 use litepost_store::search::with_headers;
-use litepost_store::{Reader, StoreError};
+use litepost_store::{StoreError, StoreReader};
 use litepost_web::dead_document;
 use serde_json::json;
 
@@ -110,7 +110,7 @@ struct Replays {
 }
 
 impl Replays {
-    fn add(&mut self, command: &Replay, location: &Location, replayed: &[Replayed]) {
+    fn add(&mut self, command: &Replay, location: &Location, replayed: &[ReplayedDeadLetter]) {
         if command.hands.dry_run && !command.json && self.printed.is_ok() {
             self.printed =
                 store::read(location, |state| self.preview.add(state, replayed.iter().map(|one| one.dead_id)));
@@ -145,8 +145,11 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
     let (by, (letters, mut locations)) = (&command.which.by, command.which.resolve(&command.place)?);
     let operation = match &by.destination {
         Some(destination) if command.in_order => {
-            let scope = by.key.clone().map(Scope::Key).or_else(|| by.topic.clone().map(Scope::Topic));
-            Operation::ReplayInOrder { destination: destination.clone(), scope: scope.unwrap_or(Scope::Destination) }
+            let scope = by.key.clone().map(OperationScope::Key).or_else(|| by.topic.clone().map(OperationScope::Topic));
+            Operation::ReplayInOrder {
+                destination: destination.clone(),
+                scope: scope.unwrap_or(OperationScope::Destination),
+            }
         }
         _ => Operation::Replay {
             letters,
@@ -160,8 +163,8 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
     }
     for location in locations {
         command.hands.run(&location, command.taking, &operation, |outcome| match outcome {
-            Outcome::Replayed(chunk) => replays.add(command, &location, &chunk),
-            Outcome::ReplayedInOrder(done) => {
+            OperationOutcome::Replayed(chunk) => replays.add(command, &location, &chunk),
+            OperationOutcome::ReplayedInOrder(done) => {
                 replays.put_back |= done.put_back;
                 replays.add(command, &location, &done.replayed);
             }
@@ -172,7 +175,7 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
 }
 
 /// The destination's outboxes that have dead letters in `scope`. If none has, one of them, which refuses the replay.
-fn files_with_letters(place: &Where, destination: &str, scope: &Scope) -> Result<Vec<Location>, Failure> {
+fn files_with_letters(place: &Where, destination: &str, scope: &OperationScope) -> Result<Vec<Location>, Failure> {
     let (mut found, mut other) = (Vec::new(), None);
     for location in hands::files_of(place, destination)? {
         if store::read(&location, |state| has_dead_letters(state, destination, scope))? {
@@ -184,7 +187,7 @@ fn files_with_letters(place: &Where, destination: &str, scope: &Scope) -> Result
     Ok(if found.is_empty() { other.into_iter().collect() } else { found })
 }
 
-fn print_replayed(command: &Replay, replayed: &[Replayed]) -> Result<(), Failure> {
+fn print_replayed(command: &Replay, replayed: &[ReplayedDeadLetter]) -> Result<(), Failure> {
     let mut out = Out::new();
     for one in replayed {
         out.line(format_args!(
@@ -246,7 +249,7 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
     let (mut ids, mut count) = (JsonList::new("discarded"), 0);
     for location in locations {
         command.hands.run(&location, Taking::NONE, &operation, |outcome| {
-            if let Outcome::Discarded(chunk) = outcome {
+            if let OperationOutcome::Discarded(chunk) = outcome {
                 count += chunk.len();
                 ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
             }
@@ -268,7 +271,7 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
     let mut purged = 0;
     for location in hands::files(&command.place)? {
         command.hands.run(&location, Taking::NONE, &operation, |outcome| {
-            if let Outcome::Purged(count) = outcome {
+            if let OperationOutcome::Purged(count) = outcome {
                 purged += count;
             }
         })?;
@@ -306,7 +309,7 @@ pub(super) fn export(command: &Export) -> Result<(), Failure> {
 }
 
 /// Reads a page before it is printed, so that a slow pipe holds no snapshot open.
-fn export_page(reader: &mut dyn Reader, filter: &DeadFilter) -> Result<Vec<DeadEvent>, StoreError> {
+fn export_page(reader: &mut dyn StoreReader, filter: &DeadFilter) -> Result<Vec<DeadEvent>, StoreError> {
     const PAGE_BYTES: usize = 1 << 20;
     let snapshot = reader.snapshot()?;
     let (mut letters, mut bytes) = (Vec::new(), 0);

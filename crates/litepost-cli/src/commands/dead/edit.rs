@@ -7,8 +7,8 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
-use litepost_store::Value;
-use litepost_store::operations::{Edited, NewBody, Operation, Outcome};
+use litepost_store::StoredValue;
+use litepost_store::operations::{EditReport, NewBody, Operation, OperationOutcome};
 
 use super::find;
 use crate::args::Where;
@@ -53,40 +53,40 @@ pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
     let mut printed = Ok(());
     let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order: command.in_order };
     command.hands.run(&location, command.taking, &operation, |outcome| {
-        if let Outcome::Edited(edited) = outcome {
+        if let OperationOutcome::Edited(edited) = outcome {
             printed = print(command, *edited);
         }
     })?;
     printed
 }
 
-fn new_payload(command: &Edit, old: &Value) -> Result<Option<Value>, Failure> {
+fn new_payload(command: &Edit, old: &StoredValue) -> Result<Option<StoredValue>, Failure> {
     match (&command.payload, &command.payload_base64) {
-        (Some(text), _) => Ok(Some(Value::Text(text.clone()))),
+        (Some(text), _) => Ok(Some(StoredValue::Text(text.clone()))),
         (None, Some(encoded)) => match BASE64.decode(encoded) {
-            Ok(bytes) => Ok(Some(Value::Blob(bytes))),
+            Ok(bytes) => Ok(Some(StoredValue::Blob(bytes))),
             Err(_) => Err(Failure::user("--payload-base64 is not valid base64", "use the standard alphabet, padded")),
         },
         (None, None) if command.headers.is_some() => Ok(None),
-        (None, None) if matches!(old, Value::Blob(_)) => {
+        (None, None) if matches!(old, StoredValue::Blob(_)) => {
             Err(Failure::user("the payload is binary and cannot be edited as text", "give --payload TEXT"))
         }
-        (None, None) => Ok(Some(Value::Text(in_editor(as_text(old))?))),
+        (None, None) => Ok(Some(StoredValue::Text(in_editor(as_text(old))?))),
     }
 }
 
-fn as_text(payload: &Value) -> &str {
+fn as_text(payload: &StoredValue) -> &str {
     match payload {
-        Value::Text(text) => text,
-        Value::Blob(_) => "(bytes)",
+        StoredValue::Text(text) => text,
+        StoredValue::Blob(_) => "(bytes)",
         _ => "",
     }
 }
 
-fn print(command: &Edit, Edited { replayed, in_order, payload, headers }: Edited) -> Result<(), Failure> {
+fn print(command: &Edit, EditReport { replayed, in_order, payload, headers }: EditReport) -> Result<(), Failure> {
     let mut diff = Vec::new();
     match payload {
-        Some((old, Value::Blob(new))) => {
+        Some((old, StoredValue::Blob(new))) => {
             difference(&mut diff, "payload", as_text(&old), &format!("({} bytes)", new.len()));
         }
         Some((old, new)) => difference(&mut diff, "payload", as_text(&old), as_text(&new)),

@@ -6,7 +6,7 @@ use clap::Args;
 use litepost_core::Millis;
 use litepost_relay::stores::Location;
 use litepost_store::dead::DeadFilter;
-use litepost_store::operations::{DeadLetters, Selector};
+use litepost_store::operations::{CommandSelector, DeadLetters};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -75,7 +75,7 @@ impl By {
 
     /// Checks the filter against the stored dead letters.
     pub(super) fn check(&self, place: &Where) -> Result<(), Failure> {
-        if self.is_empty() { Ok(()) } else { hands::check(place, Selector::Dead(&self.filter())) }
+        if self.is_empty() { Ok(()) } else { hands::check(place, CommandSelector::Dead(&self.filter())) }
     }
 
     fn is_empty(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Transactions that enqueue, in either store.
 
-use litepost::failpoint::{self, Point};
+use litepost::failpoint::{self, Failpoint};
 use litepost::{EnqueueError, NewEvent};
 use litepost_core::Seq;
 use rusqlite::{Connection, TransactionBehavior};
@@ -59,11 +59,11 @@ pub(super) fn one_by_one(
 
 /// Commits. A failure that a test asks for here stands for one of the commit, or for an answer that was lost.
 pub(super) fn commit(tx: Box<dyn Transaction + '_>) -> Result<(), EnqueueError> {
-    if failpoint::hit(Point::EnqueueBeforeCommit) {
+    if failpoint::hit(Failpoint::EnqueueBeforeCommit) {
         return Err(EnqueueError::Busy);
     }
     tx.commit()?;
-    if failpoint::hit(Point::EnqueueAfterCommit) {
+    if failpoint::hit(Failpoint::EnqueueAfterCommit) {
         return Err(EnqueueError::Busy);
     }
     Ok(())

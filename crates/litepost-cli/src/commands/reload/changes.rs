@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use litepost_relay::config::Config;
 use litepost_relay::stores::Location;
-use litepost_store::lanes::Routing;
-use litepost_store::routing::{Configured, renames};
+use litepost_store::lanes::DestinationFilter;
+use litepost_store::routing::{ConfiguredDestination, renames};
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
@@ -33,7 +33,7 @@ enum State {
 
 /// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
 pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<Waiting> {
-    let mut pending: Vec<(Location, Routing, Arc<[Configured]>)> = Vec::new();
+    let mut pending: Vec<(Location, DestinationFilter, Arc<[ConfiguredDestination]>)> = Vec::new();
     let filters: BTreeMap<_, _> =
         config.relay().sources.iter().map(|source| (source.path.clone(), source.filters())).collect();
     for file in config.files().iter().filter(|file| file.location().exists()) {
@@ -68,7 +68,11 @@ pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -
     }
 }
 
-fn state(snapshot: &dyn Snapshot, routing: &Routing, all: &[Configured]) -> Result<State, StoreError> {
+fn state(
+    snapshot: &dyn Snapshot,
+    routing: &DestinationFilter,
+    all: &[ConfiguredDestination],
+) -> Result<State, StoreError> {
     let name = &routing.destination;
     if let Some(rename) = renames(snapshot.stored(), all)?.into_iter().find(|rename| rename.to == *name) {
         let is_held = snapshot.cursors()?.iter().any(|lane| lane.destination == rename.from && lane.owner.is_some());

@@ -14,9 +14,9 @@ use litepost_postgres::{Import, PostgresStore};
 use litepost_relay::stores::Location;
 use litepost_replicate::destination::Address;
 use litepost_replicate::{Error, changes};
-use litepost_store::operations::{Operator, Scope, Who};
+use litepost_store::operations::{AuditAttribution, OperationScope, Operator};
 use litepost_store::transfer::TransferredRow;
-use litepost_store::{StoreError, Value};
+use litepost_store::{StoreError, StoredValue};
 
 use crate::failure::Failure;
 use crate::store;
@@ -73,7 +73,7 @@ impl<'a> Move<'a> {
             let mut operator = self.operator()?;
             for pause in operator.read(|snapshot| snapshot.pauses())? {
                 if pause.reason.as_deref() == Some(REASON) {
-                    operator.resume(&pause.destination, &Scope::Destination)?;
+                    operator.resume(&pause.destination, &OperationScope::Destination)?;
                 }
             }
         }
@@ -83,7 +83,7 @@ impl<'a> Move<'a> {
     fn operator(&self) -> Result<Operator, StoreError> {
         Operator::open(
             &*Location::File(self.source.into()).store(),
-            Who { actor: "cutover".into(), reason: Some(REASON.into()) },
+            AuditAttribution { actor: "cutover".into(), reason: Some(REASON.into()) },
         )
     }
 
@@ -92,7 +92,7 @@ impl<'a> Move<'a> {
             if cursor.lane == 0 && !replicas.contains(&cursor.destination) {
                 self.operator()?
                     .outlast_leases(&cursor.destination)?
-                    .pause(&cursor.destination, &Scope::Destination)?;
+                    .pause(&cursor.destination, &OperationScope::Destination)?;
             }
         }
         Ok(())
@@ -137,5 +137,5 @@ fn outbox_in(target: &Address) -> Option<PostgresStore> {
 }
 
 fn is_ours(pause: &TransferredRow) -> bool {
-    matches!(pause.get("reason"), Some(Value::Text(reason)) if reason == REASON)
+    matches!(pause.get("reason"), Some(StoredValue::Text(reason)) if reason == REASON)
 }

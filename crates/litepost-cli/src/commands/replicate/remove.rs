@@ -8,7 +8,7 @@ use litepost_relay::config::Purpose;
 use litepost_relay::replica;
 use litepost_relay::stores::Location;
 use litepost_replicate::Uninstalled;
-use litepost_store::operations::{self, Operator, Who};
+use litepost_store::operations::{self, AuditAttribution, Operator};
 use serde_json::json;
 
 use super::{Named, Replicate, select};
@@ -195,7 +195,7 @@ fn forget(database: &Path, name: &str) -> Result<(), Failure> {
     // First the cursor: a running relay hands over its lane, and without one it cannot install the triggers again.
     let outbox = Location::File(database.into());
     if store::read(&outbox, operations::destinations)?.iter().any(|known| known == name) {
-        let who = Who {
+        let who = AuditAttribution {
             actor: platform::user_name().unwrap_or_else(|| "unknown".into()),
             reason: Some("replicate --remove".into()),
         };

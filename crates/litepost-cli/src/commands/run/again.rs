@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use litepost_relay::config::{App, Config, ConfigError, Purpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
 use litepost_relay::stores::Location;
-use litepost_store::operations::{Operator, Who};
+use litepost_store::operations::{AuditAttribution, Operator};
 use serde_json::{Value as Json, json};
 
 use super::registration::Registrar;
@@ -218,7 +218,7 @@ fn record(file: &Location, detail: &Json) {
     if !file.exists() {
         return;
     }
-    let who = Who { actor: "relay".into(), reason: None };
+    let who = AuditAttribution { actor: "relay".into(), reason: None };
     let recorded = Operator::open(&*file.store(), who).and_then(|mut operator| operator.record(RELOAD, detail));
     if let Err(error) = recorded {
         tracing::warn!(%file, %error, "cannot record the reload in the audit log");

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
 use litepost_relay::config::OutboxFile;
-use litepost_store::health::{Problem, Severity};
+use litepost_store::health::{HealthProblem, Severity};
 
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
@@ -76,7 +76,7 @@ impl Patterns {
         for pattern in &self.0 {
             for outbox in rows.iter_mut().filter(|row| pattern.has(row)).flat_map(|row| &mut row.outboxes) {
                 let problems = outbox.status.problems.iter().filter(|problem| problem.severity() > Severity::Notice);
-                outbox.problems = problems.map(Problem::kind).collect();
+                outbox.problems = problems.map(HealthProblem::kind).collect();
             }
             if pattern.has_sources {
                 add_sources(pattern, rows);
@@ -124,7 +124,7 @@ impl Patterns {
         let all = self.spread(rows).flat_map(|row| row.outboxes.iter().map(move |outbox| (row, outbox)));
         let mut troubled: Vec<(&Row, &OutboxRow)> = all.filter(|(_, outbox)| !outbox.problems.is_empty()).collect();
         troubled.sort_by_key(|(_, outbox)| {
-            let severity = outbox.status.problems.iter().map(Problem::severity).max();
+            let severity = outbox.status.problems.iter().map(HealthProblem::severity).max();
             std::cmp::Reverse((severity, outbox.status.oldest_age_ms))
         });
         let mut table = output::table(["NEEDS ATTENTION", "DESTINATION", "PENDING", "OLDEST", "PROBLEMS"]);

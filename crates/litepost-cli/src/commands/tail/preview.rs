@@ -9,7 +9,7 @@ use litepost_core::{Event, Rejection};
 use litepost_relay::config::{self, Destination, OutboxFile};
 use litepost_relay::sink::Preview;
 use litepost_relay::stores::Location;
-use litepost_store::lanes::Routing;
+use litepost_store::lanes::DestinationFilter;
 use serde_json::{Value, json};
 
 use crate::commands::locate::routing;
@@ -21,7 +21,7 @@ use crate::places::Place;
 pub(super) struct Route {
     pub(super) location: Location,
     destination: Destination,
-    routing: Routing,
+    routing: DestinationFilter,
 }
 
 impl Route {

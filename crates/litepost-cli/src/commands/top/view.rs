@@ -4,7 +4,7 @@
 //! cursor; a small window leaves columns out, never the name and the state.
 
 use litepost_store::health::Severity;
-use litepost_store::status::Condition;
+use litepost_store::status::DestinationCondition;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Margin, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -140,11 +140,11 @@ fn state_style(screen: &Screen, row: &Row) -> Style {
         return Style::new();
     }
     match row.condition {
-        Some(Condition::Delivering) => Style::new().fg(Color::Green),
-        Some(Condition::Retrying | Condition::Unavailable | Condition::NoRelayRunning) => {
-            Style::new().fg(Color::Yellow)
-        }
-        Some(Condition::Paused | Condition::PartlyPaused) => Style::new().fg(Color::Cyan),
+        Some(DestinationCondition::Delivering) => Style::new().fg(Color::Green),
+        Some(
+            DestinationCondition::Retrying | DestinationCondition::Unavailable | DestinationCondition::NoRelayRunning,
+        ) => Style::new().fg(Color::Yellow),
+        Some(DestinationCondition::Paused | DestinationCondition::PartlyPaused) => Style::new().fg(Color::Cyan),
         Some(_) => Style::new().fg(Color::Red),
         None => Style::new(),
     }
@@ -200,10 +200,10 @@ fn last_line(screen: &Screen) -> Line<'static> {
 pub(super) mod tests {
     use std::time::Duration;
 
-    use litepost::operate::Pause;
+    use litepost::operate::PauseRecord;
     use litepost_core::Millis;
-    use litepost_store::health::Problem;
-    use litepost_store::status::Growth;
+    use litepost_store::health::HealthProblem;
+    use litepost_store::status::OutboxSize;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
@@ -218,9 +218,9 @@ pub(super) mod tests {
             name: name.into(),
             state: state.into(),
             condition: Some(match state {
-                "closed" => Condition::Delivering,
-                "open" => Condition::Unavailable,
-                _ => Condition::Stopped,
+                "closed" => DestinationCondition::Delivering,
+                "open" => DestinationCondition::Unavailable,
+                _ => DestinationCondition::Stopped,
             }),
             configured: Some(true),
             ..Row::default()
@@ -235,8 +235,8 @@ pub(super) mod tests {
             (audit.delivered, audit.pending, audit.oldest_age_ms) = (delivered, 12, Some(40));
             let mut webhook = row("webhook", "open");
             (webhook.pending, webhook.oldest_age_ms) = (130_412, Some(1_260_000));
-            webhook.note(Problem::Unavailable { error: "connection\u{1b}[31m refused".into() });
-            let growth = Growth { log_rows: 130_600, file_bytes: 73_400_320, free_bytes: 0, wal_bytes: 4_194_304 };
+            webhook.note(HealthProblem::Unavailable { error: "connection\u{1b}[31m refused".into() });
+            let growth = OutboxSize { log_rows: 130_600, file_bytes: 73_400_320, free_bytes: 0, wal_bytes: 4_194_304 };
             webhook.outboxes = vec![OutboxRow {
                 location: litepost_relay::stores::Location::File("shop.db".into()),
                 database: "shop.db".into(),
@@ -251,9 +251,9 @@ pub(super) mod tests {
             }];
             let mut warehouse = row("warehouse", "stalled");
             warehouse.dead = 3;
-            warehouse.note(Problem::Stopped { error: "event 7 is missing from the log".into() });
+            warehouse.note(HealthProblem::Stopped { error: "event 7 is missing from the log".into() });
             let mut fresh = row("fresh", "closed");
-            fresh.paused = vec![Pause {
+            fresh.paused = vec![PauseRecord {
                 destination: "shop.fresh".into(),
                 kind: "destination".into(),
                 name: String::new(),
@@ -261,7 +261,7 @@ pub(super) mod tests {
                 actor: "ada".into(),
                 reason: None,
             }];
-            fresh.note(Problem::Paused(fresh.paused.clone()));
+            fresh.note(HealthProblem::Paused(fresh.paused.clone()));
             let mut rows = vec![audit, webhook, warehouse, fresh];
             rows.iter_mut().for_each(Row::describe);
             screen.take(Input::Looked { rows: Ok(rows), at: Duration::from_secs(at) });

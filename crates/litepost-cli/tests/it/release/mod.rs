@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use litepost_store::meta::{FAMILIES, Family};
+use litepost_store::meta::{FAMILIES, MetaRowFamily};
 use litepost_testkit::release::path;
 use rusqlite::Connection;
 use serde_json::Value;
@@ -57,7 +57,7 @@ fn restore(from: &Path, to: &Path) {
 fn mark(database: &Path) {
     let connection = Connection::open(database).unwrap();
     if connection.table_exists(None, "litepost_meta").unwrap() {
-        let patterns = serde_json::json!(FAMILIES.iter().map(Family::pattern).collect::<Vec<_>>()).to_string();
+        let patterns = serde_json::json!(FAMILIES.iter().map(MetaRowFamily::pattern).collect::<Vec<_>>()).to_string();
         let sql = "SELECT group_concat(name) FROM litepost_meta WHERE NOT EXISTS (SELECT 1 FROM json_each(?1) p WHERE name GLOB p.value)";
         assert_eq!(connection.query_row(sql, [patterns], |row| row.get(0)), Ok(None::<String>), "undeclared rows");
         let file = std::fs::metadata(database).unwrap();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use litepost::failpoint::Point;
+use litepost::failpoint::Failpoint;
 use litepost::{NewEvent, enqueue_many};
 use litepost_core::BindValue;
 use litepost_testkit::Patience;
@@ -41,51 +41,51 @@ enum Scene {
     Operator,
 }
 
-fn scene(point: Point) -> Scene {
+fn scene(point: Failpoint) -> Scene {
     match point {
-        Point::EnqueueInserted | Point::EnqueueBeforeCommit | Point::EnqueueAfterCommit => Scene::Producer,
-        Point::RegisterBeforeCommit
-        | Point::RegisterAfterCommit
-        | Point::AcquireBeforeCommit
-        | Point::AcquireAfterCommit
-        | Point::ReleaseBeforeCommit
-        | Point::ReleaseAfterCommit
-        | Point::SettleBeforeCommit
-        | Point::SettleAfterCommit
-        | Point::ReadBeforeSync
-        | Point::ReadAfterSync
-        | Point::DeliverBefore
-        | Point::DeliverAfter
-        | Point::FileBeforeWrite
-        | Point::FileBeforeSync
-        | Point::FileAfterSync
-        | Point::LedgerBeforeCommit
-        | Point::LedgerAfterCommit => Scene::Drain,
-        Point::RenewBeforeCommit
-        | Point::RenewAfterCommit
-        | Point::PruneBeforeCommit
-        | Point::PruneAfterCommit
-        | Point::CheckpointBefore
-        | Point::CheckpointAfter => Scene::Daemon,
-        Point::RemoteBeforeApply | Point::RemoteAfterApply => Scene::Server,
-        Point::BridgeBeforeCommit | Point::BridgeAfterCommit => Scene::Bridge,
-        Point::OperateBeforeCommit | Point::OperateAfterCommit => Scene::Operator,
+        Failpoint::EnqueueInserted | Failpoint::EnqueueBeforeCommit | Failpoint::EnqueueAfterCommit => Scene::Producer,
+        Failpoint::RegisterBeforeCommit
+        | Failpoint::RegisterAfterCommit
+        | Failpoint::AcquireBeforeCommit
+        | Failpoint::AcquireAfterCommit
+        | Failpoint::ReleaseBeforeCommit
+        | Failpoint::ReleaseAfterCommit
+        | Failpoint::SettleBeforeCommit
+        | Failpoint::SettleAfterCommit
+        | Failpoint::ReadBeforeSync
+        | Failpoint::ReadAfterSync
+        | Failpoint::DeliverBefore
+        | Failpoint::DeliverAfter
+        | Failpoint::FileBeforeWrite
+        | Failpoint::FileBeforeSync
+        | Failpoint::FileAfterSync
+        | Failpoint::LedgerBeforeCommit
+        | Failpoint::LedgerAfterCommit => Scene::Drain,
+        Failpoint::RenewBeforeCommit
+        | Failpoint::RenewAfterCommit
+        | Failpoint::PruneBeforeCommit
+        | Failpoint::PruneAfterCommit
+        | Failpoint::CheckpointBefore
+        | Failpoint::CheckpointAfter => Scene::Daemon,
+        Failpoint::RemoteBeforeApply | Failpoint::RemoteAfterApply => Scene::Server,
+        Failpoint::BridgeBeforeCommit | Failpoint::BridgeAfterCommit => Scene::Bridge,
+        Failpoint::OperateBeforeCommit | Failpoint::OperateAfterCommit => Scene::Operator,
         other => panic!("{} has no run", other.name()),
     }
 }
 
-fn points(wanted: Scene) -> impl Iterator<Item = Point> {
-    assert!(Point::ALL.iter().any(|&point| scene(point) == wanted), "the scene has no failpoint");
-    Point::ALL.iter().copied().filter(move |&point| scene(point) == wanted)
+fn points(wanted: Scene) -> impl Iterator<Item = Failpoint> {
+    assert!(Failpoint::ALL.iter().any(|&point| scene(point) == wanted), "the scene has no failpoint");
+    Failpoint::ALL.iter().copied().filter(move |&point| scene(point) == wanted)
 }
 
-fn armed(mut command: Command, point: Point, deed: &str) -> Command {
+fn armed(mut command: Command, point: Failpoint, deed: &str) -> Command {
     command.env("LITEPOST_FAILPOINT", format!("{}{deed}", point.name())).stdout(Stdio::null());
     command
 }
 
 #[track_caller]
-fn must_abort(point: Point, status: ExitStatus) {
+fn must_abort(point: Failpoint, status: ExitStatus) {
     assert_eq!(status.signal(), Some(SIGABRT), "{} was not reached: {status}", point.name());
 }
 
@@ -146,7 +146,7 @@ impl Shop {
     }
 
     /// Delivers the rest; a lane that a dead process held, or that has just failed, is asked for again.
-    fn drain(&self, point: Point) {
+    fn drain(&self, point: Failpoint) {
         for _ in 0..20 {
             let answer = self.place.litepost(&["run", "--until-idle"]);
             if answer.code == 0 {
@@ -159,7 +159,7 @@ impl Shop {
     }
 
     #[allow(clippy::print_stdout, reason = "a failing run names the point that it was at")]
-    fn must_be_whole(&self, point: Point, deed: &str) {
+    fn must_be_whole(&self, point: Failpoint, deed: &str) {
         println!("{}{deed}", point.name());
         let copied: Vec<i64> = match &self.server {
             Some(server) => {
@@ -220,11 +220,11 @@ fn break_everywhere(scene: Scene, shop: impl Fn() -> Shop) {
     let arguments: &[&str] = if scene == Scene::Daemon { &["run"] } else { &["run", "--until-idle"] };
     for point in points(scene) {
         // The rows of one shop are pruned at one go.
-        let once = matches!(point, Point::PruneBeforeCommit | Point::PruneAfterCommit);
+        let once = matches!(point, Failpoint::PruneBeforeCommit | Failpoint::PruneAfterCommit);
         for deed in if once { &["=abort"][..] } else { &["=abort", ":2=abort"] } {
             let shop = shop();
             // A short WAL is left as it is.
-            let writes = matches!(point, Point::CheckpointBefore | Point::CheckpointAfter);
+            let writes = matches!(point, Failpoint::CheckpointBefore | Failpoint::CheckpointAfter);
             let application = writes.then(|| Application::start(shop.place.path("shop.db")));
             must_abort(point, ends_by_itself(armed(shop.place.command(arguments), point, deed)));
             drop(application);
@@ -261,7 +261,7 @@ fn each_point_of_a_producer_leaves_the_event_whole_or_not_there() {
             ["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x", "--key", "k", "--dedup-key", "once"];
         must_abort(point, armed(place.command(&arguments), point, "=abort").status().unwrap());
         let count = || support::column(&place.path("shop.db"), "SELECT count(*) FROM litepost_outbox")[0];
-        let landed = i64::from(point == Point::EnqueueAfterCommit);
+        let landed = i64::from(point == Failpoint::EnqueueAfterCommit);
         assert_eq!(count(), landed, "{}", point.name());
         // A producer that does not know asks again under the same key: the event is there once.
         place.good(&arguments);
@@ -303,7 +303,7 @@ fn each_point_of_an_operators_deed_does_all_of_it_or_nothing() {
         let path = shop.place.path("shop.db");
         let paused = support::column(&path, "SELECT count(*) FROM litepost_pause")[0];
         let audited = support::column(&path, "SELECT count(*) FROM litepost_audit")[0];
-        assert_eq!(paused, i64::from(point == Point::OperateAfterCommit), "{}", point.name());
+        assert_eq!(paused, i64::from(point == Failpoint::OperateAfterCommit), "{}", point.name());
         assert_eq!(audited, paused, "{}: done and audited, or neither", point.name());
         shop.must_be_whole(point, "=abort");
     }

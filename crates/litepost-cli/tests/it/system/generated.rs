@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use litepost_relay::config::{Config, Purpose, Variables, json_schema, reference};
-use litepost_store::meta::{FAMILIES, Family, OnMove};
+use litepost_store::meta::{FAMILIES, MetaMovePolicy, MetaRowFamily};
 
 use crate::support::{Answer, Place};
 
@@ -111,8 +111,8 @@ fn the_table_of_stored_rows_is_current() {
         "{}{marker}\n| Name | Scope | Moves | Value |\n|---|---|---|---|\n",
         page.split_once(marker).unwrap().0
     );
-    for Family { name, scope, on_move, value } in FAMILIES {
-        let moves = if *on_move == OnMove::Moves { "Yes" } else { "No" };
+    for MetaRowFamily { name, scope, on_move, value } in FAMILIES {
+        let moves = if *on_move == MetaMovePolicy::Moves { "Yes" } else { "No" };
         writeln!(page, "| `{name}` | {scope:?} | {moves} | {value} |").unwrap();
     }
     is_current(name, &page);

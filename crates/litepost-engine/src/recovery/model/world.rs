@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder::{self, InOrder, OutOfOrder};
 use litepost_core::{Event, EventRef, LogChunk, Millis, Ordering, Seq, SeqRanges};
-use litepost_store::horizon::Horizon;
-use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage};
+use litepost_store::horizon::LaneHorizon;
+use litepost_store::lineage::{EpochEnd, LaneEnd, OutboxLineage};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -52,10 +52,10 @@ struct Database {
     pruned: BTreeSet<i64>,
     /// The events in doubt. Each blocks its key.
     doubted: BTreeSet<i64>,
-    lineage: Lineage,
+    lineage: OutboxLineage,
     token: i64,
     cursors: [Cursor; LANES as usize],
-    horizons: [Option<Horizon>; LANES as usize],
+    horizons: [Option<LaneHorizon>; LANES as usize],
 }
 
 impl Database {

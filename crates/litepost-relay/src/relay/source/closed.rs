@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use litepost::lanes::Demand;
+use litepost::lanes::LaneDemand;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
 use litepost_engine::log_scope::in_current_span;
@@ -59,7 +59,7 @@ pub(super) enum Woken {
 #[derive(Default)]
 pub(super) struct Call {
     /// Set if only the lanes have work. Otherwise the file is opened for another reason, or for an unknown one.
-    pub(super) demand: Option<Demand>,
+    pub(super) demand: Option<LaneDemand>,
     /// A new connection that has found this, and a place that was free.
     pub(super) opened: Option<(FileConnection, Place)>,
     /// Set if the turn only retries.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::lanes::{Demand, HolderInfo};
+use litepost::lanes::{HolderInfo, LaneDemand};
 use litepost_core::Millis;
 use litepost_engine::{Coverage, LaneMemory, WriterHandle};
 use litepost_replicate::TOPIC;
@@ -57,8 +57,8 @@ struct Check {
     origin: Option<String>,
     /// Whether another file's backup was restored into this one.
     is_copy: bool,
-    demand: Demand,
-    replicas: Demand,
+    demand: LaneDemand,
+    replicas: LaneDemand,
 }
 
 impl Monitor {
@@ -162,7 +162,7 @@ impl Monitor {
 /// What the lanes of an open file are doing.
 #[derive(Clone, Copy)]
 struct Lanes {
-    demand: Demand,
+    demand: LaneDemand,
     /// See [`LaneMemory::waiting`]. Such lanes have no demand.
     has_waiting: bool,
     is_trying: bool,
@@ -175,7 +175,7 @@ pub(super) struct Turn {
     /// Whether the file is closed as soon as it is idle.
     pub(super) is_brief: bool,
     /// What has opened the file, if that was only work for its lanes.
-    cause: Option<Demand>,
+    cause: Option<LaneDemand>,
     /// Its place among the files that only retry.
     retry: Option<Place>,
     active_at: Millis,
@@ -186,7 +186,7 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    pub(super) fn new(demand: Option<Demand>, is_brief: bool, sleeps: bool, retry: Option<Place>) -> Self {
+    pub(super) fn new(demand: Option<LaneDemand>, is_brief: bool, sleeps: bool, retry: Option<Place>) -> Self {
         let now = clock::mono();
         Self {
             began: now,
@@ -212,7 +212,7 @@ impl Turn {
 
     /// Whether the replicas are working on their first transaction of the turn. A copy that is interrupted starts again, so a
     /// time limit could keep it from ever finishing.
-    fn awaits_replica(&mut self, replicas: Demand) -> bool {
+    fn awaits_replica(&mut self, replicas: LaneDemand) -> bool {
         *self.replicated.get_or_insert(replicas.progress) == replicas.progress && replicas.ready
     }
 

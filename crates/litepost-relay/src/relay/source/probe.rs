@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use litepost::lanes::Demand;
+use litepost::lanes::LaneDemand;
 use litepost_engine::{Coverage, LaneMemory};
 use litepost_replicate::changes::Declaration;
 use litepost_replicate::{Backlogs, Capture};
@@ -31,7 +31,7 @@ pub(super) struct Probe {
 
 /// The work of a closed file.
 pub(super) struct Work {
-    pub(super) demand: Demand,
+    pub(super) demand: LaneDemand,
     /// The triggers of a capture or a replica must be installed, or a snapshot written.
     pub(super) is_outdated: bool,
     /// The file must be opened regularly, to import sqloutbox's rows or to limit a replica's backlog.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use litepost_core::Millis;
 use litepost_engine::{Dispatcher, LaneReport, OpenOutbox};
 use litepost_postgres::PostgresStore;
-use litepost_store::{Reader, Store as _, StoreError};
+use litepost_store::{Store as _, StoreError, StoreReader};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -146,7 +146,7 @@ async fn watch_identity(
     replaced: CancellationToken,
     session: CancellationToken,
 ) {
-    let (reader, ends_abruptly) = (Mutex::new(None::<Box<dyn Reader>>), replaced.clone());
+    let (reader, ends_abruptly) = (Mutex::new(None::<Box<dyn StoreReader>>), replaced.clone());
     let polled = store.clone();
     let is_replaced = Arc::new(move || -> Result<bool, StoreError> {
         let mut kept = reader.lock().unwrap_or_else(PoisonError::into_inner);

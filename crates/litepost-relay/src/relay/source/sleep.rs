@@ -8,7 +8,7 @@ use litepost_core::Millis;
 use litepost_engine::Coverage;
 use litepost_postgres::PostgresStore;
 use litepost_store::failpoint::timer_ms;
-use litepost_store::relays::{Sleep, set_sleep};
+use litepost_store::relays::{SleepAnnouncement, set_sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::monitor::SLEEP_AFTER_MS;
@@ -42,7 +42,7 @@ pub(super) async fn stop_when_idle(
             // At multiples of the time, so that all relays and outboxes wake the database together.
             let regular = Millis(now.0 - now.0 % sleep_ms).plus(sleep_ms);
             let wake_at = due.map_or(regular, |due| due.min(regular));
-            announce(store, Some(Sleep::new(wake_at, coverage.names()))).await;
+            announce(store, Some(SleepAnnouncement::new(wake_at, coverage.names()))).await;
             session.cancel();
             return wake_at;
         }
@@ -50,7 +50,7 @@ pub(super) async fn stop_when_idle(
 }
 
 /// Lets commands distinguish a sleeping relay from an absent one.
-async fn announce(store: PostgresStore, sleep: Option<Sleep>) {
+async fn announce(store: PostgresStore, sleep: Option<SleepAnnouncement>) {
     let written = tokio::task::spawn_blocking(move || set_sleep(&store, sleep.as_ref()));
     if let Ok(Ok(Err(error))) = tokio::time::timeout(ANNOUNCE_TIMEOUT, written).await {
         tracing::debug!(%error, "cannot record the relay's sleep");

@@ -2,7 +2,7 @@
 
 use litepost::SqliteStore;
 use litepost_core::Seq;
-use litepost_store::operations::{Operator, RewindTo, Who};
+use litepost_store::operations::{AuditAttribution, Operator, RewindTo};
 use litepost_testkit::conformance::Desk;
 
 fn lines(desk: &Desk, name: &str) -> usize {
@@ -63,7 +63,7 @@ fn rotations_without_a_write_keep_the_record() {
 #[test]
 fn a_rewind_fills_a_new_file_also_after_a_crash() {
     let desk = rotated_after_a_crash();
-    let mut operator = Operator::open(&SqliteStore::new(desk.path("shop.db")), Who::default()).unwrap();
+    let mut operator = Operator::open(&SqliteStore::new(desk.path("shop.db")), AuditAttribution::default()).unwrap();
     operator.rewind("shop.out", RewindTo::Seq(Seq(1))).unwrap();
     desk.drain_everything();
     assert_eq!(lines(&desk, "out.jsonl"), 20);

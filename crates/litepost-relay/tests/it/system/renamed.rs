@@ -4,7 +4,7 @@ use litepost::SqliteStore;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Drained;
 use litepost_relay::rename::{findings, rename};
-use litepost_store::operations::{Operator, Who};
+use litepost_store::operations::{AuditAttribution, Operator};
 
 use crate::desk::{Desk, only};
 use crate::targets::Target;
@@ -49,7 +49,7 @@ async fn a_rename_applies_nothing_twice_even_if_it_is_interrupted() {
         let (file, to) = (&config.files()[0], &config.apps[0].destinations[0]);
         assert_eq!(findings(&config, to).await.len(), 1);
         stops_with(&desk, "litepost rename shop.wh store.warehouse").await;
-        let mut operator = Operator::open(&SqliteStore::new(&file.path), Who::default()).unwrap();
+        let mut operator = Operator::open(&SqliteStore::new(&file.path), AuditAttribution::default()).unwrap();
         operator.begin_rename("shop.wh", "store.warehouse").unwrap();
         stops_with(&desk, "is not finished").await;
         let origin = desk.text("SELECT value FROM litepost_meta WHERE name = 'origin'");

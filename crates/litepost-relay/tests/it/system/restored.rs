@@ -1,6 +1,6 @@
 //! A SQL target that was put back to an earlier state: nothing goes on as if it had everything, and it gets what it lacks once.
 
-use litepost::operate::Scope;
+use litepost::operate::OperationScope;
 use litepost_core::Seq;
 use litepost_relay::config::{Config, OutboxFile, Purpose};
 use litepost_relay::relay::{Drained, RunReport};
@@ -84,7 +84,7 @@ async fn events_that_were_applied_out_of_order_are_missed_and_applied_again() {
         let mut desk = Desk::new();
         with_lanes(&target, &desk, 1);
         desk.drain_everything().await;
-        let key = |n: i64| Scope::Key(n.to_string());
+        let key = |n: i64| OperationScope::Key(n.to_string());
         for n in 1..=3 {
             desk.statement(&n.to_string(), "INSERT INTO stock VALUES (?, 1)", &[n]);
         }

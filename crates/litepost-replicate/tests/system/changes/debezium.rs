@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost::lanes::{LaneStore, Start};
+use litepost::lanes::{LaneStore, StartPosition};
 use litepost::limits::{self, ByteLimit};
 use litepost_replicate::changes::snapshot::{self, Step};
 use litepost_replicate::changes::{self, Declaration, Follower, Format};
@@ -84,7 +84,10 @@ fn a_snapshot_resumes_among_keys_with_null() {
         let rows = "INSERT INTO t SELECT iif(i % 3, NULL, i), iif(i % 4, NULL, i % 8), i FROM n";
         let mut shop = Shop::new(&format!("CREATE TABLE t (a, b, id, PRIMARY KEY ({key})); {} {rows}", numbers(60)));
         litepost::schema::set_max_pending(&mut shop.app, Some(14)).unwrap();
-        LaneStore::open(shop.folder.path().join("shop.db")).unwrap().register("shop.sink", 1, Start::Earliest).unwrap();
+        LaneStore::open(shop.folder.path().join("shop.db"))
+            .unwrap()
+            .register("shop.sink", 1, StartPosition::Earliest)
+            .unwrap();
         let (mut follower, mut ids) = (follow(&shop), Vec::new());
         while !snapshot::unfinished(&shop.app).unwrap().is_empty() {
             assert_ne!(follower.continue_snapshot().unwrap(), Step::Waiting("t".into()));

@@ -9,7 +9,7 @@ mod triggers;
 
 use std::path::PathBuf;
 
-use litepost::lanes::{LaneStore, Retention, Start};
+use litepost::lanes::{LaneStore, RetentionPolicy, StartPosition};
 use litepost_core::Millis;
 use litepost_replicate::destination::Address;
 use litepost_replicate::{Error, Options, Replication, Replicator};
@@ -98,9 +98,9 @@ impl Pair {
     /// Prunes the log as if every destination had settled all of it.
     fn prune(&self) {
         let mut store = LaneStore::open(self.path("app.db")).unwrap();
-        store.register("app.other", 1, Start::Earliest).unwrap();
+        store.register("app.other", 1, StartPosition::Earliest).unwrap();
         self.run("UPDATE litepost_cursor SET acked = (SELECT max(seq) FROM litepost_outbox)");
-        let keep = Retention { retain_ms: None, retain_rows: None, retain_receipts_ms: None };
+        let keep = RetentionPolicy { retain_ms: None, retain_rows: None, retain_receipts_ms: None };
         while store.prune(keep, Millis(0), 500).unwrap() > 0 {}
         assert_eq!(number(&self.app, "SELECT count(*) FROM litepost_outbox"), 1);
     }

@@ -11,7 +11,7 @@ use litepost::location::directory;
 use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::saved::Saved;
-use litepost_store::failpoint::{self, Point};
+use litepost_store::failpoint::{self, Failpoint};
 
 use super::journal::Journal;
 use super::place::Place;
@@ -186,23 +186,23 @@ impl EventFile {
     /// `false` if the file was truncated first. The lines are then taken back, because they are not at the `offset` that is recorded.
     fn write(&mut self, lines: &[u8], offset: u64) -> io::Result<bool> {
         self.file.seek(SeekFrom::End(0))?;
-        pass(Point::FileBeforeWrite)?;
+        pass(Failpoint::FileBeforeWrite)?;
         self.file.write_all(lines)?;
         let start = self.file.stream_position()?.saturating_sub(lines.len() as u64);
         if start < offset {
             return self.file.set_len(start).map(|()| false);
         }
         self.is_rotated = !self.still_at(&self.path);
-        pass(Point::FileBeforeSync)?;
+        pass(Failpoint::FileBeforeSync)?;
         if self.sync {
             self.file.sync_data()?;
         }
-        pass(Point::FileAfterSync).map(|()| true)
+        pass(Failpoint::FileAfterSync).map(|()| true)
     }
 }
 
 /// Fails as a full disk does, when a test asks for it.
-fn pass(point: Point) -> io::Result<()> {
+fn pass(point: Failpoint) -> io::Result<()> {
     if failpoint::hit(point) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 

@@ -20,7 +20,7 @@ use litepost_core::{
 };
 use litepost_engine::recovery::Mark;
 use litepost_sql::Fault;
-use litepost_store::failpoint::{self, Point};
+use litepost_store::failpoint::{self, Failpoint};
 
 use self::answer::{Answer, give_up};
 use super::beginning::{Beginnings, GROWN_MAX};
@@ -144,7 +144,7 @@ impl<S: Session> SqlSink<S> {
             change = Some(after);
         }
         let work = Work { steps, guards: &guards };
-        if failpoint::hit(Point::RemoteBeforeApply) {
+        if failpoint::hit(Failpoint::RemoteBeforeApply) {
             return Err(Failure::Unavailable(late(self.deadline)));
         }
         let began = clock::instant();
@@ -159,7 +159,7 @@ impl<S: Session> SqlSink<S> {
             self.swift = clock::instant().duration_since(began) < in_turn::SWIFT;
         }
         // An answer that was lost after its effect.
-        if failpoint::hit(Point::RemoteAfterApply) {
+        if failpoint::hit(Failpoint::RemoteAfterApply) {
             return Err(Failure::Unavailable(late(self.deadline)));
         }
         if let (Some(state), Some(change)) = (&mut self.ledger, change) {

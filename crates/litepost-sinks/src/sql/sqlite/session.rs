@@ -20,7 +20,7 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::records::Gauge;
 use litepost_sql::ledger::{self, Claim, State};
 use litepost_sql::sqlite::{OpenedFiles, errors};
-use litepost_store::failpoint::{self, Point};
+use litepost_store::failpoint::{self, Failpoint};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
 use super::guard::Guard;
@@ -370,13 +370,13 @@ impl Target {
 
     /// A constraint that is deferred speaks here; anything else is the destination's.
     fn commit(&self) -> Result<(), Fault> {
-        let failed = |point: Point| Fault::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
-        if failpoint::hit(Point::LedgerBeforeCommit) {
-            return Err(failed(Point::LedgerBeforeCommit));
+        let failed = |point: Failpoint| Fault::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
+        if failpoint::hit(Failpoint::LedgerBeforeCommit) {
+            return Err(failed(Failpoint::LedgerBeforeCommit));
         }
         self.db.execute_batch("COMMIT").map_err(|e| errors::committing(&e))?;
-        if failpoint::hit(Point::LedgerAfterCommit) {
-            return Err(failed(Point::LedgerAfterCommit));
+        if failpoint::hit(Failpoint::LedgerAfterCommit) {
+            return Err(failed(Failpoint::LedgerAfterCommit));
         }
         self.files.check(&self.db).map_err(Fault::Unavailable)
     }

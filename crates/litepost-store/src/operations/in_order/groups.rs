@@ -7,18 +7,18 @@ use std::collections::{BTreeMap, HashMap};
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{DeadReason, Event, LaneAssignment, Ordering, OrderingGroup, OrderingGroupKind, Seq};
 
-use super::{Request, filter, malformed, put_back};
+use super::{InOrderReplayRequest, filter, malformed, put_back};
 use crate::StoreError;
-use crate::admin::{Blocked, KeyFilter};
+use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::operations::replay::{missing, replay_of, unresolved};
-use crate::operations::{Scope, refused};
+use crate::operations::{OperationScope, refused};
 use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// The dead letters of one held ordering group, or all of those whose groups are not held.
 #[derive(Clone)]
-pub(super) struct Group {
+pub(super) struct InOrderReplayGroup {
     /// The lane and the ordering group, if it is held.
     pub(super) held: Option<(u32, OrderingGroup)>,
     /// In the order of delivery.
@@ -27,9 +27,13 @@ pub(super) struct Group {
     pub(super) is_in_place: bool,
 }
 
-impl Group {
+impl InOrderReplayGroup {
     /// The current state of a held group. Fails if it is no longer held.
-    pub(super) fn held_key(&self, state: &dyn Snapshot, destination: &str) -> Result<Option<Blocked>, StoreError> {
+    pub(super) fn held_key(
+        &self,
+        state: &dyn Snapshot,
+        destination: &str,
+    ) -> Result<Option<BlockedGroupInLane>, StoreError> {
         let Some((lane, line)) = &self.held else { return Ok(None) };
         let released = || {
             refused(
@@ -42,10 +46,13 @@ impl Group {
 }
 
 /// The groups that `request` replays. None of them is empty.
-pub(super) fn select(state: &dyn Snapshot, request: Request<'_>) -> Result<Vec<Group>, StoreError> {
+pub(super) fn select(
+    state: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+) -> Result<Vec<InOrderReplayGroup>, StoreError> {
     let split = state.split(request.destination)?;
     let mut letters = open_letters(state, request)?;
-    if matches!(request.scope, Scope::Topic(_)) && split.ordering == Ordering::Key {
+    if matches!(request.scope, OperationScope::Topic(_)) && split.ordering == Ordering::Key {
         letters.retain(|letter| letter.key.is_none());
     }
     if let Some((dead_id, _)) = request.edit
@@ -72,10 +79,10 @@ pub(super) fn select(state: &dyn Snapshot, request: Request<'_>) -> Result<Vec<G
         }
         letters.iter().try_for_each(|letter| check(state, request, &held, letter))?;
         let is_in_place = put_back::is_possible(state, request, &held, &letters)?;
-        groups.push(Group { held: Some((held.lane, held.line)), letters, is_in_place });
+        groups.push(InOrderReplayGroup { held: Some((held.lane, held.line)), letters, is_in_place });
     }
     if !flowing.is_empty() {
-        groups.push(Group { held: None, letters: flowing, is_in_place: false });
+        groups.push(InOrderReplayGroup { held: None, letters: flowing, is_in_place: false });
     }
     Ok(groups)
 }
@@ -90,7 +97,7 @@ fn find_held(
     destination: &str,
     lane: u32,
     line: &OrderingGroup,
-) -> Result<Option<Blocked>, StoreError> {
+) -> Result<Option<BlockedGroupInLane>, StoreError> {
     if line.kind == OrderingGroupKind::Event {
         return Ok(None);
     }
@@ -98,7 +105,7 @@ fn find_held(
 }
 
 /// The unresolved dead letters by position. A replay that failed again counts at the position of its original.
-fn open_letters(state: &dyn Snapshot, request: Request<'_>) -> Result<Vec<DeadSummary>, StoreError> {
+fn open_letters(state: &dyn Snapshot, request: InOrderReplayRequest<'_>) -> Result<Vec<DeadSummary>, StoreError> {
     let mut letters =
         state.dead_letters(&DeadFilter { in_log_order: true, ..filter(request.destination, request.scope) })?;
     let mut originals: HashMap<Seq, Seq> = HashMap::new();
@@ -118,18 +125,24 @@ fn open_letters(state: &dyn Snapshot, request: Request<'_>) -> Result<Vec<DeadSu
 /// earlier. The release would otherwise let the held events overtake those of other keys.
 fn with_other_keys(
     state: &dyn Snapshot,
-    request: Request<'_>,
+    request: InOrderReplayRequest<'_>,
     selected: &[DeadSummary],
 ) -> Result<Vec<DeadSummary>, StoreError> {
     let Some(first) = selected.first() else { return Ok(Vec::new()) };
-    let mut letters = open_letters(state, Request { scope: &Scope::Topic(first.topic.clone()), ..request })?;
+    let mut letters =
+        open_letters(state, InOrderReplayRequest { scope: &OperationScope::Topic(first.topic.clone()), ..request })?;
     let holder = letters.iter().rposition(|letter| !matches!(&*letter.reason, "skipped" | "expired" | "malformed"));
     let start = letters.iter().position(|letter| letter == first).into_iter().chain(holder).min();
     Ok(letters.split_off(start.unwrap_or(0)))
 }
 
 /// Refuses a dead letter that cannot be delivered before the held events.
-fn check(state: &dyn Snapshot, request: Request<'_>, held: &Blocked, letter: &DeadSummary) -> Result<(), StoreError> {
+fn check(
+    state: &dyn Snapshot,
+    request: InOrderReplayRequest<'_>,
+    held: &BlockedGroupInLane,
+    letter: &DeadSummary,
+) -> Result<(), StoreError> {
     let dead_id = letter.dead_id;
     if letter.reason == DeadReason::Malformed.as_str() && request.body_of(letter).is_none() {
         return Err(malformed(dead_id, letter.error.as_deref().unwrap_or_default()));

@@ -8,13 +8,13 @@ use litepost_core::Event;
 use litepost_core::pipeline::{BlockedGroup, BlockedState};
 
 use super::groups::place_of;
-use super::{Request, claim, scope_of};
-use crate::admin::Blocked;
+use super::{InOrderReplayRequest, claim, scope_of};
+use crate::admin::BlockedGroupInLane;
 use crate::dead::DeadSummary;
-use crate::operations::Replayed;
-use crate::operations::chunks::Chunk;
-use crate::operations::cursors::{self, Pending};
-use crate::operations::operator::Tx;
+use crate::operations::ReplayedDeadLetter;
+use crate::operations::chunks::TransactionBudget;
+use crate::operations::cursors::{self, PendingEventFilter};
+use crate::operations::operator::OperationTx;
 use crate::operations::replay::replay_of;
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock, routing};
@@ -23,8 +23,8 @@ use crate::{StoreError, clock, routing};
 /// events. A blocked key records only its first pending event, so it cannot leave one out.
 pub(super) fn is_possible(
     state: &dyn Snapshot,
-    request: Request<'_>,
-    held: &Blocked,
+    request: InOrderReplayRequest<'_>,
+    held: &BlockedGroupInLane,
     letters: &[DeadSummary],
 ) -> Result<bool, StoreError> {
     let (destination, Some(first)) = (request.destination, letters.first()) else { return Ok(false) };
@@ -38,7 +38,7 @@ pub(super) fn is_possible(
         members.extend(state.envelope(seq)?.filter(is_member).map(|event| event.seq));
     }
     let (lane, names) = (cursors::lane(state, destination, held.lane)?, cursors::destinations(state)?);
-    let others = names.iter().filter(|name| *name != destination).map(|name| Pending::read(state, name));
+    let others = names.iter().filter(|name| *name != destination).map(|name| PendingEventFilter::read(state, name));
     let others = others.collect::<Result<Vec<_>, _>>()?;
     let oldest = if state.can_set_aside()? { state.bounds()?.map(|(oldest, _)| oldest) } else { None };
     for letter in letters {
@@ -69,12 +69,12 @@ pub(super) fn is_possible(
 
 /// Makes `letters` the first pending events of their group, and removes them from the counts of dead letters.
 pub(super) fn run(
-    tx: Tx<'_>,
-    mut held: Blocked,
+    tx: OperationTx<'_>,
+    mut held: BlockedGroupInLane,
     letters: &[DeadSummary],
     release: bool,
-    chunk: &mut Chunk,
-) -> Result<Vec<Replayed>, StoreError> {
+    chunk: &mut TransactionBudget,
+) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     letters.iter().try_for_each(|letter| claim(&*tx, letter, chunk).map(drop))?;
     tx.write(|tx| {
         let (destination, now) = (&letters[0].destination, clock::wall());
@@ -100,5 +100,5 @@ pub(super) fn run(
         tx.save_cursor(&lane)?;
         tx.save_key(destination, &held)
     })?;
-    Ok(letters.iter().map(|letter| Replayed::new(letter, letter.seq)).collect())
+    Ok(letters.iter().map(|letter| ReplayedDeadLetter::new(letter, letter.seq)).collect())
 }

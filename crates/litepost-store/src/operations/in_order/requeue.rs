@@ -6,14 +6,14 @@
 use litepost_core::Seq;
 
 use super::groups::place_of;
-use super::{Request, append, scope_of};
+use super::{InOrderReplayRequest, append, scope_of};
 use crate::StoreError;
-use crate::admin::{Blocked, KeyFilter};
+use crate::admin::{BlockedGroupInLane, KeyFilter};
 use crate::dead::DeadSummary;
-use crate::operations::chunks::Chunk;
-use crate::operations::operator::Tx;
-use crate::operations::replay::{Appender, unresolved};
-use crate::operations::{Replayed, cursors, refused};
+use crate::operations::chunks::TransactionBudget;
+use crate::operations::operator::OperationTx;
+use crate::operations::replay::{ReplayAppender, unresolved};
+use crate::operations::{ReplayedDeadLetter, cursors, refused};
 use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
@@ -24,13 +24,13 @@ const BYTES_MAX: i64 = 256 << 20;
 
 /// Replays `letters` before the held events, and ends the hold.
 pub(super) fn run(
-    tx: Tx<'_>,
-    request: Request<'_>,
-    held: &Blocked,
+    tx: OperationTx<'_>,
+    request: InOrderReplayRequest<'_>,
+    held: &BlockedGroupInLane,
     letters: &[DeadSummary],
-    appender: &mut Appender,
-    chunk: &mut Chunk,
-) -> Result<Vec<Replayed>, StoreError> {
+    appender: &mut ReplayAppender,
+    chunk: &mut TransactionBudget,
+) -> Result<Vec<ReplayedDeadLetter>, StoreError> {
     let destination = request.destination;
     let room = EVENTS_MAX.checked_sub(letters.len()).ok_or_else(|| too_large(held))?;
     tx.write(|tx| tx.lock_log())?;
@@ -60,14 +60,14 @@ pub(super) fn run(
         tx.save_cursor(&lane)?;
         tx.delete_keys(&KeyFilter::of(destination).in_lane(held.lane).in_line(&held.line))
     })?;
-    Ok(replayed.into_iter().map(|replay| Replayed { waits: false, ..replay }).collect())
+    Ok(replayed.into_iter().map(|replay| ReplayedDeadLetter { waits: false, ..replay }).collect())
 }
 
 /// The positions and sizes of the group's pending events, including those that the lane has not read. Fails above `limit`.
 fn held_events(
     state: &dyn Snapshot,
     destination: &str,
-    held: &Blocked,
+    held: &BlockedGroupInLane,
     limit: usize,
 ) -> Result<Vec<(Seq, i64)>, StoreError> {
     if usize::try_from(held.row.waiting).is_ok_and(|waiting| waiting > limit) {
@@ -105,7 +105,7 @@ fn held_events(
     Ok(events)
 }
 
-fn too_large(held: &Blocked) -> StoreError {
+fn too_large(held: &BlockedGroupInLane) -> StoreError {
     let (line, mebibytes) = (&held.line, BYTES_MAX >> 20);
     let message =
         format!("{line} would have to be appended again, and has over {EVENTS_MAX} events or {mebibytes} MiB");

@@ -8,7 +8,7 @@ use litepost_core::{LaneAssignment, Millis, Seq, SeqRanges};
 
 use crate::admin::AdminTx;
 use crate::breaker::BreakerState;
-use crate::lanes::FormerSplit;
+use crate::lanes::FormerAssignment;
 use crate::operations::cursors;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
@@ -38,9 +38,9 @@ impl OldLanes {
         self.lanes.iter().map(|lane| lane.generation).fold(0, i64::max)
     }
 
-    pub(super) fn as_former(&self) -> FormerSplit {
+    pub(super) fn as_former(&self) -> FormerAssignment {
         let reached = self.lanes.iter().map(|lane| lane.reached).collect();
-        FormerSplit { generation: self.generation(), split: self.split.clone(), counts: true, reached }
+        FormerAssignment { generation: self.generation(), split: self.split.clone(), counts: true, reached }
     }
 
     /// Keeps this assignment for the ledger, and deletes old ones that ended within `settled`.

@@ -11,42 +11,42 @@ use litepost_core::pipeline::BlockedState;
 use litepost_core::{LaneAssignment, OrderingGroup, OrderingGroupKind, Seq, SeqRanges};
 
 use super::old::OldLanes;
-use super::{LanesChanged, PAUSE_NAME, require_unblocked};
+use super::{LaneChangeReport, PAUSE_NAME, require_unblocked};
 use crate::StoreError;
-use crate::admin::{AdminTx, Blocked, KeyFilter};
-use crate::operations::{Scope, cursors};
+use crate::admin::{AdminTx, BlockedGroupInLane, KeyFilter};
+use crate::operations::{OperationScope, cursors};
 use crate::routing::{SettledByLanes, blocked_events, settled_in_lane};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// Rows in one write.
 const BATCH_ROWS: usize = 250;
 
-pub(in crate::operations) enum Write {
+pub(in crate::operations) enum LaneChangeWrite {
     /// Rows of one lane.
     Insert(u32, Vec<(OrderingGroup, BlockedGroup)>),
     Delete(u32, Vec<(OrderingGroup, BlockedGroup)>),
-    Switch(Box<Switch>),
+    Switch(Box<LaneSwitchPlan>),
     /// Ends the pause.
     Resume,
 }
 
 /// Everything that the switch needs, read beforehand.
-pub(in crate::operations) struct Switch {
+pub(in crate::operations) struct LaneSwitchPlan {
     to: LaneAssignment,
     positions: Vec<(Seq, SeqRanges)>,
     /// The blocked events of each new lane, strays included.
     waiting: Vec<i64>,
     /// Moves the rows of keys and topics.
-    moves: Vec<Write>,
+    moves: Vec<LaneChangeWrite>,
     settled: SettledByLanes,
     settled_up_to: Seq,
 }
 
 /// By how many blocked events each lane has grown in a transaction.
 #[derive(Default)]
-pub(in crate::operations) struct Moved(BTreeMap<u32, i64>);
+pub(in crate::operations) struct BlockedCountDeltas(BTreeMap<u32, i64>);
 
-impl Moved {
+impl BlockedCountDeltas {
     /// Balances the counters.
     pub(in crate::operations) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
         cursors::of(tx, Some(destination))?.into_iter().try_for_each(|lane| match self.0.get(&lane.lane) {
@@ -56,7 +56,7 @@ impl Moved {
     }
 }
 
-impl Write {
+impl LaneChangeWrite {
     pub(super) fn is_switch(&self) -> bool {
         matches!(self, Self::Switch(_))
     }
@@ -66,7 +66,7 @@ impl Write {
         self,
         tx: &dyn AdminTx,
         destination: &str,
-        moved: &mut Moved,
+        moved: &mut BlockedCountDeltas,
     ) -> Result<usize, StoreError> {
         let events = |rows: &[(OrderingGroup, BlockedGroup)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
         match self {
@@ -80,7 +80,7 @@ impl Write {
                 tx.stored().save_lines(destination, lane, (&[], &lines), 0).map(|()| lines.len())
             }
             Self::Switch(switch) => {
-                let Switch { to, positions, waiting, moves, settled, settled_up_to } = *switch;
+                let LaneSwitchPlan { to, positions, waiting, moves, settled, settled_up_to } = *switch;
                 let old = OldLanes::read(tx, destination)?;
                 moves.into_iter().try_for_each(|write| write.apply(tx, destination, moved).map(drop))?;
                 moved.0.clear();
@@ -89,24 +89,24 @@ impl Write {
                 }
                 tx.replace_lanes(destination, &to, &old.successors(positions, &waiting), &settled).map(|()| 1)
             }
-            Self::Resume => tx.delete_pause(destination, Scope::Destination.kind(), PAUSE_NAME).map(|()| 1),
+            Self::Resume => tx.delete_pause(destination, OperationScope::Destination.kind(), PAUSE_NAME).map(|()| 1),
         }
     }
 }
 
 /// Groups rows into writes of one lane each.
 pub(in crate::operations) fn batches(
-    mut keys: Vec<Blocked>,
-    write: fn(u32, Vec<(OrderingGroup, BlockedGroup)>) -> Write,
-) -> Vec<Write> {
+    mut keys: Vec<BlockedGroupInLane>,
+    write: fn(u32, Vec<(OrderingGroup, BlockedGroup)>) -> LaneChangeWrite,
+) -> Vec<LaneChangeWrite> {
     keys.sort_by_key(|key| key.lane);
-    let rows = |keys: &[Blocked]| keys.iter().map(|key| (key.line.clone(), key.row.clone())).collect();
+    let rows = |keys: &[BlockedGroupInLane]| keys.iter().map(|key| (key.line.clone(), key.row.clone())).collect();
     let batches = keys.chunk_by(|one, other| one.lane == other.lane).flat_map(|lane| lane.chunks(BATCH_ROWS));
     batches.map(|keys| write(keys[0].lane, rows(keys))).collect()
 }
 
 /// Version 0.1.1 also leaves empty rows of single events. An empty key is no stray: a ledger may have passed its next events.
-fn is_stray(key: &Blocked, owner: u32) -> bool {
+fn is_stray(key: &BlockedGroupInLane, owner: u32) -> bool {
     key.line.kind == OrderingGroupKind::Event && (key.lane != owner || key.row.waiting == 0)
 }
 
@@ -116,17 +116,17 @@ pub(super) fn next(
     state: &dyn Snapshot,
     destination: &str,
     to: &LaneAssignment,
-) -> Result<(LanesChanged, Vec<Write>), StoreError> {
+) -> Result<(LaneChangeReport, Vec<LaneChangeWrite>), StoreError> {
     let old = OldLanes::read(state, destination)?;
     if state.split(destination)? != old.split {
         return Err(StoreError::BadState { table: "litepost_cursor", column: "lanes" });
     }
     let reordered = old.split.ordering != to.ordering || old.split.priority != to.priority;
-    let mut answer = LanesChanged { from: old.split.lanes, to: to.lanes, reordered, between: 0 };
+    let mut answer = LaneChangeReport { from: old.split.lanes, to: to.lanes, reordered, between: 0 };
     let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
     let owners = lanes_under(state, &keys, &old.split, &old.split)?;
     let strays = keys.iter().zip(owners).filter(|(key, owner)| is_stray(key, *owner));
-    let deletions = batches(strays.map(|(key, _)| key.clone()).collect(), Write::Delete);
+    let deletions = batches(strays.map(|(key, _)| key.clone()).collect(), LaneChangeWrite::Delete);
     if !deletions.is_empty() || old.split == *to {
         return Ok((answer, deletions));
     }
@@ -135,7 +135,7 @@ pub(super) fn next(
     }
     let (lanes, positions) =
         (lanes_under(state, &keys, &old.split, to)?, old.positions(state, to, &mut answer.between)?);
-    let mut switch = Switch {
+    let mut switch = LaneSwitchPlan {
         to: to.clone(),
         waiting: vec![0; positions.len()],
         moves: Vec::new(),
@@ -150,15 +150,18 @@ pub(super) fn next(
             if let Some(with_original) = switch.waiting.get_mut(key.lane as usize) {
                 *with_original += key.row.waiting;
             }
-            copies.push(Blocked { lane, ..key });
+            copies.push(BlockedGroupInLane { lane, ..key });
         } else if lane != key.lane {
-            arriving.push(Blocked { lane, ..key.clone() });
+            arriving.push(BlockedGroupInLane { lane, ..key.clone() });
             leaving.push(key);
         }
     }
-    switch.moves = batches(leaving, Write::Delete).into_iter().chain(batches(arriving, Write::Insert)).collect();
-    let mut writes = batches(copies, Write::Insert);
-    writes.push(Write::Switch(switch.into()));
+    switch.moves = batches(leaving, LaneChangeWrite::Delete)
+        .into_iter()
+        .chain(batches(arriving, LaneChangeWrite::Insert))
+        .collect();
+    let mut writes = batches(copies, LaneChangeWrite::Insert);
+    writes.push(LaneChangeWrite::Switch(switch.into()));
     Ok((answer, writes))
 }
 
@@ -166,7 +169,7 @@ pub(super) fn next(
 /// or topic keeps its priority, which cannot change while it is blocked.
 fn lanes_under(
     state: &dyn Snapshot,
-    keys: &[Blocked],
+    keys: &[BlockedGroupInLane],
     from: &LaneAssignment,
     to: &LaneAssignment,
 ) -> Result<Vec<u32>, StoreError> {
@@ -179,7 +182,7 @@ fn lanes_under(
             }
         })?;
     }
-    let lane_of = |key: &Blocked| {
+    let lane_of = |key: &BlockedGroupInLane| {
         // A keyless event that failed under `ordering = "keyed"` has its own row, in the lane of its topic.
         if key.line.kind == OrderingGroupKind::Event
             && key.row.state != BlockedState::Scheduled
@@ -201,7 +204,7 @@ fn settled_by_lanes(
     state: &dyn Snapshot,
     old: &OldLanes,
     positions: &[(Seq, SeqRanges)],
-    (keys, lanes): (&[Blocked], &[u32]),
+    (keys, lanes): (&[BlockedGroupInLane], &[u32]),
 ) -> Result<SettledByLanes, StoreError> {
     let mut by_old_lane = vec![Vec::new(); old.lanes.len()];
     for lane in keys.iter().map(|key| key.lane).collect::<BTreeSet<u32>>() {

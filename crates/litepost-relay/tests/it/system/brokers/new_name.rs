@@ -3,7 +3,7 @@
 use litepost::SqliteStore;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::rename::rename;
-use litepost_store::operations::{Operator, Who};
+use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_testkit::conformance::{Desk, Duplicates, Harness, Target, judge};
 
 /// Loses the cursor's writes as a crash can, and renames the destination. Returns the old configuration.
@@ -15,7 +15,7 @@ pub(super) fn rename_after_a_crash(desk: &Desk, from: &str, to: &str) -> String 
     std::fs::write(&path, old.replace(&format!("sink.{from}]"), &format!("sink.{to}]"))).unwrap();
     let config = Config::load(&path, Purpose::Deliver).unwrap();
     let (file, to, from) = (&config.files()[0], &config.apps[0].destinations[0], format!("shop.{from}"));
-    let mut operator = Operator::open(&SqliteStore::new(&file.path), Who::default()).unwrap();
+    let mut operator = Operator::open(&SqliteStore::new(&file.path), AuditAttribution::default()).unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(rename(&mut operator, file, &from, to, false)).unwrap();
     old
 }

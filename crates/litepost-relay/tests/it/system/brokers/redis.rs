@@ -1,7 +1,7 @@
 //! Redis Streams, on a real server, consumed by redis-py.
 
 use litepost::NewEvent;
-use litepost::operate::{Operator, Who};
+use litepost::operate::{AuditAttribution, Operator};
 use litepost_relay::relay::Drained;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
@@ -29,7 +29,7 @@ impl RedisHarness {
 /// Whether `litepost where` reports the event at `seq` as possibly lost.
 pub(crate) fn is_possibly_lost(desk: &Desk, seq: usize) -> bool {
     let found = litepost::locate::locate(desk.outbox(), &desk.sent()[seq - 1].id, &[], |_, _| {}).unwrap();
-    found.destinations[0].state == litepost::locate::State::PossiblyLost
+    found.destinations[0].state == litepost::locate::DeliveryState::PossiblyLost
 }
 
 /// Runs one command with redis-py; what it answers is not looked at.
@@ -254,7 +254,7 @@ fn an_adopted_file_has_lost_nothing() {
     desk.write_many(20, 5);
     desk.drain_everything();
     let path = desk.path("shop.db");
-    let who = Who { actor: "test".into(), reason: None };
+    let who = AuditAttribution { actor: "test".into(), reason: None };
     Operator::open(&path, who).unwrap().adopt().unwrap();
     desk.write_many(20, 5);
     desk.drain_everything();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use litepost_core::{EventRef, Unavailable, UnavailableKind};
 use litepost_engine::recovery::Change;
-use litepost_store::failpoint::{self, Point};
+use litepost_store::failpoint::{self, Failpoint};
 
 use super::{SqlSink, late};
 use crate::clock;
@@ -27,7 +27,7 @@ impl<S: Session> SqlSink<S> {
         let Some(parts) = state.after_each(events, size) else { return Ok(0) };
         let batches = steps.chunks(size).zip(&parts);
         let works: Vec<Work<'_>> = batches.map(|(steps, (guards, _))| Work { steps, guards }).collect();
-        if failpoint::hit(Point::RemoteBeforeApply) {
+        if failpoint::hit(Failpoint::RemoteBeforeApply) {
             return Err(late(self.deadline));
         }
         let began = clock::instant();
@@ -42,7 +42,7 @@ impl<S: Session> SqlSink<S> {
         let committed = applied?;
         self.swift = clock::instant().duration_since(began) < SWIFT * u32::try_from(works.len()).unwrap_or(1);
         // An answer that was lost after its effect.
-        if failpoint::hit(Point::RemoteAfterApply) {
+        if failpoint::hit(Failpoint::RemoteAfterApply) {
             return Err(late(self.deadline));
         }
         let all = committed == parts.len();
