@@ -3,7 +3,7 @@
 //! The crate `litepost` needs rusqlite 0.39 and bundles SQLite. This one accepts older versions and leaves the choice of
 //! SQLite to the application. The statement, its values and the errors come from [`litepost::contract`].
 
-use litepost::contract::{Bind, CANCEL, INSERT, INSERT_NEXT, Row};
+use litepost::contract::{CANCEL, INSERT, INSERT_NEXT, InsertValue, OutboxInsert};
 pub use litepost::{Cancellation, EnqueueError, Enqueued, NewEvent, NewPayload};
 use rusqlite::types::Null;
 use rusqlite::{Connection, ToSql, params_from_iter};
@@ -15,7 +15,7 @@ use rusqlite::{Connection, ToSql, params_from_iter};
 pub fn enqueue(tx: &Connection, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     require_transaction(tx)?;
     litepost::contract::check_topic(event.topic())?;
-    insert(tx, Row::new(event)).map_err(convert)
+    insert(tx, OutboxInsert::new(event)).map_err(convert)
 }
 
 /// Writes all of the events or none: after an error, the transaction is as it was before the call.
@@ -47,7 +47,7 @@ fn require_transaction(tx: &Connection) -> Result<(), EnqueueError> {
     if tx.is_autocommit() { Err(EnqueueError::NoTransaction) } else { Ok(()) }
 }
 
-fn insert(tx: &Connection, row: Row<'_>) -> rusqlite::Result<Enqueued> {
+fn insert(tx: &Connection, row: OutboxInsert<'_>) -> rusqlite::Result<Enqueued> {
     let binds = row.binds();
     let values = params_from_iter(binds.iter().map(value));
     if row.takes_next_version() {
@@ -60,12 +60,12 @@ fn insert(tx: &Connection, row: Row<'_>) -> rusqlite::Result<Enqueued> {
     Ok(row.enqueued(rows as u64, tx.last_insert_rowid()))
 }
 
-fn value<'a>(bind: &'a Bind<'_>) -> &'a dyn ToSql {
+fn value<'a>(bind: &'a InsertValue<'_>) -> &'a dyn ToSql {
     match bind {
-        Bind::Null => &Null,
-        Bind::Integer(number) => number,
-        Bind::Text(text) => text,
-        Bind::Blob(bytes) => bytes,
+        InsertValue::Null => &Null,
+        InsertValue::Integer(number) => number,
+        InsertValue::Text(text) => text,
+        InsertValue::Blob(bytes) => bytes,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Runs the INSERT through sqlx. `litepost-sqlx` and `litepost-sqlx08` have identical copies of this file.
 
-use litepost::contract::{Bind, CANCEL, INSERT, INSERT_NEXT, Row};
+use litepost::contract::{CANCEL, INSERT, INSERT_NEXT, InsertValue, OutboxInsert};
 use litepost::{Cancellation, EnqueueError, Enqueued, NewEvent};
 use sqlx::sqlite::{Sqlite, SqliteRow};
 use sqlx::{Connection as _, Row as _, Transaction};
@@ -16,15 +16,15 @@ pub async fn enqueue(tx: &mut Transaction<'_, Sqlite>, event: &NewEvent) -> Resu
 
 async fn write(tx: &mut Transaction<'_, Sqlite>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     litepost::contract::check_topic(event.topic())?;
-    let row = Row::new(event);
+    let row = OutboxInsert::new(event);
     let next = row.takes_next_version();
     let mut query = sqlx::query::<Sqlite>(if next { INSERT_NEXT } else { INSERT });
     for value in row.binds() {
         query = match value {
-            Bind::Null => query.bind(None::<i64>),
-            Bind::Integer(number) => query.bind(number),
-            Bind::Text(text) => query.bind(text.into_owned()),
-            Bind::Blob(bytes) => query.bind(bytes.to_vec()),
+            InsertValue::Null => query.bind(None::<i64>),
+            InsertValue::Integer(number) => query.bind(number),
+            InsertValue::Text(text) => query.bind(text.into_owned()),
+            InsertValue::Blob(bytes) => query.bind(bytes.to_vec()),
         };
     }
     if next {

@@ -406,7 +406,7 @@ pub(crate) fn preview(event: &Event, characters: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use litepost::contract::Row;
+    use litepost::contract::OutboxInsert;
     use litepost_core::Seq;
 
     use super::*;
@@ -416,7 +416,7 @@ mod tests {
     }
 
     fn payload(line: &str) -> String {
-        format!("{:?}", Row::new(&parse(line.as_bytes(), None, 128).unwrap()).binds()[4])
+        format!("{:?}", OutboxInsert::new(&parse(line.as_bytes(), None, 128).unwrap()).binds()[4])
     }
 
     fn refused(line: &str) -> String {
@@ -440,7 +440,7 @@ mod tests {
         let version = |json: &str| {
             let event =
                 parse(format!(r#"{{"topic":"t","key":"k","payload":1,"version":{json}}}"#).as_bytes(), None, 128)?;
-            let row = Row::new(&event);
+            let row = OutboxInsert::new(&event);
             Ok::<_, String>((row.takes_next_version(), format!("{:?}", row.binds()[6])))
         };
         assert_eq!(version("7"), Ok((false, "Integer(7)".into())));

@@ -102,9 +102,9 @@ impl Hands {
     }
 
     /// For deeds on what sqloutbox still holds.
-    pub(crate) fn deed(&self) -> litepost::sqloutbox::Deed {
+    pub(crate) fn deed(&self) -> litepost::sqloutbox::OperationContext {
         let who = AuditAttribution { actor: self.actor(), reason: self.reason.clone() };
-        litepost::sqloutbox::Deed { who, dry_run: self.dry_run }
+        litepost::sqloutbox::OperationContext { who, dry_run: self.dry_run }
     }
 
     fn actor(&self) -> String {

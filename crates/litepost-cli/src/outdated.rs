@@ -1,6 +1,6 @@
 //! The notice about an outbox in storage format 1, whose insert trigger can drop events.
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost_relay::stores::Location;
 
@@ -11,6 +11,6 @@ pub(crate) const FIX: &str = "upgrade every relay and client, then run `litepost
 /// False for a file that cannot be read, which other checks report.
 pub(crate) fn is_format_1(location: &Location) -> bool {
     let Some(path) = location.file() else { return false };
-    let state = connection::open(path, Access::ReadOnly).and_then(|file| schema::version(&file));
+    let state = connection::open(path, AccessMode::ReadOnly).and_then(|file| schema::version(&file));
     matches!(state, Ok(SchemaState::Older(1)))
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost_relay::config::{Config, Outbox, OutboxFile, Purpose};
 use litepost_relay::stores::Location;
 
@@ -142,7 +142,7 @@ impl Place {
     /// The files that match, if `--database` is a pattern. It is an error if there are none.
     pub(crate) fn matches(&self) -> Result<Option<Vec<PathBuf>>, Failure> {
         let Self::Database(Location::File(path)) = self else { return Ok(None) };
-        let files = Pattern::new(Path::new(""), path).map(|pattern| pattern.files());
+        let files = PathPattern::new(Path::new(""), path).map(|pattern| pattern.files());
         if files.as_ref().is_some_and(Vec::is_empty) {
             return Err(Failure::user(format!("no file matches {}", path.display()), "check the pattern"));
         }

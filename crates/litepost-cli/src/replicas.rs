@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use litepost::connection::{self, Access};
-use litepost::incarnation::{self, Marked};
+use litepost::connection::{self, AccessMode};
+use litepost::incarnation::{self, CopyStatus};
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores::Location;
 use litepost_store::status::DestinationCondition;
@@ -19,9 +19,9 @@ pub(crate) const ADOPT_SOURCE: &str = "run `litepost adopt`; the file's rows the
 
 /// Whether a file is a copy that has not been adopted.
 pub(crate) fn is_copy(file: &Path) -> bool {
-    connection::open(file, Access::ReadOnly)
+    connection::open(file, AccessMode::ReadOnly)
         .and_then(|found| incarnation::marked(&found, file))
-        .is_ok_and(|found| found == Marked::Copy)
+        .is_ok_and(|found| found == CopyStatus::Copy)
 }
 
 /// The replicas whose triggers write to the log while no relay reads it for them.

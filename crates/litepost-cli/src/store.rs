@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 
 use litepost::SqliteStore;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::Millis;
 use litepost_relay::stores::Location;
 use litepost_store::status::{self, FileStatus};
@@ -27,7 +27,7 @@ impl ReadOnly {
     /// `None` for an outbox in PostgreSQL.
     pub(crate) fn connection(&self) -> Result<Option<&Connection>, StoreError> {
         if let (Some(path), None) = (self.location.file(), self.connection.get()) {
-            let _ = self.connection.set(connection::open(path, Access::ReadOnly)?);
+            let _ = self.connection.set(connection::open(path, AccessMode::ReadOnly)?);
         }
         Ok(self.connection.get())
     }

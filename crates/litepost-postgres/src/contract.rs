@@ -2,7 +2,7 @@
 //!
 //! Every Rust adapter runs this one statement, so all of them write the same row and report the same errors.
 
-use litepost::contract::Bind;
+use litepost::contract::InsertValue;
 use litepost::{EnqueueError, NewEvent};
 
 /// Takes the fields of [`Row`] in order, and returns one row for [`Enqueued::from_row`].
@@ -36,13 +36,14 @@ pub struct Row {
 impl Row {
     /// Gives `event` an id unless it has one.
     pub fn new(event: &NewEvent) -> Self {
-        let row = litepost::contract::Row::new(event);
+        let row = litepost::contract::OutboxInsert::new(event);
         let [id, topic, key, kind, payload, headers, version, dedup_key, source, _, deliver_after, expires_at] =
             row.binds();
-        let text = |bind: Bind<'_>| if let Bind::Text(text) = bind { Some(text.into_owned()) } else { None };
-        let integer = |bind: Bind<'_>| if let Bind::Integer(number) = bind { Some(number) } else { None };
+        let text =
+            |bind: InsertValue<'_>| if let InsertValue::Text(text) = bind { Some(text.into_owned()) } else { None };
+        let integer = |bind: InsertValue<'_>| if let InsertValue::Integer(number) = bind { Some(number) } else { None };
         let (payload, is_binary) = match payload {
-            Bind::Blob(bytes) => (bytes.to_vec(), true),
+            InsertValue::Blob(bytes) => (bytes.to_vec(), true),
             other => (text(other).unwrap_or_default().into_bytes(), false),
         };
         Self {

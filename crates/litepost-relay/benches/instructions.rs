@@ -10,7 +10,7 @@
 
 use std::path::Path;
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::lanes::{LaneStore, Lease, LeaseClaim, LeaseResponse, StartPosition};
 use litepost::log::LogReader;
 use litepost::{NewEvent, enqueue, schema};
@@ -57,7 +57,7 @@ fn check_every_part() {
         run(part, folder.path(), events);
     }
     let number = |file: &str, sql: &str| -> i64 {
-        let database = connection::open(folder.path().join(file), Access::ReadOnly).unwrap();
+        let database = connection::open(folder.path().join(file), AccessMode::ReadOnly).unwrap();
         database.query_row(sql, [], |row| row.get(0)).unwrap()
     };
     assert_eq!(number("enqueue", "SELECT count(*) FROM litepost_outbox"), 2 * events);
@@ -67,7 +67,7 @@ fn check_every_part() {
 fn prepare(folder: &Path, events: i64) {
     for name in ["enqueue", "drain", "settle"] {
         let path = folder.join(name);
-        let mut connection = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+        let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
         connection::enable_wal(&connection).unwrap();
         schema::migrate(&mut connection).unwrap();
         connection
@@ -88,7 +88,7 @@ fn prepare(folder: &Path, events: i64) {
 
 /// One event, one commit.
 fn enqueue_each(folder: &Path, events: i64) {
-    let mut app = connection::open(folder.join("enqueue"), Access::ReadWrite).unwrap();
+    let mut app = connection::open(folder.join("enqueue"), AccessMode::ReadWrite).unwrap();
     app.pragma_update(None, "synchronous", "NORMAL").unwrap();
     let body = "x".repeat(256);
     for _ in 0..events {

@@ -16,7 +16,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
@@ -88,7 +88,8 @@ fn compare(name: &str, destination: &str, targets: &mut Targets) {
 /// An outbox and a configuration with one destination.
 fn outbox(destination: &str) -> tempfile::TempDir {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut outbox = Options::new(Access::ReadWrite).create(true).open(folder.path().join("shop.db")).unwrap();
+    let mut outbox =
+        ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(folder.path().join("shop.db")).unwrap();
     connection::enable_wal(&outbox).unwrap();
     schema::migrate(&mut outbox).unwrap();
     let config = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.one]\n{destination}\n");
@@ -153,7 +154,7 @@ fn producer(folder: &Path, rate: u32, events: u32) -> Vec<Commit> {
 }
 
 fn produce(database: &Path, rate: u32, events: u32) {
-    let mut app = connection::open(database, Access::ReadWrite).unwrap();
+    let mut app = connection::open(database, AccessMode::ReadWrite).unwrap();
     app.pragma_update(None, "synchronous", "NORMAL").unwrap();
     let (body, start) = ("x".repeat(PAYLOAD_BYTES), Instant::now());
     let commit = |n: u32| -> Commit {

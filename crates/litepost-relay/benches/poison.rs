@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::lanes::RetentionPolicy;
 use litepost::schema;
 use litepost_core::{Outcome, PipelineConfig, Rejection, Unavailable};
@@ -136,7 +136,7 @@ fn healthy_rate(events: i64, poisoned: bool) -> f64 {
 
 /// Every key has its events spread over the whole log.
 fn fill(path: &Path, events: i64) {
-    let mut connection = Options::new(Access::ReadWrite).create(true).open(path).unwrap();
+    let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path).unwrap();
     connection.query_row("PRAGMA journal_mode = wal", [], |_| Ok(())).unwrap();
     schema::migrate(&mut connection).unwrap();
     connection

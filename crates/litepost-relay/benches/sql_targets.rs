@@ -25,7 +25,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue_many, schema};
 use litepost_core::BindValue;
 use litepost_core::statement::{BindArgs, Statement};
@@ -218,7 +218,8 @@ fn step(at: usize, mixed: bool) -> (&'static str, Vec<BindValue>) {
 
 fn fill(events: usize, mixed: bool) -> TempDir {
     let folder = tempfile::tempdir_in(".").unwrap();
-    let mut db = Options::new(Access::ReadWrite).create(true).open(folder.path().join("shop.db")).unwrap();
+    let mut db =
+        ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(folder.path().join("shop.db")).unwrap();
     db.query_row("PRAGMA journal_mode = wal", [], |_| Ok(())).unwrap();
     schema::migrate(&mut db).unwrap();
     let tx = db.transaction().unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Once;
 
 use litepost::StoreError;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost_replicate::destination::Address;
 pub use litepost_replicate::{Error, Options, Progress, Replication, is_fenced};
@@ -20,7 +20,7 @@ pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
     if !database.is_file() {
         return Ok(Vec::new());
     }
-    litepost_replicate::progress(&connection::open(database, Access::ReadOnly)?)
+    litepost_replicate::progress(&connection::open(database, AccessMode::ReadOnly)?)
 }
 
 /// As [`progress`], with the rest of each replica's state.
@@ -29,7 +29,7 @@ pub fn summaries(database: &Path) -> Result<Vec<Summary>, Error> {
     if !database.is_file() {
         return Ok(Vec::new());
     }
-    summaries_of(&connection::open(database, Access::ReadOnly)?)
+    summaries_of(&connection::open(database, AccessMode::ReadOnly)?)
 }
 
 /// The name of a replica that the user has not named. It depends on where the target is, and not on how to log in.
@@ -54,7 +54,7 @@ pub(crate) fn is_replica(destination: &DestinationConfig) -> bool {
 /// Creates the outbox tables of a replicated database that has none. Never creates the file.
 pub(crate) fn create_outbox(source: &OutboxConfig) -> Result<(), StoreError> {
     static WARNED: Once = Once::new();
-    let mut connection = connection::open(&source.path, Access::ReadWrite)?;
+    let mut connection = connection::open(&source.path, AccessMode::ReadWrite)?;
     if schema::version(&connection)? != SchemaState::Absent {
         return Ok(());
     }

@@ -134,7 +134,7 @@ fn wait(due: Instant) -> Instant {
 
 /// `steady`: with a sync at each commit, the disk's pace would be all that a soak measures. (Nobody cuts the power here.)
 fn open(database: &Path, steady: bool) -> Result<Connection, TortureError> {
-    let outbox = litepost::connection::open(database, litepost::connection::Access::ReadWrite)?;
+    let outbox = litepost::connection::open(database, litepost::connection::AccessMode::ReadWrite)?;
     outbox.busy_timeout(PATIENCE)?;
     if steady {
         outbox.pragma_update(None, "synchronous", "NORMAL")?;

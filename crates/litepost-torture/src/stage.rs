@@ -49,7 +49,8 @@ impl Stage {
     ) -> Result<Self, TortureError> {
         let owned = |(checked, relays): (&str, &str)| (checked.to_owned(), relays.to_owned());
         let stage = Self { folder: folder.to_owned(), postgres: postgres.map(owned), webhook, server: None };
-        let options = litepost::connection::Options::new(litepost::connection::Access::ReadWrite).create(true);
+        let options =
+            litepost::connection::ConnectionOptions::new(litepost::connection::AccessMode::ReadWrite).create(true);
         let mut outbox = options.open(stage.outbox())?;
         litepost::connection::enable_wal(&outbox)?;
         litepost::schema::migrate(&mut outbox)?;
@@ -170,7 +171,7 @@ impl Stage {
         deliveries: &[Delivery],
         permitted: &Permitted,
     ) -> Result<Vec<Violation>, TortureError> {
-        let file = || litepost::connection::open(self.outbox(), litepost::connection::Access::ReadOnly);
+        let file = || litepost::connection::open(self.outbox(), litepost::connection::AccessMode::ReadOnly);
         let problems: Vec<String> = match &self.server {
             Some(outbox) => outbox.verify()?.into_iter().collect(),
             None => litepost::verify(&file()?)?.problems.iter().map(ToString::to_string).collect(),

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost::SqliteStore;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::Millis;
 use litepost_relay::replica;
 use litepost_relay::stores::stamps::Stamps;
@@ -40,7 +40,7 @@ impl Reading {
         };
         let location = source.location();
         let Some(path) = location.file() else { return source.store().read(read) };
-        let connection = connection::open(path, Access::ReadOnly)?;
+        let connection = connection::open(path, AccessMode::ReadOnly)?;
         let mut reading = SqliteStore::read_through(&connection, read)?;
         if source.routing.iter().any(|routing| routing.topics.is_internal()) {
             reading.replicas = replica::summaries_of(&connection).unwrap_or_default();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_relay::replica::Progress;
 use litepost_relay::stores;
 use litepost_store::aside::AsideSummary;
@@ -242,7 +242,7 @@ fn looked(shown: &Shown, index: usize, source: &Source, with_dead: bool, holders
             Err(StoreError::Missing { .. }) => None,
             // The relay creates the tables in the file's first turn, unless it cannot write there.
             Err(StoreError::NotMigrated) if !looked.replicated_by.is_empty() => {
-                connection::open(&source.path, Access::ReadWrite).err().map(|error| error.to_string())
+                connection::open(&source.path, AccessMode::ReadWrite).err().map(|error| error.to_string())
             }
             Err(error) => Some(error.to_string()),
         };

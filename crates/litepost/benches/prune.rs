@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use litepost::connection::{self, Access, Options};
-use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, StartPosition};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
+use litepost::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
@@ -72,7 +72,7 @@ fn measure(events: i64, payload_bytes: i64, targets: &mut Targets) {
                 continue;
             }
             if moved.elapsed() >= CHECKPOINT_EVERY {
-                store.checkpoint(Mode::Passive).unwrap();
+                store.checkpoint(CheckpointMode::Passive).unwrap();
                 moved = Instant::now();
             }
             std::thread::sleep(REST);
@@ -82,7 +82,7 @@ fn measure(events: i64, payload_bytes: i64, targets: &mut Targets) {
         waits = producer.join().unwrap();
         took
     });
-    let outbox = connection::open(&path, Access::ReadOnly).unwrap();
+    let outbox = connection::open(&path, AccessMode::ReadOnly).unwrap();
     let pending = "SELECT count(*) FILTER (WHERE seq < ?1), count(*) FILTER (WHERE seq > ?1) FROM litepost_outbox";
     let left: (i64, i64) = outbox.query_row(pending, [events], |row| row.try_into()).unwrap();
     assert_eq!(left, (0, i64::try_from(waits.len()).unwrap()), "only the settled events are pruned");
@@ -107,7 +107,7 @@ fn queued() -> Duration {
 
 /// A log of so many events, all of them settled by its one destination.
 fn settled(path: &Path, events: i64, payload_bytes: i64) -> LaneStore {
-    let mut connection = Options::new(Access::ReadWrite).create(true).open(path).unwrap();
+    let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path).unwrap();
     connection::enable_wal(&connection).unwrap();
     schema::migrate(&mut connection).unwrap();
     connection
@@ -134,7 +134,7 @@ fn settled(path: &Path, events: i64, payload_bytes: i64) -> LaneStore {
 
 /// One event per transaction until told to stop: what each commit took.
 fn produce(path: &Path, done: &AtomicBool) -> Samples {
-    let mut app = connection::open(path, Access::ReadWrite).unwrap();
+    let mut app = connection::open(path, AccessMode::ReadWrite).unwrap();
     app.pragma_update(None, "synchronous", "NORMAL").unwrap();
     let mut waits = Samples::default();
     while !done.load(Ordering::Acquire) {

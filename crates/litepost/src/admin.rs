@@ -19,9 +19,9 @@ use rusqlite::{Connection, Params, Transaction, TransactionBehavior, params};
 use serde_json::Value as Json;
 
 use crate::aside::SqliteState;
-use crate::connection::{self, Access};
-use crate::durable::Durable;
-use crate::error::{Doing as _, StoreError};
+use crate::connection::{self, AccessMode};
+use crate::durable::WalSyncer;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
 use crate::snapshot::SqliteSnapshot;
 
@@ -33,7 +33,7 @@ pub(crate) struct SqliteAdmin(pub(crate) Connection);
 
 impl SqliteAdmin {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
-        let connection = connection::Options::new(Access::ReadWrite).use_reserve().open(path)?;
+        let connection = connection::ConnectionOptions::new(AccessMode::ReadWrite).use_reserve().open(path)?;
         schema::require_known(&connection)?;
         connection.set_prepared_statement_cache_capacity(64);
         Ok(Self(connection))
@@ -50,7 +50,7 @@ impl AdminConnection for SqliteAdmin {
         let sync_after = commit == CommitOrder::VisibleFirst && connection::journal_mode(&self.0)? == "wal";
         self.0.pragma_update(None, "synchronous", if sync_after { "NORMAL" } else { "FULL" }).doing(doing)?;
         let transaction = Transaction::new_unchecked(&self.0, TransactionBehavior::Immediate).doing(doing)?;
-        let transaction = Write { transaction, doing, sync_after };
+        let transaction = WriteTransaction { transaction, doing, sync_after };
         Ok(Box::new(SqliteTx { connection: &self.0, stored: SqliteState(&self.0), transaction }))
     }
 
@@ -67,15 +67,14 @@ impl AdminConnection for SqliteAdmin {
     }
 }
 
-/// An open write transaction.
-pub(crate) struct Write<'a> {
+pub(crate) struct WriteTransaction<'a> {
     transaction: Transaction<'a>,
     doing: &'static str,
     sync_after: bool,
 }
 
 /// A snapshot that can write.
-type SqliteTx<'a> = SqliteSnapshot<'a, Write<'a>>;
+type SqliteTx<'a> = SqliteSnapshot<'a, WriteTransaction<'a>>;
 
 impl SqliteTx<'_> {
     /// Returns the number of rows changed.
@@ -107,9 +106,9 @@ impl AdminTx for SqliteTx<'_> {
     }
 
     fn commit(self: Box<Self>) -> Result<(), StoreError> {
-        let Write { transaction, doing, sync_after } = self.transaction;
+        let WriteTransaction { transaction, doing, sync_after } = self.transaction;
         transaction.commit().doing(doing)?;
-        if sync_after { Durable::default().sync(self.connection) } else { Ok(()) }
+        if sync_after { WalSyncer::default().sync(self.connection) } else { Ok(()) }
     }
 }
 

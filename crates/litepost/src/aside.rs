@@ -14,8 +14,8 @@ pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, PredecessorDestina
 use rusqlite::Connection;
 
 pub(crate) use self::state::SqliteState;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::locate::DestinationFilter;
 
 // Names from earlier releases.

@@ -12,18 +12,22 @@ use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, OpenFlags};
 use serde::Serialize;
 
-use crate::connection::{self, Access};
-use crate::error::{Doing as _, StoreError};
+use crate::connection::{self, AccessMode};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::incarnation;
-use crate::integrity::{self, Check};
+use crate::integrity::{self, IntegrityCheckMode};
 use crate::location::{beside, directory};
 use crate::log::meta;
 use crate::operate::{AuditAttribution, EpochChangeReport, Operator};
 use crate::{platform, schema};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::BackupReport as Saved;
+
 /// What a backup holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Saved {
+pub struct BackupReport {
     /// The file that was written.
     pub file: PathBuf,
     /// Its size.
@@ -35,9 +39,9 @@ pub struct Saved {
 }
 
 /// Copies the outbox in `from` to `to` without stopping writers or a relay. The WAL cannot be reset meanwhile.
-pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Result<Saved, StoreError> {
+pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Result<BackupReport, StoreError> {
     let (from, to) = (from.as_ref(), to.as_ref());
-    let source = connection::open(from, Access::ReadOnly)?;
+    let source = connection::open(from, AccessMode::ReadOnly)?;
     schema::require_known(&source)?;
     free_name(to, replace)?;
     if platform::file_id(to).is_ok_and(|id| platform::file_id(from).ok() == Some(id)) {
@@ -52,7 +56,7 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
     }
     let part = part_of(to);
     let saved = copy(&source, &part).and_then(|copied| {
-        let told = told(&copied, &part, to)?;
+        let told = describe_backup(&copied, &part, to)?;
         drop(copied);
         same_mode(from, &part)?;
         publish(&part, to)?;
@@ -69,17 +73,17 @@ pub fn restore(
     to: impl AsRef<Path>,
     who: AuditAttribution,
     replace: bool,
-) -> Result<(Saved, EpochChangeReport), StoreError> {
+) -> Result<(BackupReport, EpochChangeReport), StoreError> {
     let backup = backup.as_ref();
     // The file itself, and not a link to it.
     let to = &std::fs::canonicalize(to.as_ref()).unwrap_or_else(|_| to.as_ref().to_owned());
-    let source = connection::open(backup, Access::ReadOnly)?;
+    let source = connection::open(backup, AccessMode::ReadOnly)?;
     schema::require_known(&source)?;
     free_name(to, replace)?;
-    let replaced = if to.exists() { alone(to)? } else { Replaced::default() };
+    let replaced = if to.exists() { alone(to)? } else { RestoreTarget::default() };
     let part = part_of(to);
     let made = copy(&source, &part).and_then(|copied| {
-        if !integrity::reports(&copied, Check::Quick, "checking the backup")?.is_empty() {
+        if !integrity::reports(&copied, IntegrityCheckMode::Quick, "checking the backup")?.is_empty() {
             return Err(StoreError::Corrupt { doing: "checking the backup", code: rusqlite::ffi::SQLITE_CORRUPT });
         }
         drop(copied);
@@ -90,7 +94,7 @@ pub fn restore(
         while replaced.epoch.is_some_and(|last| done.epoch <= last) {
             done = operator.adopt()?;
         }
-        let told = told(operator.connection(), &part, to)?;
+        let told = describe_backup(operator.connection(), &part, to)?;
         drop(operator);
         if replaced.in_place {
             write_over(&part, to)?;
@@ -129,7 +133,7 @@ fn free_name(to: &Path, replace: bool) -> Result<(), StoreError> {
 
 /// A file that is about to be replaced.
 #[derive(Default)]
-struct Replaced {
+struct RestoreTarget {
     /// Its incarnation, if it can be read: a damaged file is a good reason to restore one.
     epoch: Option<i64>,
     /// It is written over page by page, in one transaction, instead of getting another file in its place: who has it open and
@@ -139,7 +143,7 @@ struct Replaced {
 
 /// Looks at a file that is about to be replaced. Nobody may have it open: replaced underneath them, their events would be
 /// lost. In WAL mode a connection that is exclusive from its first read on is refused while another one is open.
-fn alone(path: &Path) -> Result<Replaced, StoreError> {
+fn alone(path: &Path) -> Result<RestoreTarget, StoreError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = crate::ownership::open(path, flags).map_err(|error| {
         let (code, message) = crate::error::code_and_message(&error);
@@ -155,12 +159,12 @@ fn alone(path: &Path) -> Result<Replaced, StoreError> {
                 way_out: "stop the application and the relay first",
             });
         }
-        Err(StoreError::Corrupt { .. }) => return Ok(Replaced::default()),
+        Err(StoreError::Corrupt { .. }) => return Ok(RestoreTarget::default()),
         other => other?,
     }
     let epoch = meta(&connection, meta::EPOCH).ok().and_then(|epoch| epoch.parse().ok());
     let wal = connection::journal_mode(&connection).is_ok_and(|mode| mode == "wal");
-    Ok(Replaced { epoch, in_place: epoch.is_some() && !wal })
+    Ok(RestoreTarget { epoch, in_place: epoch.is_some() && !wal })
 }
 
 /// Writes the copy over a file that stays where it is, in one transaction.
@@ -243,10 +247,10 @@ fn publish(part: &Path, to: &Path) -> Result<(), StoreError> {
 }
 
 /// What the copy holds. Asked through the connection that made it: another one would leave a -wal and a -shm beside it.
-fn told(copied: &Connection, part: &Path, file: &Path) -> Result<Saved, StoreError> {
+fn describe_backup(copied: &Connection, part: &Path, file: &Path) -> Result<BackupReport, StoreError> {
     let epoch = meta(copied, meta::EPOCH)?;
     let epoch = epoch.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;
     let head = crate::log::newest(copied)?.0;
     let bytes = std::fs::metadata(part).map_or(0, |found| found.len());
-    Ok(Saved { file: file.to_owned(), bytes, epoch, head })
+    Ok(BackupReport { file: file.to_owned(), bytes, epoch, head })
 }

@@ -50,7 +50,7 @@ const HANDLERS: [fn(i32) -> bool; 20] = [
 thread_local! {
     // A wait starts with count 0 and stays on its thread until it ends.
     static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
-    static BACKOFF: Cell<Backoff> = const { Cell::new(Backoff::NEW) };
+    static BACKOFF: Cell<BusyBackoff> = const { Cell::new(BusyBackoff::NEW) };
     static REFUSES: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -91,15 +91,15 @@ fn wait_within(count: i32, timeout: Duration) -> bool {
     true
 }
 
-/// What a thread has learnt of the machine from its sleeps.
+/// A thread's retry pause, adapted to how late its sleeps end.
 #[derive(Clone, Copy, Debug)]
-struct Backoff {
+struct BusyBackoff {
     pause: Duration,
     /// The least by which a sleep has ended late: that much is the system's timer, not its load.
     late_min: Duration,
 }
 
-impl Backoff {
+impl BusyBackoff {
     const NEW: Self = Self { pause: PAUSE_MIN, late_min: Duration::MAX };
 
     /// The mean pause of a wait that has lasted so long.
@@ -123,12 +123,12 @@ mod tests {
     const A_WHILE: Duration = Duration::from_millis(45);
 
     /// After some hundred sleeps that ended late by these microseconds, in turn.
-    fn after(from: Backoff, late_us: &[u64]) -> Backoff {
+    fn after(from: BusyBackoff, late_us: &[u64]) -> BusyBackoff {
         late_us.iter().cycle().take(300).fold(from, |backoff, us| backoff.after(Duration::from_micros(*us)))
     }
 
-    fn crowded() -> Backoff {
-        after(Backoff::NEW, &[60, 900, 400])
+    fn crowded() -> BusyBackoff {
+        after(BusyBackoff::NEW, &[60, 900, 400])
     }
 
     #[test]
@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn neither_a_coarse_timer_nor_a_hiccup_counts_as_a_crowd() {
-        assert_eq!(after(Backoff::NEW, &[1_000, 1_050]).pause(A_WHILE), PAUSE_MIN);
-        assert_eq!(after(Backoff::NEW, &[60, 50_000, 60, 70, 60, 80]).pause(A_WHILE), PAUSE_MIN);
+        assert_eq!(after(BusyBackoff::NEW, &[1_000, 1_050]).pause(A_WHILE), PAUSE_MIN);
+        assert_eq!(after(BusyBackoff::NEW, &[60, 50_000, 60, 70, 60, 80]).pause(A_WHILE), PAUSE_MIN);
     }
 
     #[test]

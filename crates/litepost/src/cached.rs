@@ -3,10 +3,10 @@
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OptionalExtension as _, Params, Row};
 
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 /// Each method prepares `sql` once per connection.
-pub(crate) trait Cached: std::borrow::Borrow<Connection> {
+pub(crate) trait CachedStatements: std::borrow::Borrow<Connection> {
     /// Returns the number of rows changed.
     fn run(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<usize, StoreError> {
         self.borrow().prepare_cached(sql).and_then(|mut s| s.execute(params)).doing(doing)
@@ -56,4 +56,4 @@ pub(crate) trait Cached: std::borrow::Borrow<Connection> {
     }
 }
 
-impl Cached for Connection {}
+impl CachedStatements for Connection {}

@@ -6,8 +6,8 @@
 use litepost_core::Seq;
 use rusqlite::{Connection, params};
 
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 pub(crate) const DOING: &str = "checking for cancelled events";
 

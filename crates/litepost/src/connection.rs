@@ -11,15 +11,19 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, ffi};
 
-use crate::error::{Doing as _, StoreError, code_and_message};
+use crate::error::{ErrorContext as _, StoreError, code_and_message};
 use crate::{busy, clock};
 
 #[doc(hidden)]
 pub use crate::busy::on_busy_timeout;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{AccessMode as Access, ConnectionOptions as Options};
+
 /// What the connection may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
+pub enum AccessMode {
     /// Read and write.
     ReadWrite,
     /// Read only: SQLite itself refuses every write.
@@ -34,23 +38,23 @@ const AUTOCHECKPOINT_FRAMES: u32 = 4_000;
 pub const DEFAULT_BUSY_TIMEOUT_MS: u32 = 10_000;
 
 /// Opens a database with the defaults; a file that does not exist is an error.
-pub fn open(path: impl AsRef<Path>, access: Access) -> Result<Connection, StoreError> {
-    Options::new(access).open(path)
+pub fn open(path: impl AsRef<Path>, access: AccessMode) -> Result<Connection, StoreError> {
+    ConnectionOptions::new(access).open(path)
 }
 
 /// How to open a database.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
-    access: Access,
+pub struct ConnectionOptions {
+    access: AccessMode,
     create: bool,
     busy_timeout_ms: u32,
     uses_reserve: bool,
 }
 
-impl Options {
+impl ConnectionOptions {
     /// The defaults.
     #[must_use]
-    pub const fn new(access: Access) -> Self {
+    pub const fn new(access: AccessMode) -> Self {
         Self { access, create: false, busy_timeout_ms: DEFAULT_BUSY_TIMEOUT_MS, uses_reserve: false }
     }
 
@@ -77,9 +81,9 @@ impl Options {
     /// Opens `path`.
     pub fn open(self, path: impl AsRef<Path>) -> Result<Connection, StoreError> {
         let path = path.as_ref();
-        let writable = self.access == Access::ReadWrite;
+        let writable = self.access == AccessMode::ReadWrite;
         let patience = busy::handler(self.busy_timeout_ms);
-        self.look_at(path, writable)?;
+        self.check_path(path, writable)?;
         let opening = |error: rusqlite::Error| {
             let (code, message) = code_and_message(&error);
             crate::error::from_open(path, code, &message)
@@ -104,7 +108,7 @@ impl Options {
     }
 
     /// Says plainly what SQLite reports as "unable to open database file".
-    fn look_at(self, path: &Path, writable: bool) -> Result<(), StoreError> {
+    fn check_path(self, path: &Path, writable: bool) -> Result<(), StoreError> {
         if crate::location::is_postgres(path) {
             return Err(StoreError::Refused {
                 message: "this needs a SQLite database, and does not work with an outbox in PostgreSQL".into(),
@@ -230,7 +234,7 @@ mod tests {
             }
             statement.get_status(StatementStatus::RePrepare)
         };
-        let connection = Options::new(Access::ReadWrite).create(true).open(&path).expect("a file");
+        let connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).expect("a file");
         assert!(compiled_anew(&connection) > 0, "as SQLite is by itself");
         plan_once(&connection).expect("told");
         assert_eq!(compiled_anew(&connection), 0);
@@ -241,7 +245,7 @@ mod tests {
     fn a_journal_that_is_to_be_rolled_back_keeps_no_reader_out() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = |name: &str| folder.path().join(name);
-        let writer = Options::new(Access::ReadWrite).create(true).open(path("shop.db")).expect("a file");
+        let writer = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path("shop.db")).expect("a file");
         writer
             .execute_batch(
                 "CREATE TABLE orders (id INTEGER PRIMARY KEY, note TEXT);
@@ -255,12 +259,12 @@ mod tests {
         for (from, to) in [("shop.db", "crashed.db"), ("shop.db-journal", "crashed.db-journal")] {
             std::fs::copy(path(from), path(to)).expect("a copy");
         }
-        let reader = open(path("crashed.db"), Access::ReadOnly).expect("a reader");
+        let reader = open(path("crashed.db"), AccessMode::ReadOnly).expect("a reader");
         let torn = reader.query_row("SELECT count(*) FROM orders WHERE note LIKE 'b%'", [], |row| row.get::<_, i64>(0));
         assert_eq!(torn, Ok(0));
         // Nor does one that comes later: the connection to a file that is whole may roll back, too, and do nothing else.
         drop(writer);
-        for reader in [reader, open(path("shop.db"), Access::ReadOnly).expect("a reader")] {
+        for reader in [reader, open(path("shop.db"), AccessMode::ReadOnly).expect("a reader")] {
             assert_eq!(reader.is_readonly("main"), Ok(false));
             let refused = reader.execute("DELETE FROM orders", []).expect_err("it may only read");
             assert_eq!(refused.sqlite_error_code(), Some(rusqlite::ErrorCode::ReadOnly));
@@ -271,7 +275,7 @@ mod tests {
     fn a_connection_keeps_as_much_of_its_file_as_it_is_told_and_the_file_learns_nothing_of_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("shop.db");
-        let open = || Options::new(Access::ReadWrite).create(true).open(&path).expect("a file");
+        let open = || ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).expect("a file");
         let kept = |connection: &Connection| -> i64 {
             connection.query_row("PRAGMA cache_size", [], |row| row.get(0)).expect("a size")
         };

@@ -8,16 +8,20 @@ use std::borrow::Cow;
 use litepost_core::{Millis, Seq};
 
 use crate::enqueue_error::EnqueueError;
-use crate::event::{NewEvent, NewPayload, Version};
+use crate::event::{AggregateVersion, NewEvent, NewPayload};
 
-/// The INSERT. Twelve values, in the order of [`Row::binds`].
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{InsertValue as Bind, OutboxInsert as Row};
+
+/// The INSERT. Twelve values, in the order of [`OutboxInsert::binds`].
 ///
 /// The table is qualified with `main.`, because a temporary table of the application could shadow the bare name.
 pub const INSERT: &str = "INSERT INTO main.litepost_outbox \
     (id, topic, key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)";
 
-/// As [`INSERT`], with the same twelve values, for an event whose version is assigned ([`Row::takes_next_version`]).
+/// As [`INSERT`], with the same twelve values, for an event whose version is assigned ([`OutboxInsert::takes_next_version`]).
 /// Returns `seq` and `version`, or no row if the deduplication trigger skipped the event.
 pub const INSERT_NEXT: &str = "INSERT INTO main.litepost_outbox \
     (id, topic, key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
@@ -26,7 +30,7 @@ pub const INSERT_NEXT: &str = "INSERT INTO main.litepost_outbox \
     ?8, ?9, ?10, ?11, ?12) RETURNING seq, version";
 
 /// The same for an event that has none of the optional columns but its key, as most have: what is not bound costs
-/// nothing. Six values, in the order of [`Row::few_binds`].
+/// nothing. Six values, in the order of [`OutboxInsert::few_binds`].
 #[cfg(feature = "rusqlite")]
 pub(crate) const INSERT_FEW: &str =
     "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, created_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
@@ -54,7 +58,7 @@ pub fn check_topic(topic: &str) -> Result<(), EnqueueError> {
 
 /// One bind value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Bind<'a> {
+pub enum InsertValue<'a> {
     /// NULL
     Null,
     /// INTEGER
@@ -65,7 +69,7 @@ pub enum Bind<'a> {
     Blob(&'a [u8]),
 }
 
-impl<'a> Bind<'a> {
+impl<'a> InsertValue<'a> {
     fn text(text: &'a str) -> Self {
         Self::Text(Cow::Borrowed(text))
     }
@@ -88,19 +92,19 @@ impl<'a> Bind<'a> {
 
 /// An event with the id and the creation time that its row gets.
 #[derive(Debug)]
-pub struct Row<'a> {
+pub struct OutboxInsert<'a> {
     event: &'a NewEvent,
     id: Cow<'a, str>,
     created_at: Millis,
 }
 
-impl<'a> Row<'a> {
+impl<'a> OutboxInsert<'a> {
     /// Gives `event` the current time, and an id unless it has one.
     pub fn new(event: &'a NewEvent) -> Self {
         Self::at(event, crate::clock::wall())
     }
 
-    /// As [`Row::new`], written at `now`.
+    /// As [`OutboxInsert::new`], written at `now`.
     pub fn at(event: &'a NewEvent, now: Millis) -> Self {
         let id =
             event.id.as_ref().map_or_else(|| Cow::Owned(crate::ids::event_id(now)), |id| Cow::Borrowed(id.as_str()));
@@ -114,7 +118,7 @@ impl<'a> Row<'a> {
 
     /// The values for [`INSERT_FEW`]; `None` when the event has more than fits there.
     #[cfg(feature = "rusqlite")]
-    pub(crate) fn few_binds(&self) -> Option<[Bind<'_>; 6]> {
+    pub(crate) fn few_binds(&self) -> Option<[InsertValue<'_>; 6]> {
         let event = self.event;
         let more = event.headers.is_some()
             || event.version.is_some()
@@ -124,47 +128,47 @@ impl<'a> Row<'a> {
             || event.expires_at.is_some();
         (!more).then(|| {
             [
-                Bind::text(&self.id),
-                Bind::text(&event.topic),
-                Bind::optional_text(event.key.as_ref()),
-                Bind::text(&event.kind),
-                Bind::payload(&event.payload),
-                Bind::Integer(self.created_at.0),
+                InsertValue::text(&self.id),
+                InsertValue::text(&event.topic),
+                InsertValue::optional_text(event.key.as_ref()),
+                InsertValue::text(&event.kind),
+                InsertValue::payload(&event.payload),
+                InsertValue::Integer(self.created_at.0),
             ]
         })
     }
 
     /// Whether the event is to be written by [`INSERT_NEXT`].
     pub fn takes_next_version(&self) -> bool {
-        self.event.version == Some(Version::Next)
+        self.event.version == Some(AggregateVersion::Next)
     }
 
     fn given_version(&self) -> Option<i64> {
         match self.event.version {
-            Some(Version::Given(version)) => Some(version),
-            Some(Version::Next) | None => None,
+            Some(AggregateVersion::Given(version)) => Some(version),
+            Some(AggregateVersion::Next) | None => None,
         }
     }
 
     /// The values for [`INSERT`] and [`INSERT_NEXT`].
-    pub fn binds(&self) -> [Bind<'_>; 12] {
+    pub fn binds(&self) -> [InsertValue<'_>; 12] {
         let event = self.event;
         // A map of JSON values always serialises; the guard would refuse the empty text all the same.
         let headers = event.headers.as_ref().map(|map| serde_json::to_string(map).unwrap_or_default());
         [
-            Bind::text(&self.id),
-            Bind::text(&event.topic),
-            Bind::optional_text(event.key.as_ref()),
-            Bind::text(&event.kind),
-            Bind::payload(&event.payload),
-            headers.map_or(Bind::Null, |json| Bind::Text(Cow::Owned(json))),
-            Bind::optional_integer(self.given_version()),
+            InsertValue::text(&self.id),
+            InsertValue::text(&event.topic),
+            InsertValue::optional_text(event.key.as_ref()),
+            InsertValue::text(&event.kind),
+            InsertValue::payload(&event.payload),
+            headers.map_or(InsertValue::Null, |json| InsertValue::Text(Cow::Owned(json))),
+            InsertValue::optional_integer(self.given_version()),
             // The trigger of format 1 would treat an empty key as a value.
-            Bind::optional_text(event.dedup_key.as_ref().filter(|key| !key.is_empty())),
-            Bind::optional_text(event.source.as_ref()),
-            Bind::Integer(self.created_at.0),
-            Bind::optional_integer(event.deliver_after),
-            Bind::optional_integer(event.expires_at),
+            InsertValue::optional_text(event.dedup_key.as_ref().filter(|key| !key.is_empty())),
+            InsertValue::optional_text(event.source.as_ref()),
+            InsertValue::Integer(self.created_at.0),
+            InsertValue::optional_integer(event.deliver_after),
+            InsertValue::optional_integer(event.expires_at),
         ]
     }
 

@@ -12,7 +12,7 @@ use std::ptr;
 
 use rusqlite::{Connection, ffi};
 
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 use crate::failpoint::{self, Failpoint};
 use crate::platform;
@@ -21,12 +21,12 @@ const DOING: &str = "making the log durable";
 
 /// Syncs what `make_durable` found committed.
 #[derive(Debug, Default)]
-pub struct Durable {
+pub struct WalSyncer {
     /// The directory was synced once under WAL: the -wal file stays the same file from then on.
     directory_synced: bool,
 }
 
-impl Durable {
+impl WalSyncer {
     /// Makes the events and rows that `connection` can see durable, before they leave this machine.
     pub fn sync_read(&mut self, connection: &Connection) -> Result<(), StoreError> {
         failpoint::pass(Failpoint::ReadBeforeSync, DOING)?;

@@ -7,7 +7,7 @@ use rusqlite::types::{ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Savepoint, ToSql, Transaction, params_from_iter};
 
 use crate::Cancellation;
-use crate::contract::{Bind, CANCEL, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, Row, check_topic};
+use crate::contract::{CANCEL, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, InsertValue, OutboxInsert, check_topic};
 use crate::enqueue_error::EnqueueError;
 use crate::event::NewEvent;
 use crate::failpoint::{self, Failpoint};
@@ -115,7 +115,7 @@ pub(crate) fn write_alone(connection: &Connection, event: &NewEvent) -> Result<E
 /// The one place where the INSERT is run. (Its texts differ in what they leave NULL, and in who says the version.)
 fn insert(connection: &Connection, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     check_topic(event.topic())?;
-    let row = Row::new(event);
+    let row = OutboxInsert::new(event);
     if row.takes_next_version() {
         let returned = insert_next(connection, &row)?;
         if failpoint::hit(Failpoint::EnqueueInserted) {
@@ -134,7 +134,7 @@ fn insert(connection: &Connection, event: &NewEvent) -> Result<Enqueued, Enqueue
     Ok(row.enqueued(rows, connection.last_insert_rowid()))
 }
 
-fn insert_next(connection: &Connection, row: &Row<'_>) -> Result<Option<(i64, i64)>, EnqueueError> {
+fn insert_next(connection: &Connection, row: &OutboxInsert<'_>) -> Result<Option<(i64, i64)>, EnqueueError> {
     let mut statement = connection.prepare_cached(INSERT_NEXT)?;
     let mut rows = statement.query(params_from_iter(row.binds()))?;
     let mut returned = None;
@@ -151,13 +151,13 @@ fn require_transaction(connection: &Connection) -> Result<(), EnqueueError> {
     if connection.is_autocommit() { Err(EnqueueError::NoTransaction) } else { Ok(()) }
 }
 
-impl ToSql for Bind<'_> {
+impl ToSql for InsertValue<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(match self {
-            Bind::Null => ToSqlOutput::Owned(Value::Null),
-            Bind::Integer(number) => ToSqlOutput::Owned(Value::Integer(*number)),
-            Bind::Text(text) => ToSqlOutput::Borrowed(ValueRef::Text(text.as_bytes())),
-            Bind::Blob(bytes) => ToSqlOutput::Borrowed(ValueRef::Blob(bytes)),
+            InsertValue::Null => ToSqlOutput::Owned(Value::Null),
+            InsertValue::Integer(number) => ToSqlOutput::Owned(Value::Integer(*number)),
+            InsertValue::Text(text) => ToSqlOutput::Borrowed(ValueRef::Text(text.as_bytes())),
+            InsertValue::Blob(bytes) => ToSqlOutput::Borrowed(ValueRef::Blob(bytes)),
         })
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Invariant: no variant carries anything of the event's payload.
 
-use crate::fault::Fault;
+use crate::fault::SqliteErrorKind;
 
 /// Why an event was not written. When [`crate::enqueue()`] returns it, nothing of the event is in the transaction.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -125,19 +125,21 @@ impl EnqueueError {
             return Self::from_guard(guard);
         }
         let code = extended_code;
-        match Fault::of(code, message) {
-            Fault::Busy => Self::Busy,
-            Fault::StaleSnapshot => Self::StaleSnapshot,
-            Fault::DiskFull => Self::DiskFull,
-            Fault::NotSynced => Self::NotSynced { code },
-            Fault::Io => Self::Io { code },
-            Fault::ReadOnly => Self::ReadOnly,
-            Fault::Corrupt => Self::Corrupt { code },
-            Fault::TooBig => Self::TooBig,
-            Fault::NoTable if message.ends_with("litepost_relay_cancel") => Self::CancelNotMigrated,
-            Fault::NoTable => Self::NotMigrated,
-            Fault::CannotOpen => Self::CannotOpen { code },
-            Fault::NotADatabase | Fault::Other => Self::Sqlite { code, message: message.to_owned() },
+        match SqliteErrorKind::of(code, message) {
+            SqliteErrorKind::Busy => Self::Busy,
+            SqliteErrorKind::StaleSnapshot => Self::StaleSnapshot,
+            SqliteErrorKind::DiskFull => Self::DiskFull,
+            SqliteErrorKind::NotSynced => Self::NotSynced { code },
+            SqliteErrorKind::Io => Self::Io { code },
+            SqliteErrorKind::ReadOnly => Self::ReadOnly,
+            SqliteErrorKind::Corrupt => Self::Corrupt { code },
+            SqliteErrorKind::TooBig => Self::TooBig,
+            SqliteErrorKind::NoTable if message.ends_with("litepost_relay_cancel") => Self::CancelNotMigrated,
+            SqliteErrorKind::NoTable => Self::NotMigrated,
+            SqliteErrorKind::CannotOpen => Self::CannotOpen { code },
+            SqliteErrorKind::NotADatabase | SqliteErrorKind::Other => {
+                Self::Sqlite { code, message: message.to_owned() }
+            }
         }
     }
 

@@ -4,18 +4,18 @@ use std::path::Path;
 
 pub(crate) use litepost_store::StoreError;
 
-use crate::fault::Fault;
+use crate::fault::SqliteErrorKind;
 
 /// Makes the error from SQLite's extended result code and message.
 pub(crate) fn from_code(doing: &'static str, code: i32, message: &str) -> StoreError {
-    match Fault::of(code, message) {
-        Fault::Busy | Fault::StaleSnapshot => StoreError::Busy { doing },
-        Fault::DiskFull => StoreError::DiskFull { doing },
-        Fault::Io | Fault::NotSynced => StoreError::Io { doing, code },
-        Fault::ReadOnly => StoreError::ReadOnly { doing },
-        Fault::Corrupt | Fault::NotADatabase => StoreError::Corrupt { doing, code },
-        Fault::NoTable => StoreError::NotMigrated,
-        Fault::CannotOpen | Fault::TooBig | Fault::Other => {
+    match SqliteErrorKind::of(code, message) {
+        SqliteErrorKind::Busy | SqliteErrorKind::StaleSnapshot => StoreError::Busy { doing },
+        SqliteErrorKind::DiskFull => StoreError::DiskFull { doing },
+        SqliteErrorKind::Io | SqliteErrorKind::NotSynced => StoreError::Io { doing, code },
+        SqliteErrorKind::ReadOnly => StoreError::ReadOnly { doing },
+        SqliteErrorKind::Corrupt | SqliteErrorKind::NotADatabase => StoreError::Corrupt { doing, code },
+        SqliteErrorKind::NoTable => StoreError::NotMigrated,
+        SqliteErrorKind::CannotOpen | SqliteErrorKind::TooBig | SqliteErrorKind::Other => {
             StoreError::Sqlite { doing, code, message: message.to_owned() }
         }
     }
@@ -26,19 +26,19 @@ pub(crate) fn from_open(path: &Path, code: i32, message: &str) -> StoreError {
     if code == crate::wal_sharing::REFUSED {
         return crate::wal_sharing::refusal(path, message);
     }
-    match Fault::of(code, message) {
-        Fault::NotADatabase => StoreError::NotADatabase { path: path.to_owned() },
-        Fault::CannotOpen => StoreError::CannotOpen { path: path.to_owned(), reason: message.to_owned() },
+    match SqliteErrorKind::of(code, message) {
+        SqliteErrorKind::NotADatabase => StoreError::NotADatabase { path: path.to_owned() },
+        SqliteErrorKind::CannotOpen => StoreError::CannotOpen { path: path.to_owned(), reason: message.to_owned() },
         _ => from_code("opening the database", code, message),
     }
 }
 
-/// Says what was being done when SQLite failed.
-pub(crate) trait Doing<T> {
+/// Adds the failed operation to a SQLite error.
+pub(crate) trait ErrorContext<T> {
     fn doing(self, doing: &'static str) -> Result<T, StoreError>;
 }
 
-impl<T> Doing<T> for rusqlite::Result<T> {
+impl<T> ErrorContext<T> for rusqlite::Result<T> {
     fn doing(self, doing: &'static str) -> Result<T, StoreError> {
         self.map_err(|error| {
             let (code, message) = code_and_message(&error);

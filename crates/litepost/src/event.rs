@@ -64,9 +64,8 @@ impl From<Bytes> for NewPayload {
     }
 }
 
-/// Which version of its aggregate an event is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Version {
+pub(crate) enum AggregateVersion {
     Given(i64),
     /// One above the latest of the topic and key, read by the INSERT itself.
     Next,
@@ -90,7 +89,7 @@ pub struct NewEvent {
     pub(crate) key: Option<String>,
     pub(crate) kind: String,
     pub(crate) headers: Option<serde_json::Map<String, serde_json::Value>>,
-    pub(crate) version: Option<Version>,
+    pub(crate) version: Option<AggregateVersion>,
     pub(crate) dedup_key: Option<String>,
     pub(crate) source: Option<String>,
     pub(crate) deliver_after: Option<i64>,
@@ -164,7 +163,7 @@ impl NewEvent {
     /// and key, including pruned ones. This detects that another transaction changed the aggregate after it was read.
     #[must_use]
     pub fn version(mut self, version: i64) -> Self {
-        self.version = Some(Version::Given(version));
+        self.version = Some(AggregateVersion::Given(version));
         self
     }
 
@@ -172,7 +171,7 @@ impl NewEvent {
     /// transaction, and [`crate::Enqueued::version`] returns it. Needs a key. A transaction that is rolled back leaves no gap.
     #[must_use]
     pub fn next_version(mut self) -> Self {
-        self.version = Some(Version::Next);
+        self.version = Some(AggregateVersion::Next);
         self
     }
 

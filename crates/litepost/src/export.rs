@@ -1,6 +1,6 @@
 //! Reads a whole outbox for its move to another store, and closes the file to producers and relays.
 //!
-//! Invariants: nothing can be written between the first row read and [`Export::close`]; a closed file refuses events and
+//! Invariants: nothing can be written between the first row read and [`OutboxExport::close`]; a closed file refuses events and
 //! relays until its two triggers are dropped.
 
 use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change};
@@ -10,9 +10,13 @@ use litepost_store::transfer::{TABLES, TransferredRow};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
 
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::stored::{deliver_after, key};
 use crate::value::from_sqlite;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::OutboxExport as Export;
 
 const DOING: &str = "moving the outbox";
 
@@ -56,9 +60,9 @@ pub fn newest_event(connection: &Connection) -> Result<Option<Seq>, StoreError> 
 
 /// An outbox under its write lock. Dropping it leaves the file unchanged.
 #[derive(Debug)]
-pub struct Export<'a>(Transaction<'a>);
+pub struct OutboxExport<'a>(Transaction<'a>);
 
-impl<'a> Export<'a> {
+impl<'a> OutboxExport<'a> {
     /// Takes the write lock. Fails if the file cannot be moved as a whole.
     pub fn begin(connection: &'a mut Connection) -> Result<Self, StoreError> {
         connection.pragma_update(None, "synchronous", "FULL").doing(DOING)?;

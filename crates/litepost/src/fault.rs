@@ -1,8 +1,8 @@
 //! What a SQLite result code means to litepost: one classification for every error of the crate and its adapters.
 
-/// The kinds of trouble that call for different hints.
+/// The kinds of error that need different hints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum SqliteErrorKind {
     Busy,
     /// The snapshot of a transaction that began with a read is out of date: only a new transaction helps.
     StaleSnapshot,
@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     Other,
 }
 
-impl Fault {
+impl SqliteErrorKind {
     /// Classifies an extended result code and its message.
     pub(crate) fn of(extended_code: i32, message: &str) -> Self {
         // https://sqlite.org/rescode.html; the low byte is the primary code.
@@ -50,13 +50,13 @@ mod tests {
 
     #[test]
     fn extended_codes_keep_their_family() {
-        assert_eq!(Fault::of(5, ""), Fault::Busy);
-        assert_eq!(Fault::of(261, ""), Fault::Busy); // SQLITE_BUSY_RECOVERY
-        assert_eq!(Fault::of(517, ""), Fault::StaleSnapshot);
-        assert_eq!(Fault::of(778, ""), Fault::Io); // SQLITE_IOERR_WRITE
-        assert_eq!(Fault::of(1034, ""), Fault::NotSynced); // SQLITE_IOERR_FSYNC
-        assert_eq!(Fault::of(1032, ""), Fault::ReadOnly); // SQLITE_READONLY_DBMOVED
-        assert_eq!(Fault::of(1, "no such table: main.litepost_outbox"), Fault::NoTable);
-        assert_eq!(Fault::of(1, "no such table: orders"), Fault::Other);
+        assert_eq!(SqliteErrorKind::of(5, ""), SqliteErrorKind::Busy);
+        assert_eq!(SqliteErrorKind::of(261, ""), SqliteErrorKind::Busy); // SQLITE_BUSY_RECOVERY
+        assert_eq!(SqliteErrorKind::of(517, ""), SqliteErrorKind::StaleSnapshot);
+        assert_eq!(SqliteErrorKind::of(778, ""), SqliteErrorKind::Io); // SQLITE_IOERR_WRITE
+        assert_eq!(SqliteErrorKind::of(1034, ""), SqliteErrorKind::NotSynced); // SQLITE_IOERR_FSYNC
+        assert_eq!(SqliteErrorKind::of(1032, ""), SqliteErrorKind::ReadOnly); // SQLITE_READONLY_DBMOVED
+        assert_eq!(SqliteErrorKind::of(1, "no such table: main.litepost_outbox"), SqliteErrorKind::NoTable);
+        assert_eq!(SqliteErrorKind::of(1, "no such table: orders"), SqliteErrorKind::Other);
     }
 }

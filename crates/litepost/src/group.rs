@@ -4,7 +4,7 @@
 //! their events share the next transaction. Invariant: an acknowledgement comes after the commit, and every event gets
 //! exactly one, also when the thread that carries it panics.
 
-mod seats;
+mod result_slots;
 mod transaction;
 
 use std::collections::VecDeque;
@@ -22,8 +22,8 @@ use crate::enqueue_error::EnqueueError;
 use crate::error::StoreError;
 use crate::event::NewEvent;
 use crate::outbox::{Durability, open_writer};
-pub use seats::Pending;
-use seats::Seats;
+pub use result_slots::PendingEnqueue;
+use result_slots::ResultSlots;
 use transaction::GroupTransaction;
 
 /// Most events in one transaction: bounds how long the write lock is held and how long the last of them waits.
@@ -33,22 +33,22 @@ const GROUP_EVENTS_MAX: usize = 1_024;
 const PATIENCE_OF_COMMIT: u32 = 8;
 const PATIENCE_MAX: Duration = Duration::from_micros(200);
 
-type Answer = Result<Enqueued, EnqueueError>;
+type EnqueueResult = Result<Enqueued, EnqueueError>;
 
 /// Writes concurrent events in shared transactions (group commit). Any number of threads and tasks may clone and use it at once.
 ///
 /// When the last handle is dropped, queued events are still written before the drop returns.
 #[derive(Clone, Debug)]
 pub struct GroupWriter {
-    owner: Arc<Owner>,
+    owner: Arc<WriterThreadGuard>,
 }
 
 impl GroupWriter {
     /// Opens the outbox in `path`, which must be migrated.
     pub fn open(path: impl AsRef<Path>, durability: Durability) -> Result<Self, StoreError> {
         let connection = open_writer(path.as_ref(), durability)?;
-        let shared = Arc::new(Shared {
-            state: Mutex::new(State {
+        let shared = Arc::new(SharedGroupQueue {
+            state: Mutex::new(GroupQueueState {
                 queue: VecDeque::new(),
                 connection: Some(connection),
                 company: 1,
@@ -61,11 +61,11 @@ impl GroupWriter {
         let thread = std::thread::Builder::new().name("litepost-writer".into()).spawn(move || served.serve()).map_err(
             |error| StoreError::Sqlite { doing: "starting the writer thread", code: 0, message: error.to_string() },
         )?;
-        Ok(Self { owner: Arc::new(Owner { shared, thread: Some(thread) }) })
+        Ok(Self { owner: Arc::new(WriterThreadGuard { shared, thread: Some(thread) }) })
     }
 
     /// Writes one event; it is committed when this returns. Blocks: from async code use [`GroupWriter::submit`].
-    pub fn enqueue(&self, event: NewEvent) -> Answer {
+    pub fn enqueue(&self, event: NewEvent) -> EnqueueResult {
         let shared = &self.owner.shared;
         let mut state = shared.lock();
         let Some(connection) = state.connection.take() else {
@@ -76,7 +76,7 @@ impl GroupWriter {
         let alone = state.queue.is_empty() && state.company <= 1;
         let (event, pending) = if alone { (Some(event), None) } else { (None, Some(state.push(event))) };
         drop(state);
-        let mut turn = Turn { shared, connection: Some(connection) };
+        let mut turn = ConnectionGuard { shared, connection: Some(connection) };
         let answer = event.map(|event| turn.write_alone(&event));
         if pending.is_some() {
             turn.write_group();
@@ -84,12 +84,12 @@ impl GroupWriter {
         // Who came meanwhile is served here, which saves waking a thread. Once, so that this call ends.
         turn.write_group();
         drop(turn);
-        answer.or_else(|| pending.map(Pending::wait)).unwrap_or(Err(EnqueueError::WriterStopped))
+        answer.or_else(|| pending.map(PendingEnqueue::wait)).unwrap_or(Err(EnqueueError::WriterStopped))
     }
 
     /// Queues one event and returns at once. The result is ready after the commit: `.await` it under any runtime, or
-    /// call [`Pending::wait`]. Dropping it does not cancel the write.
-    pub fn submit(&self, event: NewEvent) -> Pending {
+    /// call [`PendingEnqueue::wait`]. Dropping it does not cancel the write.
+    pub fn submit(&self, event: NewEvent) -> PendingEnqueue {
         let shared = &self.owner.shared;
         let mut state = shared.lock();
         let pending = state.push(event);
@@ -103,14 +103,14 @@ impl GroupWriter {
     }
 }
 
-/// Ends the thread with the last handle.
+/// Stops the thread when the last handle is dropped.
 #[derive(Debug)]
-struct Owner {
-    shared: Arc<Shared>,
+struct WriterThreadGuard {
+    shared: Arc<SharedGroupQueue>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for Owner {
+impl Drop for WriterThreadGuard {
     fn drop(&mut self) {
         self.shared.lock().closed = true;
         self.shared.work.notify_all();
@@ -122,16 +122,16 @@ impl Drop for Owner {
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedGroupQueue {
+    state: Mutex<GroupQueueState>,
     /// Something is queued and the connection is there, or the end has come.
     work: Condvar,
 }
 
 #[derive(Debug)]
-struct State {
+struct GroupQueueState {
     /// The first is the one that is being written, or is next; the last is open to who comes.
-    queue: VecDeque<Group>,
+    queue: VecDeque<CommitGroup>,
     /// `None` while somebody writes with it.
     connection: Option<Connection>,
     /// How many were there when the last transaction ended: those it was for, and those that waited.
@@ -143,29 +143,29 @@ struct State {
 
 /// Events that share a transaction.
 #[derive(Debug, Default)]
-struct Group {
-    seats: Arc<Seats>,
+struct CommitGroup {
+    seats: Arc<ResultSlots>,
     taken: usize,
     /// Those of them that are not written yet.
     events: Vec<NewEvent>,
 }
 
-impl State {
-    fn push(&mut self, event: NewEvent) -> Pending {
+impl GroupQueueState {
+    fn push(&mut self, event: NewEvent) -> PendingEnqueue {
         if self.queue.back().is_none_or(|group| group.taken >= GROUP_EVENTS_MAX) {
-            self.queue.push_back(Group::default());
+            self.queue.push_back(CommitGroup::default());
         }
         let at = self.queue.len() - 1;
         let group = &mut self.queue[at];
-        let pending = Pending::new(&group.seats, group.taken);
+        let pending = PendingEnqueue::new(&group.seats, group.taken);
         group.taken += 1;
         group.events.push(event);
         pending
     }
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl SharedGroupQueue {
+    fn lock(&self) -> MutexGuard<'_, GroupQueueState> {
         // The state is whole between any two statements that hold the lock.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -185,7 +185,7 @@ impl Shared {
                 state = self.work.wait(state).unwrap_or_else(PoisonError::into_inner);
             };
             drop(state);
-            let mut turn = Turn { shared: self, connection: Some(connection) };
+            let mut turn = ConnectionGuard { shared: self, connection: Some(connection) };
             // A panic must not end the thread: others wait for it. Its events are answered when they are dropped.
             let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| turn.write_group()));
         }
@@ -198,7 +198,7 @@ impl Shared {
         let mut quiet_since = None;
         loop {
             let mut state = self.lock();
-            let State { queue, company, patience, closed, .. } = &mut *state;
+            let GroupQueueState { queue, company, patience, closed, .. } = &mut *state;
             let Some(group) = queue.front_mut() else { return false };
             if !group.events.is_empty() {
                 std::mem::swap(&mut group.events, events);
@@ -217,14 +217,14 @@ impl Shared {
     }
 }
 
-/// Whoever holds the connection; gives it back whatever happens.
-struct Turn<'a> {
-    shared: &'a Shared,
+/// Holds the connection, and returns it when dropped.
+struct ConnectionGuard<'a> {
+    shared: &'a SharedGroupQueue,
     connection: Option<Connection>,
 }
 
-impl Turn<'_> {
-    fn write_alone(&mut self, event: &NewEvent) -> Answer {
+impl ConnectionGuard<'_> {
+    fn write_alone(&mut self, event: &NewEvent) -> EnqueueResult {
         self.connection.as_ref().map_or(Err(EnqueueError::WriterStopped), |connection| write_alone(connection, event))
     }
 
@@ -232,7 +232,7 @@ impl Turn<'_> {
     fn write_group(&mut self) {
         // Without the connection it is somebody else who writes the first group, and answers it.
         let Some(connection) = &self.connection else { return };
-        let Some(group) = Writing::first(self.shared) else { return };
+        let Some(group) = CommitGuard::first(self.shared) else { return };
         let mut events = Vec::new();
         let mut transaction = GroupTransaction::begin(connection);
         while self.shared.more(&mut events, transaction.is_open()) {
@@ -255,7 +255,7 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else { return };
         let mut state = self.shared.lock();
@@ -268,20 +268,20 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// The group that is being written; answers it whatever happens.
-struct Writing<'a> {
-    shared: &'a Shared,
-    seats: Arc<Seats>,
+/// The group that is being written. Its callers get a result even after a panic.
+struct CommitGuard<'a> {
+    shared: &'a SharedGroupQueue,
+    seats: Arc<ResultSlots>,
 }
 
-impl<'a> Writing<'a> {
-    fn first(shared: &'a Shared) -> Option<Self> {
+impl<'a> CommitGuard<'a> {
+    fn first(shared: &'a SharedGroupQueue) -> Option<Self> {
         let seats = Arc::clone(&shared.lock().queue.front()?.seats);
         Some(Self { shared, seats })
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
         // Answered already, unless there was a panic: then nobody else is to join.
         let mut state = self.shared.lock();
@@ -298,12 +298,13 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-    use crate::connection::{Access, Options};
+    use crate::connection::{AccessMode, ConnectionOptions};
 
     fn writer() -> (tempfile::TempDir, GroupWriter) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shop.db");
-        crate::schema::migrate(&mut Options::new(Access::ReadWrite).create(true).open(&path).unwrap()).unwrap();
+        crate::schema::migrate(&mut ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap())
+            .unwrap();
         let writer = GroupWriter::open(&path, Durability::Normal).unwrap();
         (folder, writer)
     }
@@ -354,9 +355,9 @@ mod tests {
         let shared = &writer.owner.shared;
         let connection = shared.lock().connection.take();
         let first = writer.submit(event());
-        let mut turn = Turn { shared, connection };
+        let mut turn = ConnectionGuard { shared, connection };
         {
-            let group = Writing::first(shared);
+            let group = CommitGuard::first(shared);
             let mut transaction = GroupTransaction::begin(turn.connection.as_ref().unwrap());
             transaction.write(&event());
             drop((transaction, group));

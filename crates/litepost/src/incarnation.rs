@@ -11,12 +11,16 @@ use rusqlite::{Connection, OptionalExtension as _};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::CopyStatus as Marked;
 
 /// The result of comparing a file with its stored mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Marked {
+pub enum CopyStatus {
     /// No relay has delivered from it yet.
     Not,
     /// It is the file that was delivered from.
@@ -28,16 +32,16 @@ pub enum Marked {
 }
 
 /// Compares the file behind `connection` with its mark; changes nothing.
-pub fn marked(connection: &Connection, path: impl AsRef<Path>) -> Result<Marked, StoreError> {
+pub fn marked(connection: &Connection, path: impl AsRef<Path>) -> Result<CopyStatus, StoreError> {
     let told: Option<String> = connection
         .query_row("SELECT value FROM main.litepost_meta WHERE name = 'file_mark'", [], |row| row.get(0))
         .optional()
         .doing("reading the file's identity")?;
     Ok(match (told, mark_of(path.as_ref())) {
-        (_, None) => Marked::Unknown,
-        (None, _) => Marked::Not,
-        (Some(told), Some(found)) if told == found => Marked::Same,
-        (Some(_), Some(_)) => Marked::Copy,
+        (_, None) => CopyStatus::Unknown,
+        (None, _) => CopyStatus::Not,
+        (Some(told), Some(found)) if told == found => CopyStatus::Same,
+        (Some(_), Some(_)) => CopyStatus::Copy,
     })
 }
 
@@ -49,18 +53,18 @@ pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), 
 pub(crate) fn claim_as(connection: &mut Connection, path: &Path, tenant: Option<&str>) -> Result<(), StoreError> {
     crate::export::require_open(connection)?;
     match marked(connection, path)? {
-        Marked::Same | Marked::Unknown => return Ok(()),
-        Marked::Copy => return Err(StoreError::CopiedFile { path: path.to_owned() }),
-        Marked::Not => {}
+        CopyStatus::Same | CopyStatus::Unknown => return Ok(()),
+        CopyStatus::Copy => return Err(StoreError::CopiedFile { path: path.to_owned() }),
+        CopyStatus::Not => {}
     }
     let tx = crate::write_lock::begin(connection).doing("recording the file's identity")?;
     // Derived and not random, so that ledgers still recognise a tenant restored from a backup older than its first claim.
     if let Some(tenant) = tenant
-        && marked(&tx, path)? == Marked::Not
+        && marked(&tx, path)? == CopyStatus::Not
     {
         extend_origin(&tx, tenant)?;
     }
-    if marked(&tx, path)? == Marked::Not {
+    if marked(&tx, path)? == CopyStatus::Not {
         derive_origin(&tx)?;
     }
     if let Some(mark) = mark_of(path) {

@@ -5,14 +5,13 @@
 
 use rusqlite::{Connection, ffi};
 
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 /// At most so many reports.
 const LISTED: i64 = 100;
 
-/// How thorough.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Check {
+pub(crate) enum IntegrityCheckMode {
     /// Indexes are held against their tables as well.
     Whole,
     /// They are not.
@@ -20,7 +19,11 @@ pub(crate) enum Check {
 }
 
 /// What is damaged; nothing when all is well.
-pub(crate) fn reports(connection: &Connection, check: Check, doing: &'static str) -> Result<Vec<String>, StoreError> {
+pub(crate) fn reports(
+    connection: &Connection,
+    check: IntegrityCheckMode,
+    doing: &'static str,
+) -> Result<Vec<String>, StoreError> {
     match run(connection, check, &LISTED.to_string(), doing) {
         Err(StoreError::Sqlite { code, .. }) if code & 0xff == ffi::SQLITE_ERROR => {}
         other => return other,
@@ -40,10 +43,15 @@ pub(crate) fn reports(connection: &Connection, check: Check, doing: &'static str
     Ok(all)
 }
 
-fn run(connection: &Connection, check: Check, what: &str, doing: &'static str) -> Result<Vec<String>, StoreError> {
+fn run(
+    connection: &Connection,
+    check: IntegrityCheckMode,
+    what: &str,
+    doing: &'static str,
+) -> Result<Vec<String>, StoreError> {
     let pragma = match check {
-        Check::Whole => "integrity_check",
-        Check::Quick => "quick_check",
+        IntegrityCheckMode::Whole => "integrity_check",
+        IntegrityCheckMode::Quick => "quick_check",
     };
     let mut statement = connection.prepare(&format!("PRAGMA main.{pragma}({what})")).doing(doing)?;
     let reports = statement.query_map([], |row| row.get::<_, String>(0)).doing(doing)?;

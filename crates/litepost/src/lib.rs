@@ -98,7 +98,7 @@ pub use litepost_store::{Cancellation, StoreError};
 #[cfg(feature = "rusqlite")]
 pub use enqueue::{InTransaction, cancel, enqueue, enqueue_many};
 #[cfg(feature = "rusqlite")]
-pub use group::{GroupWriter, Pending};
+pub use group::{GroupWriter, PendingEnqueue};
 #[cfg(feature = "rusqlite")]
 pub use outbox::{Durability, Outbox};
 #[cfg(feature = "rusqlite")]
@@ -121,4 +121,4 @@ pub use verify::{CounterKind, LedgerProblem, VerifyProblem, VerifyReport, verify
 // Names from earlier releases.
 #[cfg(feature = "rusqlite")]
 #[doc(no_inline)]
-pub use self::{CounterKind as Book, VerifyProblem as Problem, VerifyReport as Verified};
+pub use self::{CounterKind as Book, PendingEnqueue as Pending, VerifyProblem as Problem, VerifyReport as Verified};

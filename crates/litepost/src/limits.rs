@@ -10,8 +10,8 @@ use rusqlite::Connection;
 pub(crate) use self::pending::free_bytes;
 #[doc(hidden)]
 pub use self::pending::{refuses_next_event, room_below_half};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "setting a size limit";
 

@@ -6,7 +6,11 @@ mod pattern;
 
 use std::path::{Path, PathBuf};
 
-pub use pattern::{Pattern, is_pattern, real};
+pub use pattern::{PathPattern, is_pattern, real};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::PathPattern as Pattern;
 
 const FORMS: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
 const IN_MEMORY: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";

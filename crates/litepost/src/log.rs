@@ -15,15 +15,15 @@ use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::aside;
-use crate::cached::Cached as _;
-use crate::connection::{self, Access};
+use crate::cached::CachedStatements as _;
+use crate::connection::{self, AccessMode};
 #[doc(hidden)]
-pub use crate::durable::Durable;
-use crate::error::{Doing as _, StoreError};
+pub use crate::durable::WalSyncer;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
 use crate::snapshot::SqliteSnapshot;
-use decode::{Decoder, columns};
-use scan::Scanner;
+use decode::{ChunkDecoder, columns};
+use scan::LogScanner;
 
 /// SQL for the destination that a row of the log is addressed to, after any rename of that destination.
 macro_rules! only_for {
@@ -34,6 +34,10 @@ macro_rules! only_for {
 }
 pub(crate) use only_for;
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::WalSyncer as Durable;
+
 const DOING: &str = "reading the log";
 
 const READ_ASIDE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_aside WHERE seq > ?1 ORDER BY seq");
@@ -42,8 +46,8 @@ const READ_ASIDE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_asi
 #[derive(Debug)]
 pub struct LogReader {
     connection: Connection,
-    durable: Durable,
-    scanner: Scanner,
+    durable: WalSyncer,
+    scanner: LogScanner,
     /// The newest event that was read: its position and its id.
     newest: Option<(Seq, Box<str>)>,
     /// The newest event that there was before the last sync: it is durable, and so is all before it.
@@ -57,7 +61,7 @@ impl LogReader {
     /// The connection is opened for writing, because only such a connection may recover a WAL after a crash. The reader
     /// itself never writes.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
-        let connection = connection::open(path, Access::ReadWrite)?;
+        let connection = connection::open(path, AccessMode::ReadWrite)?;
         connection::plan_once(&connection)?;
         schema::require_known(&connection)?;
         // From now on SQLite itself refuses a write through this connection.
@@ -66,8 +70,15 @@ impl LogReader {
     }
 
     fn of(connection: Connection) -> Result<Self, StoreError> {
-        let scanner = Scanner::on(&connection)?;
-        Ok(Self { connection, durable: Durable::default(), scanner, newest: None, synced: None, default_source: None })
+        let scanner = LogScanner::on(&connection)?;
+        Ok(Self {
+            connection,
+            durable: WalSyncer::default(),
+            scanner,
+            newest: None,
+            synced: None,
+            default_source: None,
+        })
     }
 
     /// Sets this connection's page cache size, in KiB. SQLite's default is 2,000.
@@ -91,7 +102,7 @@ impl LogReader {
 
     /// Opens the log read-only: SQLite itself refuses every write.
     pub fn look(path: impl AsRef<Path>) -> Result<Self, StoreError> {
-        let connection = connection::open(path, Access::ReadOnly)?;
+        let connection = connection::open(path, AccessMode::ReadOnly)?;
         connection::plan_once(&connection)?;
         schema::require_known(&connection)?;
         Self::of(connection)
@@ -158,7 +169,7 @@ impl LogReader {
         if upto <= after {
             return Ok(chunk);
         }
-        let (mut decoder, mut read) = (Decoder::default(), 0);
+        let (mut decoder, mut read) = (ChunkDecoder::default(), 0);
         let mut statement = snapshot.prepare_cached(READ_ASIDE).doing(DOING)?;
         let mut rows = statement.query([after.0]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
@@ -300,7 +311,7 @@ impl LogReader {
 
 /// Those of these rows that are there.
 fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<LogChunk>, StoreError> {
-    let mut decoder = Decoder::default();
+    let mut decoder = ChunkDecoder::default();
     let sql = format!("SELECT {} FROM {} WHERE seq = ?1", columns!(), aside::all_events(connection)?);
     let mut statement = connection.prepare_cached(&sql).doing(DOING)?;
     for seq in seqs {
@@ -357,7 +368,7 @@ mod tests {
     fn no_reader_compiles_its_statement_anew_for_each_read() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("shop.db");
-        let options = connection::Options::new(Access::ReadWrite).create(true);
+        let options = connection::ConnectionOptions::new(AccessMode::ReadWrite).create(true);
         schema::migrate(&mut options.open(&path).expect("a file")).expect("a log");
         for open in [|path| LogReader::open(path), |path| LogReader::look(path)] {
             let mut log: LogReader = open(&path).expect("a reader");

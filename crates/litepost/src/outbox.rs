@@ -6,11 +6,11 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
-use crate::connection::{self, Access};
+use crate::connection::{self, AccessMode};
 use crate::contract::Enqueued;
 use crate::enqueue::write_alone;
 use crate::enqueue_error::EnqueueError;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::event::NewEvent;
 use crate::schema;
 
@@ -66,7 +66,7 @@ impl Outbox {
 
 /// Opens a connection for writing events.
 pub(crate) fn open_writer(path: &Path, durability: Durability) -> Result<Connection, StoreError> {
-    let connection = connection::open(path, Access::ReadWrite)?;
+    let connection = connection::open(path, AccessMode::ReadWrite)?;
     schema::require_current(&connection)?;
     let normal = durability == Durability::Normal && connection::journal_mode(&connection)? == "wal";
     connection

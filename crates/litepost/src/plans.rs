@@ -14,12 +14,12 @@ use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
 use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
-use crate::connection::{Access, Options};
+use crate::connection::{AccessMode, ConnectionOptions};
 use crate::dead::{self, DeadFilter};
-use crate::lanes::receipts::Plan;
-use crate::lanes::{LaneStore, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, StartPosition};
+use crate::lanes::receipts::ReceiptPlan;
+use crate::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use crate::log::LogReader;
-use crate::log::scan::Scanner;
+use crate::log::scan::LogScanner;
 use crate::operate::{AuditAttribution, OperationScope, Operator, RewindTo};
 use crate::snapshot::SqliteSnapshot;
 use crate::{NewEvent, enqueue, schema, status};
@@ -105,10 +105,10 @@ fn places() -> impl Iterator<Item = Place> {
 fn place(after_the_first: &str) -> Place {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("app.db");
-    let mut app = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+    let mut app = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
     schema::migrate(&mut app).unwrap();
     // The reader's statement can be explained only where its function is known.
-    Scanner::on(&app).unwrap();
+    LogScanner::on(&app).unwrap();
     app.execute_batch("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('orders', 1, '{}')").unwrap();
     app.execute_batch(after_the_first).unwrap();
     app.execute_batch(
@@ -173,14 +173,14 @@ fn what_a_relay_runs_all_the_time_searches() {
             reader.forgotten_splits(D).unwrap();
             deliver(&mut store);
             // The store runs this on another thread, where nothing is recorded.
-            Plan::read(&place.app, 0, Millis(3), 50).unwrap();
+            ReceiptPlan::read(&place.app, 0, Millis(3), 50).unwrap();
             // Days apart: a receipt, a second one, and the first one's end.
             for day in 1..=3 {
                 store.write_receipts(1_000, Millis(day * 86_400_000), 50).unwrap();
             }
             let keep = RetentionPolicy { retain_receipts_ms: Some(1_000), ..RetentionPolicy::default() };
             assert!(store.prune(keep, Millis(3), 50).unwrap() > 0);
-            store.checkpoint(Mode::Passive).unwrap();
+            store.checkpoint(CheckpointMode::Passive).unwrap();
         });
         all_search(
             &place.app,

@@ -20,11 +20,11 @@ const NAME: &str = ".litepost-reserve";
 const STEP: u64 = 64 << 10;
 
 /// The reserves that this process has used. It is locked while one of them is changed.
-static SIZES: Mutex<BTreeMap<PathBuf, Size>> = Mutex::new(BTreeMap::new());
+static SIZES: Mutex<BTreeMap<PathBuf, ReserveSize>> = Mutex::new(BTreeMap::new());
 
-/// How large a reserve should be, in bytes.
+/// Sizes in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Size {
+pub(crate) struct ReserveSize {
     /// When nothing is lent to the application.
     pub(crate) full: u64,
     /// Now. Borrowed space is returned up to this size.
@@ -35,7 +35,7 @@ pub(crate) struct Size {
 
 /// What space is borrowed for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
+enum ReservePurpose {
     /// A WAL or a rollback journal. It gets only half, because its pages may need as much again in the database.
     Journal,
     Database,
@@ -43,9 +43,9 @@ enum Purpose {
 
 /// The reserve of one directory, which need not exist.
 #[derive(Debug)]
-pub(crate) struct Reserve(PathBuf);
+pub(crate) struct DiskReserve(PathBuf);
 
-impl Reserve {
+impl DiskReserve {
     pub(crate) fn beside(file: &Path) -> Self {
         Self(file.with_file_name(NAME))
     }
@@ -55,13 +55,13 @@ impl Reserve {
         self.0.symlink_metadata().map_or(0, |found| found.len())
     }
 
-    /// The last [`Size::full`] that this process has set.
+    /// The last [`ReserveSize::full`] that this process has set.
     pub(crate) fn full_bytes(&self) -> u64 {
         sizes().get(&self.0).map_or(0, |size| size.full)
     }
 
     /// Creates the file for the users of `database`, and makes it as large as `size` and the disk allow.
-    pub(crate) fn resize(&self, size: Size, database: &Path) {
+    pub(crate) fn resize(&self, size: ReserveSize, database: &Path) {
         let mut sizes = sizes();
         sizes.insert(self.0.clone(), size);
         let bytes = self.bytes();
@@ -86,11 +86,11 @@ impl Reserve {
     }
 
     /// Releases one step. False if there is no more for this purpose.
-    fn borrow(&self, purpose: Purpose) -> bool {
+    fn borrow(&self, purpose: ReservePurpose) -> bool {
         let mut sizes = sizes();
         let bytes @ 1.. = self.bytes() else { return false };
-        let size = sizes.entry(self.0.clone()).or_insert(Size { full: bytes, target: bytes, floor: bytes / 2 });
-        let least = if purpose == Purpose::Journal { size.floor } else { 0 };
+        let size = sizes.entry(self.0.clone()).or_insert(ReserveSize { full: bytes, target: bytes, floor: bytes / 2 });
+        let least = if purpose == ReservePurpose::Journal { size.floor } else { 0 };
         bytes > least && self.open().and_then(|file| file.set_len(bytes.saturating_sub(STEP).max(least))).is_ok()
     }
 
@@ -126,7 +126,7 @@ impl Reserve {
     }
 }
 
-fn sizes() -> MutexGuard<'static, BTreeMap<PathBuf, Size>> {
+fn sizes() -> MutexGuard<'static, BTreeMap<PathBuf, ReserveSize>> {
     SIZES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -144,7 +144,7 @@ fn noise(bytes: u64) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    const SIZE: Size = Size { full: 5 * STEP, target: 5 * STEP, floor: 5 * STEP / 2 };
+    const SIZE: ReserveSize = ReserveSize { full: 5 * STEP, target: 5 * STEP, floor: 5 * STEP / 2 };
 
     fn database(directory: &tempfile::TempDir) -> PathBuf {
         let path = directory.path().join("shop.db");
@@ -156,10 +156,10 @@ mod tests {
     fn a_journal_gets_half_and_the_database_the_rest() {
         let directory = tempfile::tempdir().unwrap();
         let database = database(&directory);
-        let reserve = Reserve::beside(&database);
-        assert!(!reserve.borrow(Purpose::Database), "there is no reserve yet");
+        let reserve = DiskReserve::beside(&database);
+        assert!(!reserve.borrow(ReservePurpose::Database), "there is no reserve yet");
         reserve.resize(SIZE, &database);
-        for (purpose, left) in [(Purpose::Journal, SIZE.floor), (Purpose::Database, 0)] {
+        for (purpose, left) in [(ReservePurpose::Journal, SIZE.floor), (ReservePurpose::Database, 0)] {
             while reserve.borrow(purpose) {}
             assert_eq!(reserve.bytes(), left);
         }
@@ -172,10 +172,10 @@ mod tests {
     fn a_link_in_its_place_is_not_followed() {
         let directory = tempfile::tempdir().unwrap();
         let database = database(&directory);
-        let reserve = Reserve::beside(&database);
+        let reserve = DiskReserve::beside(&database);
         std::os::unix::fs::symlink(&database, &reserve.0).unwrap();
         reserve.resize(SIZE, &database);
-        assert!(!reserve.borrow(Purpose::Database));
+        assert!(!reserve.borrow(ReservePurpose::Database));
         assert_eq!(std::fs::read_to_string(&database).unwrap(), "data");
     }
 }

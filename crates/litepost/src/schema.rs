@@ -21,14 +21,19 @@ pub(crate) mod text;
 #[cfg(feature = "rusqlite")]
 pub(crate) use own::{change_own, record_pruning};
 #[cfg(feature = "rusqlite")]
-pub use repair::{Loss, Repair, repair};
+pub use repair::{RepairLoss, RepairReport, repair};
 #[cfg(feature = "rusqlite")]
 pub(crate) use state::{MAX_PENDING_TRIGGER, count_blocked_as_pending, has_known_trigger, max_pending_trigger};
 #[cfg(feature = "rusqlite")]
 pub use state::{
-    Migrated, SchemaState, install, max_pending, migrate, reformat, require_current, require_known, set_max_pending,
-    version,
+    MigrationReport, SchemaState, install, max_pending, migrate, reformat, require_current, require_known,
+    set_max_pending, version,
 };
+
+// Names from earlier releases.
+#[cfg(feature = "rusqlite")]
+#[doc(no_inline)]
+pub use self::{MigrationReport as Migrated, RepairLoss as Loss, RepairReport as Repair};
 
 /// The schema version that `migrate` produces. Files of older versions can be used without it.
 pub const VERSION: u32 = 3;

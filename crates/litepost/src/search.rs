@@ -11,11 +11,11 @@ use crate::value::to_sqlite;
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::{SearchHit as Found, SearchQuery as Search, SearchResults as Results};
+pub use self::{EventWithBody as Body, SearchHit as Found, SearchQuery as Search, SearchResults as Results};
 
 /// An event with its body.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Body {
+pub struct EventWithBody {
     /// Everything but the body.
     pub event: SearchHit,
     /// The payload as it is stored.
@@ -32,7 +32,7 @@ pub struct Body {
     pub expires_at: Option<Millis>,
 }
 
-impl Body {
+impl EventWithBody {
     fn of(stored: litepost_store::search::EventWithBody) -> Self {
         let litepost_store::search::EventWithBody {
             event,
@@ -53,7 +53,7 @@ pub fn search(connection: &Connection, search: &SearchQuery) -> Result<SearchRes
 }
 
 /// The event at `seq`; `None` if it is not stored.
-pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreError> {
+pub fn body(connection: &Connection, seq: Seq) -> Result<Option<EventWithBody>, StoreError> {
     let found = litepost_store::search::body(&SqliteSnapshot::begin(connection)?, seq, usize::MAX)?;
-    Ok(found.map(Body::of))
+    Ok(found.map(EventWithBody::of))
 }

@@ -21,10 +21,10 @@ use rusqlite::{Connection, DropBehavior, Row, Transaction};
 
 pub(crate) use self::state::key_conditions;
 use crate::aside::SqliteState;
-use crate::cached::Cached as _;
-use crate::connection::{self, Access};
-use crate::error::{Doing as _, StoreError};
-use crate::incarnation::{Marked, marked};
+use crate::cached::CachedStatements as _;
+use crate::connection::{self, AccessMode};
+use crate::error::{ErrorContext as _, StoreError};
+use crate::incarnation::{CopyStatus, marked};
 use crate::log::meta;
 use crate::schema;
 
@@ -36,7 +36,7 @@ pub(crate) struct SqliteReader(Connection);
 
 impl SqliteReader {
     pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
-        connection::open(path, Access::ReadOnly).map(Self)
+        connection::open(path, AccessMode::ReadOnly).map(Self)
     }
 }
 
@@ -85,12 +85,12 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
     }
 
     fn is_copy(&self) -> bool {
-        self.connection.path().is_some_and(|path| matches!(marked(self.connection, path), Ok(Marked::Copy)))
+        self.connection.path().is_some_and(|path| matches!(marked(self.connection, path), Ok(CopyStatus::Copy)))
     }
 
     fn is_original(&self) -> Result<bool, StoreError> {
         let Some(path) = self.connection.path() else { return Ok(true) };
-        Ok(matches!(marked(self.connection, path)?, Marked::Same | Marked::Not))
+        Ok(matches!(marked(self.connection, path)?, CopyStatus::Same | CopyStatus::Not))
     }
 
     fn disk_usage(&self) -> Result<OutboxSize, StoreError> {

@@ -11,7 +11,7 @@ pub use litepost_store::status::{LaneStatus, OutboxSize};
 use rusqlite::Connection;
 use serde::Serialize;
 
-use crate::connection::{self, Access};
+use crate::connection::{self, AccessMode};
 use crate::error::StoreError;
 use crate::snapshot::SqliteSnapshot;
 
@@ -123,7 +123,7 @@ impl DestinationStatus {
 
 /// Reads the status of the outbox in `path`.
 pub fn read(path: impl AsRef<Path>, now_wall: Millis) -> Result<FileStatus, StoreError> {
-    read_from(&connection::open(path, Access::ReadOnly)?, now_wall)
+    read_from(&connection::open(path, AccessMode::ReadOnly)?, now_wall)
 }
 
 /// As [`read`], through an open connection.

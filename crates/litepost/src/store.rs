@@ -8,7 +8,7 @@ use litepost_store::{LaneWrite, LogRead, Snapshot, Store, StoreError, StoreReade
 
 use crate::admin::SqliteAdmin;
 use crate::aside::SqliteState;
-use crate::connection::{self, Access};
+use crate::connection::{self, AccessMode};
 use crate::lanes::LaneStore;
 use crate::log::LogReader;
 use crate::snapshot::{SqliteReader, SqliteSnapshot};
@@ -63,10 +63,10 @@ impl Store for SqliteStore {
     }
 
     fn stored_state(&self) -> Result<Box<dyn StoredState>, StoreError> {
-        Ok(Box::new(SqliteState(connection::open(&self.path, Access::ReadOnly)?)))
+        Ok(Box::new(SqliteState(connection::open(&self.path, AccessMode::ReadOnly)?)))
     }
 
     fn writable_stored_state(&self) -> Result<Box<dyn StoredState>, StoreError> {
-        Ok(Box::new(SqliteState(connection::open(&self.path, Access::ReadWrite)?)))
+        Ok(Box::new(SqliteState(connection::open(&self.path, AccessMode::ReadWrite)?)))
     }
 }

@@ -27,7 +27,7 @@ mod tests {
     use litepost_core::{DeadReason, Millis, Seq, SeqRanges};
 
     use super::*;
-    use crate::connection::{self, Access, Options};
+    use crate::connection::{self, AccessMode, ConnectionOptions};
     use crate::lanes::{HolderInfo, LaneStore, LeaseClaim, LeaseResponse, StartPosition};
     use crate::{NewEvent, enqueue, schema};
 
@@ -35,7 +35,7 @@ mod tests {
     fn file() -> (tempfile::TempDir, Connection) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shop.db");
-        let mut connection = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+        let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
         schema::migrate(&mut connection).unwrap();
         let tx = connection.transaction().unwrap();
         for n in 0..10 {
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn a_healthy_file_passes_and_is_not_touched() {
         let (folder, _keep) = file();
-        let connection = connection::open(folder.path().join("shop.db"), Access::ReadOnly).unwrap();
+        let connection = connection::open(folder.path().join("shop.db"), AccessMode::ReadOnly).unwrap();
         let found = verify(&connection).unwrap();
         assert_eq!(
             found,

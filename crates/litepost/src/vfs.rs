@@ -63,7 +63,7 @@ pub(crate) fn has_current_reader(connection: &Connection) -> bool {
     })
 }
 
-pub(crate) use descriptor::Descriptor;
+pub(crate) use descriptor::SqliteDescriptor;
 
 #[cfg(target_os = "linux")]
 mod descriptor {
@@ -89,12 +89,12 @@ mod descriptor {
 
     /// The number of a descriptor that SQLite owns. Once that is closed, no locks are reported.
     #[derive(Clone, Copy, Debug)]
-    pub(crate) struct Descriptor {
+    pub(crate) struct SqliteDescriptor {
         number: RawFd,
         file: FileId,
     }
 
-    impl Descriptor {
+    impl SqliteDescriptor {
         /// The descriptor of the connection's main database.
         pub(crate) fn of(connection: &Connection) -> Option<Self> {
             let (file, mut vfs) = (super::main_file(connection), ptr::null_mut::<ffi::sqlite3_vfs>());
@@ -171,9 +171,9 @@ mod descriptor {
 #[cfg(not(target_os = "linux"))]
 mod descriptor {
     #[derive(Clone, Copy, Debug)]
-    pub(crate) enum Descriptor {}
+    pub(crate) enum SqliteDescriptor {}
 
-    impl Descriptor {
+    impl SqliteDescriptor {
         pub(crate) fn of(_: &rusqlite::Connection) -> Option<Self> {
             None
         }

@@ -36,8 +36,12 @@ use self::mounted::{has_one_link, is_in_use, is_mount};
 use crate::error::StoreError;
 use crate::ownership::wal_files;
 use crate::platform::{FileId, file_id};
-use crate::vfs::Descriptor;
+use crate::vfs::SqliteDescriptor;
 use crate::{clock, durable};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::WalConflictWatch as Watch;
 
 /// Marks the refusal in a `rusqlite::Error`. SQLite itself does not use this code.
 pub(crate) const REFUSED: i32 = ffi::SQLITE_CANTOPEN_DIRTYWAL;
@@ -60,7 +64,7 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(1);
 
 /// Fails if a new connection in WAL mode would conflict with another process. Writes neither to the database nor to its WAL.
 pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
-    let Some(database) = Descriptor::of(connection) else { return Ok(()) };
+    let Some(database) = SqliteDescriptor::of(connection) else { return Ok(()) };
     let (marker, [wal, shm]) = (marker_of(path), wal_files(path));
     if marker.exists() {
         let reason = format!(
@@ -85,7 +89,7 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
         // The read opens the -shm. If that fails, the caller's own read reports why.
         shm.exists() && {
             let _ = connection.query_row("PRAGMA main.schema_version", [], |_| Ok(()));
-            database.shm(&shm).is_none_or(Descriptor::has_other_user)
+            database.shm(&shm).is_none_or(SqliteDescriptor::has_other_user)
         }
     };
     // The holder is judged while it has the lock, because it may exit right afterwards.
@@ -105,7 +109,7 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
 }
 
 /// Whether the -wal and -shm beside a mounted database are in use already, or are mounted too.
-fn has_shared_files(connection: &Connection, database: Descriptor, [wal, shm]: [&Path; 2]) -> bool {
+fn has_shared_files(connection: &Connection, database: SqliteDescriptor, [wal, shm]: [&Path; 2]) -> bool {
     let are_mounted = || is_mount(wal) && is_mount(shm);
     // The last connection outside deletes them when it closes. After our first read, it is not the last.
     let read = || connection.query_row("PRAGMA main.schema_version", [], |_| Ok(()));
@@ -169,27 +173,27 @@ fn record_conflict(database: &Path) {
 
 /// Finds a conflict that begins while a database is open. It must outlive this process's connections to the database.
 #[derive(Debug)]
-pub struct Watch {
+pub struct WalConflictWatch {
     path: PathBuf,
     wal_path: PathBuf,
     shm_path: PathBuf,
     is_mounted_alone: bool,
-    database: Option<Descriptor>,
+    database: Option<SqliteDescriptor>,
     /// The -wal that this process has open.
     wal: Option<FileId>,
-    shm: Option<Descriptor>,
+    shm: Option<SqliteDescriptor>,
     mounts_due_at: Instant,
     /// Set by a conflict. SQLite checkpoints when the last connection closes; this one is the last, and does not.
     last_connection: Option<rusqlite::Result<Connection>>,
 }
 
-impl Watch {
+impl WalConflictWatch {
     pub(crate) fn new(connection: &Connection, path: &Path) -> Self {
         let [wal_path, shm_path] = wal_files(path);
         Self {
             path: path.to_owned(),
             is_mounted_alone: is_mounted_alone(connection, path),
-            database: Descriptor::of(connection),
+            database: SqliteDescriptor::of(connection),
             wal: file_id(&wal_path).ok(),
             shm: None,
             mounts_due_at: clock::mono(),
@@ -208,10 +212,10 @@ impl Watch {
     /// Whether another process is known to have the database open in WAL mode.
     #[must_use]
     pub fn has_other_user(&self) -> bool {
-        self.database.is_some_and(Descriptor::has_other_reader)
+        self.database.is_some_and(SqliteDescriptor::has_other_reader)
     }
 
-    /// Whether [`Watch::check`] has found a conflict.
+    /// Whether [`WalConflictWatch::check`] has found a conflict.
     #[must_use]
     pub fn has_conflict(&self) -> bool {
         self.last_connection.is_some()

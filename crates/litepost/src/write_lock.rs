@@ -13,7 +13,7 @@ use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
 #[doc(hidden)]
 pub use self::migration::MigrationGuard;
-use crate::vfs::{self, Descriptor};
+use crate::vfs::{self, SqliteDescriptor};
 use crate::{busy, clock};
 
 /// The longest wait for a moment without readers.
@@ -26,19 +26,19 @@ const PAUSE: Duration = Duration::from_micros(200);
 
 thread_local! {
     // The relay has one writing thread per database, with several connections.
-    static BUDGET: Cell<Budget> = const { Cell::new(Budget { limit: WAIT_MAX, spent: Duration::ZERO, at: None }) };
+    static BUDGET: Cell<ReaderWaitBudget> = const { Cell::new(ReaderWaitBudget { limit: WAIT_MAX, spent: Duration::ZERO, at: None }) };
 }
 
 /// How long a thread may wait for readers.
 #[derive(Clone, Copy, Debug)]
-struct Budget {
+struct ReaderWaitBudget {
     limit: Duration,
     /// The waiting that was not paid back at the time `at`.
     spent: Duration,
     at: Option<Instant>,
 }
 
-impl Budget {
+impl ReaderWaitBudget {
     fn left(self, now: Instant) -> Duration {
         let paid = self.at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at) / PAYBACK);
         self.limit.saturating_sub(self.spent.saturating_sub(paid))
@@ -53,7 +53,7 @@ impl Budget {
 /// Shortens this thread's waits so that it can renew a lease of this length in time.
 pub(crate) fn limit_wait_for_lease(lease_ms: i64) {
     let (budget, lease) = (BUDGET.get(), Duration::from_millis(lease_ms.try_into().unwrap_or(0)));
-    BUDGET.set(Budget { limit: budget.limit.min(lease / PARTS_OF_LEASE), ..budget });
+    BUDGET.set(ReaderWaitBudget { limit: budget.limit.min(lease / PARTS_OF_LEASE), ..budget });
 }
 
 /// Shortens the waits for migrations of the connection's file in the same way.
@@ -99,9 +99,9 @@ fn take_lock(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
     // With a rollback journal, an exclusive lock is granted only without readers, and keeps new ones out. Even a refused
     // attempt holds the write lock for a moment, so none is made while a reader is known.
     let behavior = if wal { TransactionBehavior::Immediate } else { TransactionBehavior::Exclusive };
-    let database = if wal { None } else { Descriptor::of(connection) };
+    let database = if wal { None } else { SqliteDescriptor::of(connection) };
     let begun = poll(|| {
-        if database.is_some_and(Descriptor::has_other_reader) || (wal && vfs::has_current_reader(connection)) {
+        if database.is_some_and(SqliteDescriptor::has_other_reader) || (wal && vfs::has_current_reader(connection)) {
             return None;
         }
         // SQLite's own waiting would take the lock without regard to readers.
@@ -136,11 +136,13 @@ fn is_wal(connection: &Connection) -> rusqlite::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::{Access, Options};
+    use crate::connection::{AccessMode, ConnectionOptions};
 
     /// The relay's connection and the application's.
     fn connections(directory: &tempfile::TempDir, mode: &str) -> [Connection; 2] {
-        let open = || Options::new(Access::ReadWrite).create(true).open(directory.path().join("shop.db")).unwrap();
+        let open = || {
+            ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(directory.path().join("shop.db")).unwrap()
+        };
         let relay = open();
         relay.execute_batch(&format!("PRAGMA journal_mode = {mode}; CREATE TABLE notes (line)")).unwrap();
         [relay, open()]
@@ -173,7 +175,7 @@ mod tests {
             let [relay, application] = connections(&directory, mode);
             start_reading(&application);
             let writer = std::thread::spawn(move || {
-                BUDGET.set(Budget { limit: Duration::from_secs(600), ..BUDGET.get() });
+                BUDGET.set(ReaderWaitBudget { limit: Duration::from_secs(600), ..BUDGET.get() });
                 let tx = begin(&relay).unwrap();
                 tx.execute_batch("INSERT INTO notes VALUES ('relay')").unwrap();
                 tx.commit().unwrap();

@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use rusqlite::Connection;
 
 use super::relay::Relay;
@@ -56,7 +56,7 @@ pub(crate) const ALL: &[Named] = &[
 
 /// An outbox with `events` that wait, over so many keys and topics.
 fn fill(path: &Path, events: u64, keys: u64, topics: u64, payload: u64) {
-    let mut outbox = Options::new(Access::ReadWrite).create(true).open(path).unwrap();
+    let mut outbox = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path).unwrap();
     litepost::connection::enable_wal(&outbox).unwrap();
     litepost::schema::migrate(&mut outbox).unwrap();
     outbox.pragma_update(None, "synchronous", "OFF").unwrap();

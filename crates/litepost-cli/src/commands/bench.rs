@@ -11,7 +11,7 @@ mod target;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_store::search::{SearchQuery, search};
 use serde::Serialize;
 
@@ -117,7 +117,7 @@ pub(crate) fn run(command: &Bench) -> Result<(), Failure> {
 
 /// Journal mode, page size, and what an event weighs there.
 fn look(path: &Path) -> Result<Database, Failure> {
-    let connection = connection::open(path, Access::ReadOnly)?;
+    let connection = connection::open(path, AccessMode::ReadOnly)?;
     let page_bytes = u32::try_from(connection::page_bytes(&connection)?).unwrap_or(u32::MAX);
     let journal_mode = connection::journal_mode(&connection)?;
     // A database without an outbox is measured as well.

@@ -9,7 +9,7 @@ mod obstacles;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost_relay::config::{Config, ConfigError, OnCopy, OutboxFile, Problem, Purpose, Severity, Source};
 use litepost_relay::inspect::FindingKind;
@@ -289,7 +289,7 @@ fn look(file: &OutboxFile, on_copy: OnCopy, key: &str, problems: &mut Vec<Proble
         }
         return ("missing".into(), None);
     }
-    let opened = connection::open(path, Access::ReadOnly).and_then(|connection| {
+    let opened = connection::open(path, AccessMode::ReadOnly).and_then(|connection| {
         let old = litepost::sqloutbox::is_present(&connection)?;
         Ok((litepost::schema::version(&connection)?, old, connection::journal_mode(&connection)?))
     });

@@ -5,8 +5,8 @@
 //! sqloutbox's own queue.
 
 use clap::{Args, ValueEnum};
-use litepost::connection::{self, Access};
-use litepost::sqloutbox::{self, OldDead};
+use litepost::connection::{self, AccessMode};
+use litepost::sqloutbox::{self, SqloutboxDeadLetter};
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_store::StoredValue;
@@ -63,7 +63,7 @@ struct Letter {
     taken: Option<(i64, String)>,
     /// Whether its number is sqloutbox's own, and not the log's.
     numbered: bool,
-    told: OldDead,
+    told: SqloutboxDeadLetter,
 }
 
 /// Looks or replays.
@@ -127,12 +127,12 @@ fn of_file(
     seq: Option<i64>,
     found: &mut Vec<Letter>,
 ) -> Result<(), litepost::StoreError> {
-    let keep = |told: OldDead| match seq {
+    let keep = |told: SqloutboxDeadLetter| match seq {
         Some(seq) => (told.seq == seq).then_some(told),
-        None => Some(OldDead { tag: String::new(), payload: String::new(), error: None, ..told }),
+        None => Some(SqloutboxDeadLetter { tag: String::new(), payload: String::new(), error: None, ..told }),
     };
     if let Some(path) = location.file() {
-        let connection = connection::open(path, Access::ReadOnly)?;
+        let connection = connection::open(path, AccessMode::ReadOnly)?;
         let old = sqloutbox::dead_log_with(&connection, namespace, keep)?;
         found.extend(old.into_iter().map(|told| Letter {
             location: location.clone(),
@@ -158,7 +158,7 @@ fn of_file(
 }
 
 /// And whether its number is sqloutbox's.
-fn as_sqloutbox_tells(letter: DeadEvent) -> (bool, OldDead) {
+fn as_sqloutbox_tells(letter: DeadEvent) -> (bool, SqloutboxDeadLetter) {
     let headers: serde_json::Value =
         letter.headers.as_deref().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
     let body = match letter.payload {
@@ -183,7 +183,7 @@ fn as_sqloutbox_tells(letter: DeadEvent) -> (bool, OldDead) {
         str::to_owned,
     );
     let number = headers[sqloutbox::SEQ_HEADER].as_i64();
-    let told = OldDead {
+    let told = SqloutboxDeadLetter {
         namespace: letter.summary.topic,
         seq: number.unwrap_or(letter.summary.seq.0),
         reason,
@@ -253,7 +253,7 @@ fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(),
         let Some((id, destination)) = taken else {
             let about = |error: litepost::StoreError| Failure::from(error).about(location);
             let path = store::require_sqlite(location, "a dead letter of sqloutbox")?;
-            let mut connection = connection::open(path, Access::ReadWrite).map_err(about)?;
+            let mut connection = connection::open(path, AccessMode::ReadWrite).map_err(about)?;
             let deed = command.hands.deed();
             let new = sqloutbox::replay_dead(&mut connection, &told.namespace, told.seq, &deed).map_err(about)?;
             // The relay may have taken it over this very moment.

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use serde::{Deserialize, Serialize};
 
 use super::demo_app::ROLLED_BACK_EVERY;
@@ -162,10 +162,12 @@ impl Stage {
             }
         }
         std::fs::write(folder.join("litepost.toml"), CONFIG).map_err(fault)?;
-        let mut shop = connection::Options::new(Access::ReadWrite).create(true).open(folder.join("shop.db"))?;
+        let mut shop =
+            connection::ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(folder.join("shop.db"))?;
         connection::enable_wal(&shop)?;
         litepost::schema::migrate(&mut shop)?;
-        let warehouse = connection::Options::new(Access::ReadWrite).create(true).open(folder.join("warehouse.db"))?;
+        let warehouse =
+            connection::ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(folder.join("warehouse.db"))?;
         connection::enable_wal(&warehouse)?;
         warehouse.execute_batch(
             "CREATE TABLE order_copies (id INTEGER PRIMARY KEY, customer TEXT NOT NULL, total INTEGER NOT NULL) STRICT",
@@ -271,9 +273,9 @@ struct Order {
 
 /// Compares what was delivered with what was committed.
 fn check(folder: &Path, attempted: u32) -> Result<Verdict, Failure> {
-    let shop = connection::open(folder.join("shop.db"), Access::ReadOnly)?;
+    let shop = connection::open(folder.join("shop.db"), AccessMode::ReadOnly)?;
     let committed = rows(&shop, "SELECT id, customer, total FROM orders ORDER BY id")?;
-    let warehouse = connection::open(folder.join("warehouse.db"), Access::ReadOnly)?;
+    let warehouse = connection::open(folder.join("warehouse.db"), AccessMode::ReadOnly)?;
     let copied = rows(&warehouse, "SELECT id, customer, total FROM order_copies ORDER BY id")?;
     let mut violations = Vec::new();
 

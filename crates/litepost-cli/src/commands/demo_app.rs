@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost::NewEvent;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::BindValue;
 use rusqlite::TransactionBehavior;
 
@@ -32,7 +32,7 @@ pub(crate) const CUSTOMERS: u32 = 20;
 
 /// Writes the orders.
 pub(crate) fn run(command: &DemoApp) -> Result<(), Failure> {
-    let mut connection = connection::open(&command.database, Access::ReadWrite)?;
+    let mut connection = connection::open(&command.database, AccessMode::ReadWrite)?;
     connection.execute_batch(
         "CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, customer TEXT NOT NULL, total INTEGER NOT NULL) STRICT",
     )?;

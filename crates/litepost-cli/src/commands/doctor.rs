@@ -10,7 +10,7 @@ mod versions;
 use std::path::Path;
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema;
 use litepost_relay::config::{App, Purpose};
 use litepost_relay::stores::Location;
@@ -312,7 +312,7 @@ fn wal(chart: &mut Chart, path: &Path, database_bytes: u64) {
 }
 
 fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
-    let connection = connection::open(path, Access::ReadOnly)?;
+    let connection = connection::open(path, AccessMode::ReadOnly)?;
     let mode = connection::journal_mode(&connection)?;
     let (level, hint) = match mode.as_str() {
         "wal" => (Level::Fine, ""),

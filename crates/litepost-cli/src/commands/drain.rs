@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::{Millis, Seq};
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
@@ -146,7 +146,7 @@ fn read_when_unlocked<T>(
 
 /// Waits until snapshots and the notices of migrations are in the log, so that they count as pending.
 fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Failure> {
-    let connection = connection::open(path, Access::ReadOnly)?;
+    let connection = connection::open(path, AccessMode::ReadOnly)?;
     let unfinished =
         || changes::unfinished(&connection).map_err(|error| Failure::user(error.to_string(), error.hint()));
     if let Some(work) = unfinished()?.first() {

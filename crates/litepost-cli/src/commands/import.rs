@@ -9,9 +9,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::lanes::{LaneStore, StartPosition};
-use litepost::sqloutbox::{Bridge, DrainLock, Finding, FindingKind, NamespaceSurvey, Route, Survey, survey};
+use litepost::sqloutbox::{
+    ChainBreak, ChainBreakKind, DrainLock, NamespaceRoute, NamespaceSurvey, SqloutboxBridge, SqloutboxSurvey, survey,
+};
 use litepost_core::TopicFilter;
 use litepost_relay::config::{self, OutboxFile, Purpose};
 use serde::Serialize;
@@ -87,7 +89,7 @@ struct FileReport {
     leftovers: u64,
     dead: u64,
     receipts: u64,
-    findings: Vec<Finding>,
+    findings: Vec<ChainBreak>,
     left: Vec<NamespaceSurvey>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -130,7 +132,7 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
     }
     let wrong = |file: &FileReport| {
         file.error.is_some()
-            || (!command.accept_missing && file.findings.iter().any(|finding| finding.kind == FindingKind::Missing))
+            || (!command.accept_missing && file.findings.iter().any(|finding| finding.kind == ChainBreakKind::Missing))
             || (!command.dry_run && !file.left.is_empty())
     };
     if report.files.iter().any(wrong) { Err(Failure::Finding) } else { Ok(()) }
@@ -146,7 +148,7 @@ fn is_for_table(command: &Import) -> Result<bool, Failure> {
             "leave them out to import a table",
         ));
     }
-    let has_queue = || litepost::sqloutbox::is_present(&connection::open(&command.from, Access::ReadOnly)?);
+    let has_queue = || litepost::sqloutbox::is_present(&connection::open(&command.from, AccessMode::ReadOnly)?);
     Ok(for_table || !for_sqloutbox && command.from.is_file() && matches!(has_queue(), Ok(false)))
 }
 
@@ -168,7 +170,7 @@ fn files(from: &Path) -> Result<(PathBuf, Vec<PathBuf>), Failure> {
 }
 
 fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<FileReport>, litepost::StoreError> {
-    let Some(before) = survey(&connection::open(path, Access::ReadOnly)?)? else { return Ok(None) };
+    let Some(before) = survey(&connection::open(path, AccessMode::ReadOnly)?)? else { return Ok(None) };
     let mut done = FileReport { file: path.display().to_string(), ..FileReport::default() };
     if command.dry_run {
         done.findings = before.namespaces.iter().flat_map(|namespace| namespace.findings.clone()).collect();
@@ -176,10 +178,10 @@ fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<
         return Ok(Some(done));
     }
     done.before = before.namespaces;
-    let mut connection = connection::open(path, Access::ReadWrite)?;
+    let mut connection = connection::open(path, AccessMode::ReadWrite)?;
     litepost::schema::install(&mut connection)?;
     register(path, outboxes)?;
-    let mut bridge = Bridge::new(routes(command, path, outboxes)).accept_missing(command.accept_missing);
+    let mut bridge = SqloutboxBridge::new(routes(command, path, outboxes)).accept_missing(command.accept_missing);
     loop {
         const ROWS: u32 = 500;
         let began = clock::start();
@@ -199,7 +201,7 @@ fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<
         // Producers may write meanwhile.
         std::thread::sleep(held);
     }
-    let left = survey(&connection)?.unwrap_or(Survey::default());
+    let left = survey(&connection)?.unwrap_or(SqloutboxSurvey::default());
     done.left = left.namespaces.into_iter().filter(|n| n.pending + n.leftovers + n.dead > 0).collect();
     Ok(Some(done))
 }
@@ -230,7 +232,7 @@ fn routes(
     command: &Import,
     path: &Path,
     outboxes: &[OutboxFile],
-) -> impl Fn(&str) -> Option<Route> + Send + 'static + use<> {
+) -> impl Fn(&str) -> Option<NamespaceRoute> + Send + 'static + use<> {
     let own = path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
     let named: BTreeSet<String> = command.namespace.iter().cloned().collect();
     let (all, configured) = (command.all_namespaces, command.config.is_some());
@@ -254,7 +256,7 @@ fn routes(
             || named.contains(namespace)
             || !dead_to.is_empty()
             || (!configured && named.is_empty() && own == namespace);
-        taken.then_some(Route { dead_to, statements: takes().any(|(.., statements)| *statements) })
+        taken.then_some(NamespaceRoute { dead_to, statements: takes().any(|(.., statements)| *statements) })
     }
 }
 

@@ -3,8 +3,8 @@
 //! Invariant: opens read-only and changes nothing; when the whole log had to be read, the answer says so.
 
 use clap::Args;
-use litepost::connection::{self, Access};
-use litepost::sqloutbox::{Sighting, sightings};
+use litepost::connection::{self, AccessMode};
+use litepost::sqloutbox::{SqloutboxRowStatus, sightings};
 use litepost_core::{Seq, TopicFilter};
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::stores::Location;
@@ -128,9 +128,9 @@ fn by_id(files: &[(Location, Vec<DestinationFilter>)], id: &str) -> Result<Vec<(
 
 /// sqloutbox's row, wherever it is: its own tables are asked, too, and its sync log says what it has delivered itself.
 fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failure> {
-    let mut found: Vec<(String, Sighting)> = Vec::new();
+    let mut found: Vec<(String, SqloutboxRowStatus)> = Vec::new();
     for location in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(Location::exists) {
-        let connection = connection::open(store::require_sqlite(&location, "--namespace")?, Access::ReadOnly)?;
+        let connection = connection::open(store::require_sqlite(&location, "--namespace")?, AccessMode::ReadOnly)?;
         let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&location))?;
         found.extend(seen.into_iter().map(|sighting| (location.to_string(), sighting)));
     }
@@ -155,8 +155,8 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
     let mut out = Out::new();
     for (location, sighting) in &found {
         let told = match sighting {
-            Sighting::Waiting => "pending in sqloutbox's queue; the relay will import it".into(),
-            Sighting::Delivered { receipt: Some(receipt), .. } => format!(
+            SqloutboxRowStatus::Waiting => "pending in sqloutbox's queue; the relay will import it".into(),
+            SqloutboxRowStatus::Delivered { receipt: Some(receipt), .. } => format!(
                 "delivered by sqloutbox{}; receipt of its rows {} to {}, written between {} and {}, imported without a digest",
                 if receipt.destination.is_empty() {
                     String::new()
@@ -168,15 +168,17 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
                 time(receipt.from),
                 time(receipt.to)
             ),
-            Sighting::Delivered { synced_at: Some(at), .. } => {
+            SqloutboxRowStatus::Delivered { synced_at: Some(at), .. } => {
                 format!("delivered, receipt of {} in sqloutbox's sync log", harmless(at))
             }
-            Sighting::Delivered { .. } => "delivered by sqloutbox, which exited before writing a receipt".into(),
-            Sighting::DeadAtSqloutbox => "in sqloutbox's dead letters; the relay will import it".into(),
-            Sighting::Moved { seq, id } => {
+            SqloutboxRowStatus::Delivered { .. } => {
+                "delivered by sqloutbox, which exited before writing a receipt".into()
+            }
+            SqloutboxRowStatus::DeadAtSqloutbox => "in sqloutbox's dead letters; the relay will import it".into(),
+            SqloutboxRowStatus::Moved { seq, id } => {
                 format!("imported as event {seq}; run `litepost where {}` to see its deliveries", harmless(id))
             }
-            Sighting::Dead { dead_id, destination, done } => {
+            SqloutboxRowStatus::Dead { dead_id, destination, done } => {
                 let done = if *done { ", replayed or discarded" } else { "" };
                 format!("dead letter {dead_id} of {}{done}", harmless(destination))
             }

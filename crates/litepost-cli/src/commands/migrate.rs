@@ -9,10 +9,10 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
-use litepost::schema::Repair;
+use litepost::schema::RepairReport;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_replicate::changes::{self, Declaration, Report};
@@ -85,8 +85,8 @@ struct Done {
     /// `None` for PostgreSQL.
     journal_mode: Option<String>,
     max_pending: Option<i64>,
-    #[serde(skip_serializing_if = "Repair::is_empty")]
-    repair: Repair,
+    #[serde(skip_serializing_if = "RepairReport::is_empty")]
+    repair: RepairReport,
     #[serde(skip_serializing_if = "Report::is_empty")]
     changes: Report,
     /// The tables of which a snapshot was requested.
@@ -184,11 +184,11 @@ fn one(
     };
     let done = migrate(path, !command.no_create, limit, command.views)?;
     for (limit, bytes) in bytes {
-        litepost::limits::set(&mut connection::open(path, Access::ReadWrite)?, *limit, *bytes)?;
+        litepost::limits::set(&mut connection::open(path, AccessMode::ReadWrite)?, *limit, *bytes)?;
     }
     let changes = capture(path, declaration, command.remove_changes)?;
     for table in &snapshots {
-        changes::snapshot::request(&mut connection::open(path, Access::ReadWrite)?, table)
+        changes::snapshot::request(&mut connection::open(path, AccessMode::ReadWrite)?, table)
             .map_err(|error| Failure::user(error.to_string(), error.hint()))?;
     }
     // The disk may fill before a relay first runs. The migration has succeeded without a reserve too.
@@ -201,7 +201,7 @@ fn declares(declaration: &Declaration, table: &str) -> bool {
 }
 
 fn capture(path: &Path, declaration: Option<&Declaration>, remove: bool) -> Result<Report, Failure> {
-    let open = || connection::open(path, Access::ReadWrite);
+    let open = || connection::open(path, AccessMode::ReadWrite);
     let done = match declaration {
         _ if remove => changes::remove(&mut open()?).map(|removed| Report { removed, ..Report::default() }),
         Some(declaration) => changes::apply(&mut open()?, declaration),
@@ -257,7 +257,7 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
             )
         })?;
     }
-    let mut connection = connection::Options::new(Access::ReadWrite).create(create).open(path)?;
+    let mut connection = connection::ConnectionOptions::new(AccessMode::ReadWrite).create(create).open(path)?;
     let journal_mode = if created {
         // Nobody has chosen for this file yet. WAL is what lets a relay read beside its writers.
         connection::found_file(&connection)?;

@@ -5,7 +5,7 @@
 
 use clap::Args;
 use litepost::StoreError;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
@@ -97,7 +97,7 @@ fn look(location: &Location) -> Row {
                 read => read.map(|()| (Verdict::Current, "up to date".into())),
             };
         };
-        let connection = connection::open(path, Access::ReadOnly)?;
+        let connection = connection::open(path, AccessMode::ReadOnly)?;
         Ok(match schema::version(&connection)? {
             SchemaState::Current(version) => (Verdict::Current, format!("up to date, schema version {version}")),
             SchemaState::Older(version) => {

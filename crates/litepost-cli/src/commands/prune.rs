@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use litepost::lanes::{LaneStore, Mode, RetentionPolicy};
+use litepost::lanes::{CheckpointMode, LaneStore, RetentionPolicy};
 use litepost_core::Millis;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
@@ -131,7 +131,7 @@ fn one(
     store.keep_reserve()?;
     store.drop_stale_statistics()?;
     unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
-    let pruned = prune(&mut store, keep, |store| store.checkpoint(Mode::Passive).map(drop))?;
+    let pruned = prune(&mut store, keep, |store| store.checkpoint(CheckpointMode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
     store.keep_reserve()?;
     Ok(Done {

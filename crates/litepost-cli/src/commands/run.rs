@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost::StoreError;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
-use litepost::sqloutbox::{DrainLock, FindingKind};
+use litepost::sqloutbox::{ChainBreakKind, DrainLock};
 use litepost_relay::config::{Config, Outbox, Purpose};
 use litepost_relay::relay::{Drained, LaneDetails, LaneReport, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
@@ -248,7 +248,7 @@ fn check_files(
 }
 
 fn lacks_outbox(path: &Path) -> bool {
-    let state = connection::open(path, Access::ReadOnly).and_then(|found| litepost::schema::version(&found));
+    let state = connection::open(path, AccessMode::ReadOnly).and_then(|found| litepost::schema::version(&found));
     matches!(state, Ok(SchemaState::Absent))
 }
 
@@ -273,7 +273,7 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> 
     if may_be_missing && !path.exists() {
         return Ok(());
     }
-    let looked = connection::open(path, Access::ReadOnly).and_then(|found| {
+    let looked = connection::open(path, AccessMode::ReadOnly).and_then(|found| {
         if litepost::sqloutbox::is_present(&found)? {
             let folder = litepost::location::directory(path);
             DrainLock::shared(folder)?;
@@ -339,7 +339,7 @@ fn verify(file: &Location) {
     }
     if let Ok((namespaces, _)) = super::verify::old(file) {
         let mut findings = namespaces.iter().flat_map(|namespace| &namespace.findings);
-        if let Some(lost) = findings.find(|finding| finding.kind == FindingKind::Missing) {
+        if let Some(lost) = findings.find(|finding| finding.kind == ChainBreakKind::Missing) {
             return tracing::error!(%file, "verified: {lost}");
         }
     }

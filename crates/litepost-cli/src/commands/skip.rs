@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
-use litepost::sqloutbox::Sighting;
+use litepost::sqloutbox::SqloutboxRowStatus;
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
@@ -245,13 +245,13 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
     };
     for path in paths.iter().filter(|path| path.exists()) {
         let about = |error: litepost::StoreError| Failure::from(error).about(path);
-        let seen = connection::open(path, Access::ReadOnly)
+        let seen = connection::open(path, AccessMode::ReadOnly)
             .and_then(|connection| litepost::sqloutbox::sightings(&connection, namespace, seq))
             .map_err(about)?;
-        if !seen.contains(&Sighting::Waiting) {
+        if !seen.contains(&SqloutboxRowStatus::Waiting) {
             continue;
         }
-        let mut connection = connection::open(path, Access::ReadWrite).map_err(about)?;
+        let mut connection = connection::open(path, AccessMode::ReadWrite).map_err(about)?;
         let deed = command.hands.deed();
         if !litepost::sqloutbox::skip_waiting(&mut connection, namespace, seq, &deed).map_err(about)? {
             return Err(Failure::user(
@@ -285,7 +285,7 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(Locati
             continue;
         }
         let connection =
-            connection::open(crate::store::require_sqlite(&outbox.location(), "--namespace")?, Access::ReadOnly)?;
+            connection::open(crate::store::require_sqlite(&outbox.location(), "--namespace")?, AccessMode::ReadOnly)?;
         if litepost::schema::version(&connection)? == SchemaState::Absent
             && litepost::sqloutbox::is_present(&connection)?
         {

@@ -4,9 +4,9 @@
 //! code 1.
 
 use clap::Args;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
-use litepost::sqloutbox::{FindingKind, NamespaceSurvey, survey};
+use litepost::sqloutbox::{ChainBreakKind, NamespaceSurvey, survey};
 use litepost::{VerifyProblem, VerifyReport};
 use litepost_relay::config::Purpose;
 use litepost_relay::remote;
@@ -116,7 +116,7 @@ fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Fai
 pub(super) fn old(location: &Location) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
     let Some(path) = location.file() else { return Ok((Vec::new(), false)) };
     // Damage is what `verify` tells, and how.
-    let Ok(connection) = connection::open(path, Access::ReadOnly) else { return Ok((Vec::new(), false)) };
+    let Ok(connection) = connection::open(path, AccessMode::ReadOnly) else { return Ok((Vec::new(), false)) };
     let read = || -> Result<_, litepost::StoreError> {
         let found = survey(&connection)?;
         let alone = found.is_some() && schema::version(&connection)? == SchemaState::Absent;
@@ -129,7 +129,7 @@ pub(super) fn old(location: &Location) -> Result<(Vec<NamespaceSurvey>, bool), l
 }
 
 fn is_broken(namespace: &NamespaceSurvey) -> bool {
-    namespace.findings.iter().any(|finding| finding.kind == FindingKind::Missing)
+    namespace.findings.iter().any(|finding| finding.kind == ChainBreakKind::Missing)
 }
 
 /// The files that are there; a file of a db_dir is made by its first event.

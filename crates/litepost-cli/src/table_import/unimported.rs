@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::statements::{READ_SETTING, SAVE_SETTING};
 use litepost_store::meta;
 use rusqlite::Connection;
@@ -109,7 +109,7 @@ pub(crate) fn find(file: &ReadOnly) -> Vec<Unimported> {
             ..Unimported::default()
         };
         let checked = match &source.file {
-            Some(file) => connection::open(file, Access::ReadOnly)
+            Some(file) => connection::open(file, AccessMode::ReadOnly)
                 .map_err(Failure::from)
                 .and_then(|other| check(&other, &source, report)),
             None => check(outbox, &source, report),

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::write_lock;
 use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
@@ -49,7 +49,7 @@ fn interleave(event: TraceEvent<'_>) {
 fn a_transaction_that_has_read_can_write_while_the_relay_wants_the_lock() {
     let place = replicated();
     APPLICATION.set(Some((reading(&place), false)));
-    let mut relay = connection::open(place.path("app.db"), Access::ReadWrite).unwrap();
+    let mut relay = connection::open(place.path("app.db"), AccessMode::ReadWrite).unwrap();
     relay.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(interleave)).unwrap();
 
     let tx = write_lock::begin(&relay).unwrap();
@@ -62,7 +62,7 @@ fn a_transaction_that_has_read_can_write_while_the_relay_wants_the_lock() {
 fn a_reader_that_never_pauses_does_not_keep_the_lock_from_the_relay() {
     let place = replicated();
     let application = reading(&place);
-    let relay = connection::open(place.path("app.db"), Access::ReadWrite).unwrap();
+    let relay = connection::open(place.path("app.db"), AccessMode::ReadWrite).unwrap();
 
     let tx = write_lock::begin(&relay).unwrap();
     tx.execute_batch("INSERT INTO orders (total) VALUES (7)").unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use litepost::SqliteStore;
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost_store::Store;
 
 use super::*;
@@ -45,7 +45,7 @@ impl Fixture {
     fn new(share: Share) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("outbox.db");
-        let mut app = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+        let mut app = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
         connection::enable_wal(&app).unwrap();
         litepost::schema::migrate(&mut app).unwrap();
         let outbox = Arc::new(Watched(SqliteStore::new(path), Mutex::new(std::sync::Weak::<fn()>::new())));

@@ -35,7 +35,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::schema;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
@@ -189,7 +189,8 @@ fn rate(events: i64, took: Duration) -> f64 {
 impl Backlog {
     fn new(events: i64) -> Self {
         let backlog = Self { folder: tempfile::tempdir_in(".").unwrap() };
-        let mut outbox = Options::new(Access::ReadWrite).create(true).open(backlog.path("shop.db")).unwrap();
+        let mut outbox =
+            ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(backlog.path("shop.db")).unwrap();
         outbox.query_row("PRAGMA journal_mode = wal", [], |_| Ok(())).unwrap();
         schema::migrate(&mut outbox).unwrap();
         outbox

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema;
 use litepost_core::{Outcome, Rejection, Unavailable};
 use litepost_relay::config::{Config, Purpose};
@@ -165,7 +165,7 @@ impl Backlog {
 
 /// Topics and keys in turn, so that each is spread over the whole log.
 fn fill(path: &Path, shape: Shape) {
-    let mut outbox = Options::new(Access::ReadWrite).create(true).open(path).unwrap();
+    let mut outbox = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path).unwrap();
     connection::enable_wal(&outbox).unwrap();
     schema::migrate(&mut outbox).unwrap();
     outbox.pragma_update(None, "synchronous", "OFF").unwrap();

@@ -3,7 +3,7 @@
 //! Every byte counts that the process hands to the system: write-ahead log, checkpoints, cursors, receipts. Invariant:
 //! at the end both tables hold one row, and everything is checkpointed.
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::{NewEvent, enqueue};
 use litepost_testkit::measure::{Targets, figure, quick, written_bytes};
 use rusqlite::{Connection, TransactionBehavior};
@@ -71,7 +71,7 @@ fn litepost(events: i64) -> (f64, f64) {
     let outbox = Outbox::empty();
     let config = outbox.configure(true, false);
     let open = || {
-        let connection = connection::open(outbox.database(), Access::ReadWrite).unwrap();
+        let connection = connection::open(outbox.database(), AccessMode::ReadWrite).unwrap();
         connection.pragma_update(None, "synchronous", "NORMAL").unwrap();
         connection
     };
@@ -104,7 +104,10 @@ pub(crate) fn rows(connection: &Connection) -> i64 {
 
 fn bare(events: i64) -> (f64, f64) {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let db = connection::Options::new(Access::ReadWrite).create(true).open(folder.path().join("bare.db")).unwrap();
+    let db = connection::ConnectionOptions::new(AccessMode::ReadWrite)
+        .create(true)
+        .open(folder.path().join("bare.db"))
+        .unwrap();
     connection::enable_wal(&db).unwrap();
     db.pragma_update(None, "synchronous", "NORMAL").unwrap();
     db.execute_batch("CREATE TABLE events (id INTEGER PRIMARY KEY, payload TEXT NOT NULL)").unwrap();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema;
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
@@ -39,7 +39,8 @@ impl Outbox {
     fn made(prepare: impl FnOnce(&Connection)) -> Self {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let outbox = Self { folder, backlog: 0 };
-        let mut connection = Options::new(Access::ReadWrite).create(true).open(outbox.database()).unwrap();
+        let mut connection =
+            ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(outbox.database()).unwrap();
         prepare(&connection);
         connection::enable_wal(&connection).unwrap();
         schema::migrate(&mut connection).unwrap();
@@ -59,7 +60,7 @@ impl Outbox {
 
     /// Adds events, their keys drawn by the seed; a million to a transaction.
     pub(crate) fn fill(&mut self, events: i64) {
-        let connection = connection::open(self.database(), Access::ReadWrite).unwrap();
+        let connection = connection::open(self.database(), AccessMode::ReadWrite).unwrap();
         connection.pragma_update(None, "synchronous", "OFF").unwrap();
         connection.pragma_update(None, "cache_size", -100_000).unwrap();
         let mut from = 0;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::lanes::LaneStore;
 use litepost_testkit::measure::{Targets, figure};
 use serde_json::json;
@@ -72,7 +72,7 @@ fn print(kind: &str, name: &str, events: i64, megabytes: f64) {
 
 /// A relay stops within moments, whatever is left to prune: one runs until all of it is gone.
 fn prune(outbox: &Outbox, config: &std::path::Path) {
-    let look = connection::open(outbox.database(), Access::ReadWrite).unwrap();
+    let look = connection::open(outbox.database(), AccessMode::ReadWrite).unwrap();
     if life::rows(&look) > 1 {
         let relay = Running::start(config);
         let start = Instant::now();
@@ -88,7 +88,7 @@ fn prune(outbox: &Outbox, config: &std::path::Path) {
 /// The database file and its WAL.
 #[allow(clippy::cast_precision_loss, reason = "far below 2^53")]
 fn file_mb(outbox: &Outbox) -> f64 {
-    truncate(&connection::open(outbox.database(), Access::ReadWrite).unwrap());
+    truncate(&connection::open(outbox.database(), AccessMode::ReadWrite).unwrap());
     let database = outbox.database();
     let wal = database.with_file_name("shop.db-wal");
     let bytes =

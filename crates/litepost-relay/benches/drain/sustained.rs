@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_testkit::measure::{Rounds, Targets, figure, quick};
 use serde_json::json;
 
@@ -36,13 +36,13 @@ fn rate(events: i64, outbox: &Outbox, drain: impl FnOnce()) -> f64 {
     let start = Instant::now();
     drain();
     let took = start.elapsed();
-    assert_eq!(rows(&connection::open(outbox.database(), Access::ReadOnly).unwrap()), 1);
+    assert_eq!(rows(&connection::open(outbox.database(), AccessMode::ReadOnly).unwrap()), 1);
     1.0 / per(events, took.as_secs_f64())
 }
 
 fn read_and_delete(outbox: &Outbox, events: i64) {
     type Row = (i64, String, String, Option<String>, String, String, i64);
-    let db = connection::open(outbox.database(), Access::ReadWrite).unwrap();
+    let db = connection::open(outbox.database(), AccessMode::ReadWrite).unwrap();
     db.execute_batch("PRAGMA synchronous = NORMAL; DROP TRIGGER litepost_outbox_delete").unwrap();
     let select = "SELECT seq, id, topic, key, type, payload, created_at FROM litepost_outbox WHERE seq > ?1 LIMIT ?2";
     let mut select = db.prepare(select).unwrap();

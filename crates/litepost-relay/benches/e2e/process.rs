@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::{NewEvent, enqueue};
 use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
@@ -75,7 +75,7 @@ fn relay(config: &Path, acknowledged: &Path) {
 /// its COMMIT.
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "small counts")]
 fn produce(database: &Path, rate: u32, time: Duration, statements: bool) {
-    let mut app = connection::open(database, Access::ReadWrite).unwrap();
+    let mut app = connection::open(database, AccessMode::ReadWrite).unwrap();
     app.pragma_update(None, "synchronous", "NORMAL").unwrap();
     let body = "x".repeat(PAYLOAD_BYTES);
     let all = (f64::from(rate) * time.as_secs_f64()) as u64;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema;
 use litepost_testkit::measure::Samples;
 
@@ -53,7 +53,8 @@ impl Run {
     pub(crate) fn measure(self, destination: &mut Destination) -> Seen {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let folder = folder.path();
-        let mut outbox = Options::new(Access::ReadWrite).create(true).open(folder.join("shop.db")).unwrap();
+        let mut outbox =
+            ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(folder.join("shop.db")).unwrap();
         connection::enable_wal(&outbox).unwrap();
         schema::migrate(&mut outbox).unwrap();
         std::fs::write(folder.join("litepost.toml"), destination.fresh(folder)).unwrap();

@@ -14,7 +14,7 @@ use super::reader::{Value, nearest};
 use super::spec::{AppSpec, TargetSpec};
 use super::values::InjectOutboxSeq;
 use litepost::location::database_path;
-use litepost::location::{Pattern, real};
+use litepost::location::{PathPattern, real};
 
 /// What is wrong with an app beside its targets.
 pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
@@ -80,7 +80,8 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
 pub(crate) fn single_connection(app: &AppSpec, target: &TargetSpec, folder: &Path, problems: &mut Vec<Problem>) {
     let Some(entry) = target.connection.iter().find(|entry| entry.key == "exact_client_id") else { return };
     let policy = Policy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
-    let is_pattern = app.database_file().is_some_and(|given| Pattern::new(folder, Path::new(&given.value)).is_some());
+    let is_pattern =
+        app.database_file().is_some_and(|given| PathPattern::new(folder, Path::new(&given.value)).is_some());
     let causes = [
         (policy.lanes > 1, "lanes"),
         (!policy.priority.is_empty(), "priority"),
@@ -249,8 +250,8 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
     }
 }
 
-fn patterns<'a>(specs: &'a [AppSpec], folder: &'a Path) -> impl Iterator<Item = (&'a AppSpec, Pattern)> {
-    specs.iter().filter_map(|spec| Some((spec, Pattern::new(folder, Path::new(&spec.database_file()?.value))?)))
+fn patterns<'a>(specs: &'a [AppSpec], folder: &'a Path) -> impl Iterator<Item = (&'a AppSpec, PathPattern)> {
+    specs.iter().filter_map(|spec| Some((spec, PathPattern::new(folder, Path::new(&spec.database_file()?.value))?)))
 }
 
 /// A pattern must not match another app's files.
@@ -262,7 +263,7 @@ pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Ve
                 (None, Some(given)) => (given, Path::new(&given.value).join("*.db")),
                 (None, None) => continue,
             };
-            let files = Pattern::new(folder, &path).map(|theirs| theirs.files()).unwrap_or_default();
+            let files = PathPattern::new(folder, &path).map(|theirs| theirs.files()).unwrap_or_default();
             if files.iter().chain([&folder.join(path)]).any(|file| pattern.covers(file)) {
                 problems.push(
                     given

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 
 use super::checks;
 use super::policy::{FilePolicy, Policy};
@@ -47,7 +47,12 @@ impl App {
                     policy: self.database_policy(),
                     routes: self.destinations.iter().map(|d| (d.clone(), d.policy.clone())).collect(),
                 };
-                self.pattern.as_ref().map_or_else(|| vec![path.clone()], Pattern::files).into_iter().map(file).collect()
+                self.pattern
+                    .as_ref()
+                    .map_or_else(|| vec![path.clone()], PathPattern::files)
+                    .into_iter()
+                    .map(file)
+                    .collect()
             }
             Outbox::Folder(folder) => {
                 let lookup: Vec<Lookup<'_>> = self.destinations.iter().map(Lookup::new).collect();
@@ -124,7 +129,7 @@ impl App {
     #[must_use]
     pub fn candidates(&self) -> Vec<PathBuf> {
         match &self.outbox {
-            Outbox::Database(_) => self.pattern.as_ref().map(Pattern::files).unwrap_or_default(),
+            Outbox::Database(_) => self.pattern.as_ref().map(PathPattern::files).unwrap_or_default(),
             Outbox::Folder(folder) => {
                 self.matching(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
             }

@@ -8,7 +8,7 @@ mod values;
 
 use std::sync::Arc;
 
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost_replicate::{Options, Replication};
 
 pub(super) use self::kinds::{KINDS, is_kind};
@@ -47,7 +47,7 @@ pub struct Replica {
     pub source_column: Option<String>,
     /// The value of that column; `None` for a pattern.
     pub source: Option<String>,
-    pattern: Option<Pattern>,
+    pattern: Option<PathPattern>,
 }
 
 impl Replica {

@@ -16,7 +16,7 @@ use super::problem::Problem;
 use super::replica::{self, Replica};
 use super::spec::{AppSpec, Level, TargetSpec};
 use crate::sink::{SinkFactory, SinkType};
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost::location::database_path;
 
 /// An application: where its events are, and where they go.
@@ -32,7 +32,7 @@ pub struct App {
     pub(crate) changes: super::keys::ChangeKeys,
     pub(crate) change_format: super::keys::ChangeFormatKeys,
     /// Set if `database` has wildcards.
-    pub(crate) pattern: Option<Pattern>,
+    pub(crate) pattern: Option<PathPattern>,
     /// Set if `database` is a PostgreSQL URL.
     pub(crate) postgres: Option<crate::stores::PostgresUrl>,
     /// `sleep`, unless `database` is a PostgreSQL URL.
@@ -199,7 +199,7 @@ fn app(
     let minutes = spec.keys.db_dir.is_some();
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
     let (destinations, replicas) = destinations(spec, minutes, context, problems);
-    let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
+    let pattern = spec.database_file().and_then(|given| PathPattern::new(context.folder, Path::new(&given.value)));
     super::recurring::check(spec, pattern.is_some(), &destinations, problems);
     Some(App {
         on_copy: spec.copy.on_copy.as_ref().map(|given| given.value).unwrap_or_default(),

@@ -240,8 +240,10 @@ fn an_app_with_db_dir_finds_the_files_its_sinks_take() {
         std::fs::write(folder.path().join("data").join(name), "").unwrap();
     }
     let card = folder.path().join("data/payments_card.db");
-    litepost::schema::migrate(&mut litepost::connection::open(card, litepost::connection::Access::ReadWrite).unwrap())
-        .unwrap();
+    litepost::schema::migrate(
+        &mut litepost::connection::open(card, litepost::connection::AccessMode::ReadWrite).unwrap(),
+    )
+    .unwrap();
     let path = folder.path().join("litepost.toml");
     let text = "[app.a]\ndb_dir = \"data\"\n[app.a.sink.s]\ntype = \"file\"\ntopics = [\"payments_*\", \"refunds\"]\nconnection = { path = \"x\" }";
     std::fs::write(&path, text).unwrap();

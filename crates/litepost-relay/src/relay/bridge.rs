@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::lanes::LaneStore;
 use litepost::location::directory;
-use litepost::sqloutbox::{Bridge, DrainLock, FindingKind, Route, Step, is_present};
+use litepost::sqloutbox::{BridgeStepReport, ChainBreakKind, DrainLock, NamespaceRoute, SqloutboxBridge, is_present};
 use litepost::{StoreError, schema};
 use litepost_engine::{Coverage, IDLE_POLL, WriterHandle};
 use tokio::sync::Notify;
@@ -33,7 +33,7 @@ const GATHER: Duration = Duration::from_millis(2);
 
 /// sqloutbox's queue in one file, as far as the writer is concerned.
 pub(super) struct OldQueue {
-    bridge: Bridge,
+    bridge: SqloutboxBridge,
     path: PathBuf,
     lock: Option<DrainLock>,
     in_db_dir: bool,
@@ -56,18 +56,18 @@ impl OldQueue {
                 (opened, lock)
             }
             Err(error @ StoreError::NotMigrated) => {
-                if !is_present(&connection::open(path, Access::ReadOnly)?)? {
+                if !is_present(&connection::open(path, AccessMode::ReadOnly)?)? {
                     return Err(error);
                 }
                 let lock = DrainLock::shared(directory(path))?;
-                schema::install(&mut connection::open(path, Access::ReadWrite)?)?;
+                schema::install(&mut connection::open(path, AccessMode::ReadWrite)?)?;
                 (FileConnection::open(path)?, Some(lock))
             }
             Err(error) => return Err(error),
         };
-        let bridge = Bridge::new(move |namespace| {
+        let bridge = SqloutboxBridge::new(move |namespace| {
             let (dead_to, statements) = coverage.of(namespace);
-            (!dead_to.is_empty()).then_some(Route { dead_to, statements })
+            (!dead_to.is_empty()).then_some(NamespaceRoute { dead_to, statements })
         });
         Ok((Self { bridge, path: path.to_owned(), lock, in_db_dir, bases: Vec::new() }, opened))
     }
@@ -82,7 +82,7 @@ impl OldQueue {
     }
 
     /// Moves the next rows; `None` when there is no queue of sqloutbox in the file.
-    pub(super) fn step(&mut self, store: &mut LaneStore) -> Result<Option<Step>, StoreError> {
+    pub(super) fn step(&mut self, store: &mut LaneStore) -> Result<Option<BridgeStepReport>, StoreError> {
         if self.lock.is_none() {
             // An old producer may come to a file of ours at any time.
             if !store.has_sqloutbox()? {
@@ -172,7 +172,7 @@ impl Bridging {
 
     /// Until nothing is left, or the log is full; with the rows that are in the log now.
     async fn round(&self) -> Result<(Round, u64), String> {
-        let mut all = Step::default();
+        let mut all = BridgeStepReport::default();
         loop {
             let began = clock::instant();
             let Some(step) = self.writer.call_as(SqliteLanes::import).await? else {
@@ -185,7 +185,7 @@ impl Bridging {
             all.dead += step.dead;
             all.receipts += step.receipts;
             if step.full || !step.more {
-                let Step { moved, leftovers, dead, receipts, .. } = all;
+                let BridgeStepReport { moved, leftovers, dead, receipts, .. } = all;
                 let file = self.path.display();
                 if moved >= u64::from(ROWS) || leftovers + dead + receipts > 0 {
                     tracing::info!(%file, moved, leftovers, dead, receipts, "imported rows from sqloutbox");
@@ -199,10 +199,10 @@ impl Bridging {
         }
     }
 
-    fn tell(&self, step: &Step) {
+    fn tell(&self, step: &BridgeStepReport) {
         let file = self.path.display();
         for finding in &step.findings {
-            if finding.kind == FindingKind::Missing {
+            if finding.kind == ChainBreakKind::Missing {
                 tracing::error!(
                     %file,
                     "{finding}. The namespace is blocked; run `litepost import --from DIR --accept-missing` to resume \

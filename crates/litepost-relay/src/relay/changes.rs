@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_replicate::Error;
 use litepost_replicate::changes::snapshot::{self, Step};
 use litepost_replicate::changes::{self, Declaration, Follower, Report};
@@ -106,8 +106,9 @@ impl ChangeCapture {
             self.state = State::Unopened;
         }
         if matches!(self.state, State::Unopened) {
-            let connection =
-                connection::Options::new(Access::ReadWrite).busy_timeout_ms(BUSY_TIMEOUT_MS).open(&self.path)?;
+            let connection = connection::ConnectionOptions::new(AccessMode::ReadWrite)
+                .busy_timeout_ms(BUSY_TIMEOUT_MS)
+                .open(&self.path)?;
             self.state = State::Following(Box::new(Follower::new(connection, declaration.clone())));
         }
         let State::Following(follower) = &mut self.state else { return Ok(Report::default()) };

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use litepost::ownership::wal_files;
 use litepost::platform::{self, FileId, file_id};
-use litepost::wal_sharing::{self, Watch};
+use litepost::wal_sharing::{self, WalConflictWatch};
 use tokio_util::sync::CancellationToken;
 
 use crate::stores::stamps::{Stamp, stamp};
@@ -45,7 +45,7 @@ pub(super) struct OpenFile {
     pinned: Option<File>,
     wal_files: [PathBuf; 2],
     wal_ids: OnceLock<[FileId; 2]>,
-    sharing: Mutex<Option<Watch>>,
+    sharing: Mutex<Option<WalConflictWatch>>,
     /// Held while the old files are removed.
     handled: Mutex<bool>,
     /// Cancelled when the file is found to be replaced.
@@ -62,13 +62,13 @@ impl OpenFile {
     }
 
     /// To be called as soon as the database is open.
-    pub(super) fn watch_sharing(&self, watch: Watch) {
+    pub(super) fn watch_sharing(&self, watch: WalConflictWatch) {
         *self.sharing() = Some(watch);
     }
 
     /// A turn begins, which `session` ends.
     pub(super) fn begin(&self, session: CancellationToken) {
-        if self.sharing().as_ref().is_some_and(Watch::is_mounted_alone) {
+        if self.sharing().as_ref().is_some_and(WalConflictWatch::is_mounted_alone) {
             tracing::warn!(database = %self.path.display(), hint = wal_sharing::HINT, "{}", wal_sharing::MOUNTED_ALONE);
         }
         *self.session.lock().unwrap_or_else(PoisonError::into_inner) = session;
@@ -78,7 +78,7 @@ impl OpenFile {
         self.session.lock().unwrap_or_else(PoisonError::into_inner).cancel();
     }
 
-    fn sharing(&self) -> MutexGuard<'_, Option<Watch>> {
+    fn sharing(&self) -> MutexGuard<'_, Option<WalConflictWatch>> {
         self.sharing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -93,7 +93,7 @@ impl OpenFile {
     }
 
     fn has_other_user(&self) -> bool {
-        self.sharing().as_ref().is_some_and(Watch::has_other_user)
+        self.sharing().as_ref().is_some_and(WalConflictWatch::has_other_user)
     }
 
     /// Sets the -wal of a moved file aside if its name stays vacant, unless another process has the file open. A later file of that

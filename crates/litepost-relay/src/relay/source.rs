@@ -19,7 +19,7 @@ mod warm;
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_engine::{
     DestinationConfig, Dispatcher, Drained, LaneMemory, LaneReport, OpenOutbox, Order, Orders, Pulse, Settings, Share,
     failed_lanes,
@@ -139,10 +139,10 @@ async fn drain_old_queue(
 ) {
     let drained = |reports: &[LaneReport]| reports.iter().all(|report| report.drained == Drained::Everything);
     let path = file.to_owned();
-    let newest = move || litepost::sqloutbox::newest_waiting(&connection::open(&path, Access::ReadOnly)?);
+    let newest = move || litepost::sqloutbox::newest_waiting(&connection::open(&path, AccessMode::ReadOnly)?);
     let Ok(Ok(last @ 1..)) = tokio::task::spawn_blocking(newest).await else { return };
     let path = file.to_owned();
-    let look = move || litepost::sqloutbox::waiting_up_to(&connection::open(&path, Access::ReadOnly)?, last);
+    let look = move || litepost::sqloutbox::waiting_up_to(&connection::open(&path, AccessMode::ReadOnly)?, last);
     let waiting = async || {
         let looked = tokio::task::spawn_blocking(look.clone()).await;
         looked.ok().and_then(Result::ok).unwrap_or_default()

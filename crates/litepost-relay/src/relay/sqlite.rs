@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
-use litepost::sqloutbox::Step;
+use litepost::sqloutbox::BridgeStepReport;
 use litepost::write_lock::MigrationGuard;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::Seq;
@@ -203,7 +203,7 @@ impl SqliteLanes {
     }
 
     /// Imports the next rows of sqloutbox's queue; `None` if the file has no such queue.
-    pub(super) fn import(&mut self) -> Result<Option<Step>, StoreError> {
+    pub(super) fn import(&mut self) -> Result<Option<BridgeStepReport>, StoreError> {
         self.queue.step(&mut self.opened.store)
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use litepost::StoreError;
-use litepost::lanes::{CheckpointResult, LaneStore, Mode};
+use litepost::lanes::{CheckpointMode, CheckpointResult, LaneStore};
 use litepost_core::Millis;
 
 use super::replaced::OpenFile;
@@ -54,7 +54,7 @@ impl Wal {
             self.idle_at = Some(now.plus(IDLE_AFTER_MS));
         }
         if self.idle_at.is_some_and(|at| now >= at) && file.keeps_wal_alone() && !file.is_replaced() {
-            match store.checkpoint(Mode::Passive) {
+            match store.checkpoint(CheckpointMode::Passive) {
                 Ok(result) if result.busy || result.left() > 0 => {}
                 Ok(_) => self.idle_at = None,
                 Err(error) => tracing::debug!(error = %explain(&error), "checkpoint failed"),
@@ -95,7 +95,7 @@ impl Wal {
             self.left = false;
             return Ok(());
         }
-        let result = store.checkpoint(Mode::Passive)?;
+        let result = store.checkpoint(CheckpointMode::Passive)?;
         self.moved(result);
         // Asked again, since who has written meanwhile has nothing to begin anew.
         let after = store.wal()?;
@@ -105,7 +105,7 @@ impl Wal {
     /// Whether the reader that stood in the way is where it was: to wait for it again would hold up producers in vain.
     fn is_still_pinned(&mut self, store: &mut LaneStore) -> bool {
         let Some(at) = self.pinned_at else { return false };
-        let Ok(result) = store.checkpoint(Mode::Passive) else { return false };
+        let Ok(result) = store.checkpoint(CheckpointMode::Passive) else { return false };
         self.moved(result);
         result.moved == at && result.moved < result.wal_frames
     }
@@ -114,7 +114,7 @@ impl Wal {
         if self.is_still_pinned(store) {
             return;
         }
-        match store.checkpoint(Mode::Truncate) {
+        match store.checkpoint(CheckpointMode::Truncate) {
             // Another connection is checkpointing, which says nothing of readers.
             Ok(result) if result.busy && result.wal_frames == 0 => {}
             Ok(result) => {
@@ -139,7 +139,7 @@ impl Wal {
 
 #[cfg(test)]
 mod tests {
-    use litepost::connection::{self, Access, Options};
+    use litepost::connection::{self, AccessMode, ConnectionOptions};
     use litepost::lanes::{LeaseClaim, LeaseResponse, StartPosition};
     use litepost::schema;
     use litepost_store::LaneWrite;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     fn application(database: &Path) -> rusqlite::Connection {
-        let mut app = Options::new(Access::ReadWrite).create(true).open(database).unwrap();
+        let mut app = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(database).unwrap();
         connection::enable_wal(&app).unwrap();
         schema::migrate(&mut app).unwrap();
         app.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::Seq;
 
 /// The journal's flags for an event that was executed, or may have been.
@@ -41,12 +41,12 @@ fn unsettled(
     origin: &str,
     settled: Seq,
 ) -> Result<usize, Box<dyn Error>> {
-    let rewound_at: i64 = connection::open(outbox, Access::ReadOnly)?.query_row(
+    let rewound_at: i64 = connection::open(outbox, AccessMode::ReadOnly)?.query_row(
         "SELECT coalesce(max(at), 0) FROM litepost_audit WHERE action = 'rewind' AND destination IN (?1, ?2)",
         [&*names[0], &*names[1]],
         |row| row.get(0),
     )?;
-    let journal = connection::open(journal, Access::ReadOnly)?;
+    let journal = connection::open(journal, AccessMode::ReadOnly)?;
     let mut statement = journal
         .prepare("SELECT seqs, flags FROM record WHERE origin = ?1 AND last > ?2 AND at >= ?3 ORDER BY rowid")?;
     let mut records = statement.query((origin, settled.0, rewound_at))?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::{Event, Millis, Seq};
 
 use crate::stores::Location;
@@ -65,7 +65,7 @@ impl Parents {
 /// The destination's position in `file`, if it has yet to try events that were created by `until`.
 fn cursor_if_behind(file: &Path, destination: &str, until: Millis) -> Result<Option<Seq>, StoreError> {
     // Asked first, because its rows move to the log.
-    let is_importing = litepost::sqloutbox::newest_waiting(&connection::open(file, Access::ReadOnly)?)? > 0;
+    let is_importing = litepost::sqloutbox::newest_waiting(&connection::open(file, AccessMode::ReadOnly)?)? > 0;
     let in_log = Location::of(file).store().read(|snapshot| {
         let mut cursors = snapshot.cursors()?;
         cursors.retain(|cursor| cursor.destination == destination);

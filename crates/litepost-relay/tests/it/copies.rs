@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::incarnation;
 use litepost::operate::{AuditAttribution, EpochChangeReport, Operator};
 use litepost_core::{Outcome, Seq, Unavailable};
@@ -30,7 +30,7 @@ pub(crate) fn restore(desk: &mut Desk, name: &str) {
         let _ = std::fs::remove_file(desk.path(&format!("shop.db{suffix}")));
     }
     std::fs::copy(desk.path(name), desk.path("shop.db")).unwrap();
-    desk.outbox = connection::open(desk.path("shop.db"), Access::ReadWrite).unwrap();
+    desk.outbox = connection::open(desk.path("shop.db"), AccessMode::ReadWrite).unwrap();
 }
 
 pub(crate) fn operator(path: &Path, dry_run: bool) -> Operator {
@@ -121,9 +121,9 @@ async fn a_clone_beside_its_original_delivers_nothing_and_the_original_goes_on()
     let text = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
     std::fs::write(desk.path("litepost.toml"), text.replace("shop.db", "clone.db")).unwrap();
     {
-        let db = connection::open(desk.path("clone.db"), Access::ReadWrite).unwrap();
+        let db = connection::open(desk.path("clone.db"), AccessMode::ReadWrite).unwrap();
         db.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('orders', '\"of the clone\"')", []).unwrap();
-        assert_eq!(incarnation::marked(&db, desk.path("clone.db")).unwrap(), incarnation::Marked::Copy);
+        assert_eq!(incarnation::marked(&db, desk.path("clone.db")).unwrap(), incarnation::CopyStatus::Copy);
     }
     refused(&desk.drain().await);
     desk.event("orders", "k", "2");

@@ -5,7 +5,7 @@ use std::future;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
@@ -37,7 +37,7 @@ impl Desk {
     pub(crate) fn with_journal(mode: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shop.db");
-        let mut outbox = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+        let mut outbox = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
         let set: String = outbox.query_row(&format!("PRAGMA journal_mode = {mode}"), [], |row| row.get(0)).unwrap();
         assert_eq!(set, mode);
         schema::migrate(&mut outbox).unwrap();

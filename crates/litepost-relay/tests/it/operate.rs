@@ -243,7 +243,7 @@ async fn a_relay_that_rests_and_always_finds_something_still_hands_a_lane_over()
     let (path, stop) = (desk.path("shop.db"), Arc::new(AtomicBool::new(false)));
     let stopped = Arc::clone(&stop);
     let producer = std::thread::spawn(move || {
-        let outbox = litepost::connection::open(path, litepost::connection::Access::ReadWrite).unwrap();
+        let outbox = litepost::connection::open(path, litepost::connection::AccessMode::ReadWrite).unwrap();
         while !stopped.load(Ordering::Relaxed) {
             outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('orders', '{}')", []).unwrap();
             std::thread::sleep(Duration::from_millis(2));

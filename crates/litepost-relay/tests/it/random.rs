@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::dead::{self, DeadFilter};
 use litepost::operate::{OperationScope, Operator};
 use litepost::{NewEvent, enqueue};
@@ -39,7 +39,7 @@ impl Dice {
 /// Commits once per turn, so that the workload does not depend on the machine's speed. Each event has a number of its own, and
 /// every fifteenth cannot be applied.
 fn produce(path: &Path, turns: Receiver<()>) -> i64 {
-    let mut outbox = Options::new(Access::ReadWrite).open(path).unwrap();
+    let mut outbox = ConnectionOptions::new(AccessMode::ReadWrite).open(path).unwrap();
     let mut n = 0;
     for () in turns {
         let tx = outbox.transaction().unwrap();

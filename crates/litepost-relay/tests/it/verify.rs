@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::lanes::RetentionPolicy;
 use litepost::{LedgerProblem, NewEvent, VerifyProblem, enqueue, verify_file};
 use litepost_core::{Millis, Seq};
@@ -157,7 +157,7 @@ mod system {
         let producer = std::thread::spawn({
             let path = path.clone();
             move || {
-                let mut db = connection::open(&path, Access::ReadWrite).unwrap();
+                let mut db = connection::open(&path, AccessMode::ReadWrite).unwrap();
                 for n in 0..4_000_i64 {
                     if n == 200 {
                         go_on.recv_timeout(Duration::from_secs(120)).unwrap();

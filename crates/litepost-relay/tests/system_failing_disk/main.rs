@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::{Outcome, Unavailable};
 use litepost_relay::config::{Config, Purpose};
@@ -52,7 +52,7 @@ fn number(id: &str) -> usize {
 }
 
 fn open(path: &Path) -> Connection {
-    let outbox = Options::new(Access::ReadWrite).create(true).open(path).unwrap();
+    let outbox = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path).unwrap();
     outbox.pragma_update(None, "synchronous", "FULL").unwrap();
     outbox
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::{Outcome, Unavailable};
 use litepost_relay::config::{Config, Purpose};
@@ -47,7 +47,7 @@ fn record(folder: &Path, durable_reads: bool, synchronous: &str) -> Vec<Op> {
     disk::install();
     disk::take();
     let path = folder.join("shop.db");
-    let mut outbox = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+    let mut outbox = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
     outbox.query_row("PRAGMA journal_mode = wal", [], |_| Ok(())).unwrap();
     schema::migrate(&mut outbox).unwrap();
     outbox.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();

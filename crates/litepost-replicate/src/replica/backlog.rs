@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use litepost::SqliteStore;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_core::{DeliveryStop, Millis, Seq};
 use litepost_store::meta;
 use litepost_store::operations::{AuditAttribution, Operator, RecopyRecord};
@@ -39,7 +39,10 @@ pub enum MaxBacklog {
 
 /// The limit with which a replica was last started; `None` for the default.
 pub fn stored_max_backlog(database: &Path, destination: &str) -> Result<Option<MaxBacklog>, Error> {
-    settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &meta::replica_max_backlog(destination))
+    settings::get_if_installed(
+        &connection::open(database, AccessMode::ReadOnly)?,
+        &meta::replica_max_backlog(destination),
+    )
 }
 
 /// The record of a replica that has lost its backlog, until it has caught up.
@@ -69,7 +72,7 @@ impl Backlogs {
 
     /// Opens the database.
     pub fn open(database: &Path) -> Result<Self, Error> {
-        Ok(Self { database: database.to_owned(), source: connection::open(database, Access::ReadWrite)? })
+        Ok(Self { database: database.to_owned(), source: connection::open(database, AccessMode::ReadWrite)? })
     }
 
     /// Whether a backlog has to be dropped, or a dropped one is not pruned yet. Only reads.

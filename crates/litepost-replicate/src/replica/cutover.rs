@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost::connection::Access;
+use litepost::connection::AccessMode;
 use rusqlite::Connection;
 
 use super::log::Followed;
@@ -24,7 +24,7 @@ impl Replication {
                 hint: "to move one file, replicate it to a database of its own, without a source column".to_owned(),
             });
         }
-        let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
+        let source = self.open_started(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
         fence::require_followed(&self.stored_shape(&source)?.skipped)?;
         changes::require_finished(&source)?;
         if !dry_run && self.target.kind() == "postgres" {
@@ -37,7 +37,7 @@ impl Replication {
     }
 
     fn hand_over(&self, dry_run: bool) -> Result<Cutover, Error> {
-        let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
+        let source = self.open_started(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
         if !dry_run {
             capture::refresh(&source)?;
             lease::catch_up(self, &source)?;

@@ -1,6 +1,6 @@
 //! Whether the source's values fit the target: the scan of `--dry-run`, and the choice to round those that do not.
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_store::meta;
 
 use super::rows::Budget;
@@ -12,8 +12,11 @@ const PAGE_ROWS: usize = 5_000;
 
 /// Whether a replica was last started with [`Replication::rounding`].
 pub fn stored_rounding(database: &std::path::Path, destination: &str) -> Result<bool, Error> {
-    Ok(settings::get_if_installed(&connection::open(database, Access::ReadOnly)?, &meta::replica_round(destination))?
-        .unwrap_or(false))
+    Ok(settings::get_if_installed(
+        &connection::open(database, AccessMode::ReadOnly)?,
+        &meta::replica_round(destination),
+    )?
+    .unwrap_or(false))
 }
 
 impl Replication {
@@ -25,7 +28,7 @@ impl Replication {
 
     /// Reads every replicated row, and returns all that the target would not accept. Changes neither side.
     pub fn scan(&self) -> Result<Vec<Problem>, Error> {
-        let source = connection::open(&self.database, Access::ReadOnly)?;
+        let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         self.select(&source)?;
         let snapshot = source.unchecked_transaction()?;
         let shape = super::Shape::read(&snapshot, &super::capture::Captured::default(), self)?;

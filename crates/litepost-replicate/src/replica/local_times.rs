@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_store::meta;
 use rusqlite::Connection;
 
@@ -16,7 +16,7 @@ const SEARCHED_ROWS: u32 = 100_000;
 
 /// The time zones with which a replica was last started.
 pub fn stored_time_zones(database: &Path, destination: &str) -> Result<TimeZones, Error> {
-    stored(&connection::open(database, Access::ReadOnly)?, destination)
+    stored(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 
 pub(super) fn stored(source: &Connection, destination: &str) -> Result<TimeZones, Error> {

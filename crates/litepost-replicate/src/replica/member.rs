@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::lanes::LaneStore;
 use litepost_store::meta;
 use rusqlite::Connection;
@@ -78,7 +78,7 @@ impl Replication {
             Some(_) => store.claim_tenant_file(&self.database, &tag.name)?,
             None => store.claim_file(&self.database)?,
         }
-        let source = connection::open(&self.database, Access::ReadWrite)?;
+        let source = connection::open(&self.database, AccessMode::ReadWrite)?;
         let is_taken = self.target.take_over(&tag.name, &self.owner(&source)?)?;
         log::commit_marker(&source)?;
         Ok(is_taken)

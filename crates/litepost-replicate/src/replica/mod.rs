@@ -37,7 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{self, AtomicBool, AtomicU32};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost_core::{HeaderFilter, Ordering, TopicFilter};
 use litepost_engine::DestinationConfig;
@@ -192,7 +192,7 @@ impl Replication {
 
     /// Looks at both sides and changes neither.
     pub fn plan(&self) -> Result<Plan, Error> {
-        let source = connection::open(&self.database, Access::ReadOnly)?;
+        let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         let snapshot = source.unchecked_transaction()?;
         let (whole, outbox) = (self.catalog(&snapshot)?, schema::version(&snapshot)?);
         self.select(&snapshot)?;
@@ -222,7 +222,7 @@ impl Replication {
 
     /// Migrates the source's outbox, records the replica there and installs its triggers. Writes nothing if that is done.
     pub fn prepare(&self) -> Result<Selection, Error> {
-        let mut source = connection::open(&self.database, Access::ReadWrite)?;
+        let mut source = connection::open(&self.database, AccessMode::ReadWrite)?;
         let selection = self.select(&source)?;
         let is_created = needs_migration(&schema::version(&source)?) && schema::migrate(&mut source)?.from.is_none();
         schema::require_known(&source)?;
@@ -280,12 +280,12 @@ impl Replication {
 
     /// Compares both sides and changes neither. The application and the relay may keep running.
     pub fn verify(&self) -> Result<Comparison, Error> {
-        verify::compare(self, &self.open_started(Access::ReadOnly)?)
+        verify::compare(self, &self.open_started(AccessMode::ReadOnly)?)
     }
 
     /// Writes the rows that differ, and catches up. Returns the differences that it found.
     pub fn repair(&self) -> Result<Comparison, Error> {
-        let source = self.open_started(Access::ReadWrite)?;
+        let source = self.open_started(AccessMode::ReadWrite)?;
         capture::refresh(&source)?;
         let repairing = Self { is_repairing: true, ..self.clone() };
         let comparison = verify::schedule_repair(&repairing, &source)?;
@@ -326,11 +326,11 @@ impl Replication {
     /// Fails if the options newly name a table or column that the source lacks.
     #[doc(hidden)]
     pub fn check_names(&self) -> Result<(), Error> {
-        Self { member: None, ..self.clone() }.select(&connection::open(&self.database, Access::ReadOnly)?).map(drop)
+        Self { member: None, ..self.clone() }.select(&connection::open(&self.database, AccessMode::ReadOnly)?).map(drop)
     }
 
     /// Opens the source of a replica that was started with these options.
-    fn open_started(&self, access: Access) -> Result<Connection, Error> {
+    fn open_started(&self, access: AccessMode) -> Result<Connection, Error> {
         let source = connection::open(&self.database, access)?;
         let Some(stored) = settings::options(&source, &self.destination)? else {
             return Err(Error::Refused {
@@ -412,7 +412,7 @@ impl Replication {
 
 /// The options with which a replica was last started; `None` if the database has no such replica.
 pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Options>, Error> {
-    settings::options(&connection::open(database, Access::ReadOnly)?, destination)
+    settings::options(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 
 /// Records that litepost's tables were created for a replica, so that [`uninstall()`] may drop them.
@@ -422,14 +422,14 @@ pub fn claim_outbox(source: &Connection) -> Result<(), Error> {
 
 /// Whether a cutover has made a replica's tables read-only in the source.
 pub fn is_fenced(database: &Path, destination: &str) -> Result<bool, Error> {
-    fence::is_raised(&connection::open(database, Access::ReadOnly)?, destination)
+    fence::is_raised(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 
 /// Removes a replica's state and fence from the source, and the triggers that no other replica needs. Returns whether it existed.
 ///
 /// The target is not touched. The destination's cursor holds the log until the operator's `forget` removes it.
 pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
-    let source = connection::open(database, Access::ReadWrite)?;
+    let source = connection::open(database, AccessMode::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
     let existed = settings::delete(&tx, &meta::replica(destination))?;
     for setting in [

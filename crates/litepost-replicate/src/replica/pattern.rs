@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::BoxFuture;
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::inspect::Finding;
 use litepost_engine::sink::{Sink, SinkContext, SinkFactory};
@@ -19,7 +19,7 @@ impl Replication {
     /// The same replica for a `file` of `pattern`, whose rows have its name in `column`.
     #[doc(hidden)]
     #[must_use]
-    pub fn for_match(&self, pattern: &Pattern, column: &str, file: &Path) -> Self {
+    pub fn for_match(&self, pattern: &PathPattern, column: &str, file: &Path) -> Self {
         let member = Member::new(column, &pattern.name_of(file), Some(file));
         let shared = Shared::new(Arc::clone(&self.shared.notices));
         Self { database: file.to_owned(), member: Some(member), shared, ..self.clone() }
@@ -28,14 +28,14 @@ impl Replication {
     /// As [`Replication::sink_factory`], for every file of `pattern`.
     #[doc(hidden)]
     #[must_use]
-    pub fn pattern_factory(&self, pattern: Pattern, column: &str) -> Arc<dyn SinkFactory> {
+    pub fn pattern_factory(&self, pattern: PathPattern, column: &str) -> Arc<dyn SinkFactory> {
         Arc::new(Factory { template: self.clone(), pattern, column: column.to_owned(), files: Mutex::default() })
     }
 }
 
 struct Factory {
     template: Replication,
-    pattern: Pattern,
+    pattern: PathPattern,
     column: String,
     /// By the source's name.
     files: Mutex<HashMap<Arc<str>, Arc<dyn SinkFactory>>>,

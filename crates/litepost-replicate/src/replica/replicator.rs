@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use litepost::incarnation::{self, Marked};
-use litepost::log::Durable;
+use litepost::incarnation::{self, CopyStatus};
+use litepost::log::WalSyncer;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::StoreError;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ const TIMEOUT_FACTOR_MAX: u32 = 256;
 pub struct Replicator {
     replication: Replication,
     source: Source,
-    durable: Durable,
+    durable: WalSyncer,
     reporter: Reporter,
     /// The relay's fencing token; `None` without a relay.
     token: Option<i64>,
@@ -73,12 +73,12 @@ impl Replicator {
     pub(super) fn open(replication: &Replication, token: Option<i64>, stop: CancellationToken) -> Result<Self, Error> {
         let source = Source::open(replication, token.map(|_| stop.clone()))?;
         litepost::schema::require_known(&source.connection)?;
-        if incarnation::marked(&source.connection, &replication.database)? == Marked::Copy {
+        if incarnation::marked(&source.connection, &replication.database)? == CopyStatus::Copy {
             return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
         }
         Ok(Self {
             source,
-            durable: Durable::default(),
+            durable: WalSyncer::default(),
             reporter: Reporter::new(&replication.destination),
             replication: replication.clone(),
             token,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_store::meta;
 use rusqlite::Connection;
 use tokio_util::sync::CancellationToken;
@@ -206,7 +206,7 @@ fn copy_position(copied: &Copied) -> Result<Option<Key>, Error> {
 
 impl Source {
     pub(super) fn open(replication: &Replication, patience: Option<CancellationToken>) -> Result<Self, Error> {
-        let connection = connection::open(&replication.database, Access::ReadWrite)?;
+        let connection = connection::open(&replication.database, AccessMode::ReadWrite)?;
         connection.set_prepared_statement_cache_capacity(128);
         Ok(Self { connection, copy_bytes: BYTES_MAX, replication: replication.clone(), known: None, patience })
     }

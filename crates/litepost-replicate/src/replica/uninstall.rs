@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost_store::meta;
 use rusqlite::Connection;
@@ -43,7 +43,7 @@ pub enum Uninstalled {
 
 /// Drops litepost's tables if they are unused, and a replica has created them or `any_creator` is set.
 pub fn uninstall(database: &Path, any_creator: bool) -> Result<Uninstalled, Error> {
-    let source = connection::open(database, Access::ReadWrite)?;
+    let source = connection::open(database, AccessMode::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
     let outcome = match schema::version(&tx)? {
         SchemaState::Absent => return Ok(Uninstalled::Absent),

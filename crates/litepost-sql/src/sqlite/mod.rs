@@ -5,7 +5,7 @@ mod opened;
 
 use std::path::PathBuf;
 
-use litepost::location::{Pattern, database_path};
+use litepost::location::{PathPattern, database_path};
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
 use serde::Deserialize;
 
@@ -32,7 +32,7 @@ impl Database {
         let given: Self = settings::connection(settings)?;
         let invalid = |why: String| SinkConfigError::new("connection.path", format!("is invalid: {why}"));
         let path = PathBuf::from(database_path(&given.path.to_string_lossy()).map_err(invalid)?);
-        if Pattern::new(&settings.base_dir, &path).is_some() {
+        if PathPattern::new(&settings.base_dir, &path).is_some() {
             return Err(invalid("it is a pattern, but a destination is a single file".into()));
         }
         Ok(Self { path: settings::path(settings, &path, "connection.path")?, ..given })

@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost::connection::{Access, Options};
+use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, schema};
 use litepost_postgres::PostgresStore;
 use rusqlite::Connection;
@@ -40,7 +40,10 @@ impl Outbox {
             let client = runtime.block_on(connect(server.url())).expect("a connection");
             return Self::Server { client, runtime: Arc::clone(runtime), server };
         }
-        let mut file = Options::new(Access::ReadWrite).create(true).open(directory.join("shop.db")).expect("an outbox");
+        let mut file = ConnectionOptions::new(AccessMode::ReadWrite)
+            .create(true)
+            .open(directory.join("shop.db"))
+            .expect("an outbox");
         file.query_row("PRAGMA journal_mode = wal", [], |_| Ok(())).expect("WAL");
         schema::migrate(&mut file).expect("the schema");
         Self::File(file)

@@ -14,7 +14,7 @@ mod shapes;
 
 use std::path::{Path, PathBuf};
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema;
 use litepost_testkit::measure::{Targets, named};
 use rusqlite::Connection;
@@ -44,7 +44,7 @@ fn folder() -> tempfile::TempDir {
 /// A file with these tables, in WAL.
 fn made(folder: &Path, name: &str, table: Option<&str>) -> PathBuf {
     let path = folder.join(format!("{name}.db"));
-    let mut connection = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+    let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
     connection::enable_wal(&connection).unwrap();
     match table {
         Some(table) => connection.execute_batch(table).unwrap(),
@@ -55,7 +55,7 @@ fn made(folder: &Path, name: &str, table: Option<&str>) -> PathBuf {
 
 /// A connection with litepost's settings, NORMAL.
 fn open(path: &Path) -> Connection {
-    let connection = connection::open(path, Access::ReadWrite).unwrap();
+    let connection = connection::open(path, AccessMode::ReadWrite).unwrap();
     connection.pragma_update(None, "synchronous", "NORMAL").unwrap();
     connection
 }

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::{Durability, NewEvent, Outbox, schema};
 use litepost_testkit::measure::{Rounds, Samples};
 use rusqlite::{Connection, TransactionBehavior, params};
@@ -165,14 +165,14 @@ fn in_transaction(path: &Path, mut work: impl FnMut(&rusqlite::Transaction<'_>) 
 
 /// The same connection for all: litepost's own settings, NORMAL.
 fn open(path: &Path) -> Connection {
-    let connection = connection::open(path, Access::ReadWrite).unwrap();
+    let connection = connection::open(path, AccessMode::ReadWrite).unwrap();
     connection.pragma_update(None, "synchronous", "NORMAL").unwrap();
     connection
 }
 
 fn made(folder: &Path, name: &str, table: &str, backlog: i64, insert: &str) -> PathBuf {
     let path = folder.join(format!("{name}.db"));
-    let connection = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+    let connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
     connection::enable_wal(&connection).unwrap();
     connection.execute_batch(table).unwrap();
     fill(&connection, backlog, insert);
@@ -182,7 +182,7 @@ fn made(folder: &Path, name: &str, table: &str, backlog: i64, insert: &str) -> P
 /// A migrated outbox with a backlog.
 pub(crate) fn migrated(folder: &Path, name: &str, backlog: i64) -> PathBuf {
     let path = folder.join(format!("{name}.db"));
-    let mut connection = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+    let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
     connection::enable_wal(&connection).unwrap();
     schema::migrate(&mut connection).unwrap();
     fill(

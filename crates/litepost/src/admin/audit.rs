@@ -6,7 +6,7 @@ use litepost_store::operations::AuditAttribution;
 use rusqlite::{Connection, params};
 use serde_json::Value as Json;
 
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::clock;
 use crate::error::StoreError;
 

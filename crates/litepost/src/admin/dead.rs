@@ -7,7 +7,7 @@ use rusqlite::{Params, params};
 
 use super::SqliteTx;
 use crate::aside;
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 use crate::lanes::tally;
 use crate::value::to_sqlite;

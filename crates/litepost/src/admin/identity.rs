@@ -11,7 +11,7 @@ use litepost_store::{Snapshot as _, lineage, routing};
 use super::SqliteTx;
 use crate::aside;
 use crate::error::StoreError;
-use crate::incarnation::{self, Marked, mark_of};
+use crate::incarnation::{self, CopyStatus, mark_of};
 
 const NEW_EPOCH: &str = "starting a new epoch";
 
@@ -54,7 +54,7 @@ impl IdentityAdmin for SqliteTx<'_> {
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
         let was_copy = self.is_copy();
         if self.connection.path().map(|path| incarnation::marked(self.connection, path)).transpose()?
-            == Some(Marked::Not)
+            == Some(CopyStatus::Not)
         {
             incarnation::derive_origin(self.connection)?;
         }

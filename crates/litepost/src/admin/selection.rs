@@ -8,9 +8,9 @@ use litepost_core::Seq;
 use litepost_store::admin::SelectedDeadLetters;
 use rusqlite::Connection;
 
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::dead::{self, DeadFilter};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "listing the selected dead letters in a temporary file";
 
@@ -39,18 +39,18 @@ pub(super) fn select(connection: &Connection, filter: &DeadFilter) -> Result<(Se
             break;
         }
     }
-    let selected = Selected { database, page: VecDeque::new(), after: (i64::MIN, 0) };
+    let selected = DeadLetterPager { database, page: VecDeque::new(), after: (i64::MIN, 0) };
     Ok((Box::new(selected.take(filter.limit as usize)), total.min(i64::from(filter.limit))))
 }
 
-struct Selected {
+struct DeadLetterPager {
     database: Connection,
     /// Rank, id and position.
     page: VecDeque<(i64, i64, i64)>,
     after: (i64, i64),
 }
 
-impl Iterator for Selected {
+impl Iterator for DeadLetterPager {
     type Item = Result<(i64, Seq), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {

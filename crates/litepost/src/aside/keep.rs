@@ -9,10 +9,10 @@ use litepost_store::StoredState as _;
 use litepost_store::meta;
 use rusqlite::{Connection, params};
 
-use super::released::Released;
+use super::released::ReleasedGroups;
 use super::{SqliteState, event_columns, is_available, text, upto};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "setting events aside";
 
@@ -53,7 +53,7 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
     let blocked = first_blocked(tx)?.is_some_and(|blocked| blocked <= last);
     let sql = "SELECT 1 FROM main.litepost_unrouted WHERE seq BETWEEN ?1 AND ?2";
     let unrouted = tx.exists(DOING, sql, [first, last])?;
-    if !blocked && !unrouted && Released::load(tx)?.is_empty() {
+    if !blocked && !unrouted && ReleasedGroups::load(tx)?.is_empty() {
         return Ok(());
     }
     let mut copy = tx
@@ -63,7 +63,7 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
             ", only_for FROM main.litepost_outbox WHERE seq = ?1"
         ))
         .doing(DOING)?;
-    for (seq, needed) in needs(tx, Table::Log, first, last, u32::MAX)? {
+    for (seq, needed) in needs(tx, EventTable::Log, first, last, u32::MAX)? {
         if needed {
             copy.execute([seq]).doing(DOING)?;
         }
@@ -78,7 +78,7 @@ pub(crate) fn inspect(
     last: i64,
     most: u32,
 ) -> Result<Vec<(i64, bool)>, StoreError> {
-    needs(connection, Table::Aside, first, last, most)
+    needs(connection, EventTable::Aside, first, last, most)
 }
 
 /// Deletes the events of `first..=last` that are set aside and not needed; returns how many. Triggers must be off.
@@ -115,7 +115,7 @@ pub(crate) fn forget_marks(tx: &Connection, first: i64, last: i64) -> Result<(),
 }
 
 #[derive(Clone, Copy)]
-enum Table {
+enum EventTable {
     /// Events that are certainly not needed may be left out of the result.
     Log,
     Aside,
@@ -123,18 +123,18 @@ enum Table {
 
 fn needs(
     connection: &Connection,
-    table: Table,
+    table: EventTable,
     first: i64,
     last: i64,
     most: u32,
 ) -> Result<Vec<(i64, bool)>, StoreError> {
-    let mut lines = LineStarts::new(connection)?;
-    let released = Released::load(connection)?;
+    let mut lines = BlockedGroupStarts::new(connection)?;
+    let released = ReleasedGroups::load(connection)?;
     let (table, every_row) = match table {
-        Table::Log => {
+        EventTable::Log => {
             ("litepost_outbox", !released.is_empty() || lines.few.as_ref().is_none_or(|names| !names.is_empty()))
         }
-        Table::Aside => ("litepost_aside", true),
+        EventTable::Aside => ("litepost_aside", true),
     };
     let sql = format!(
         "SELECT seq, topic, key, EXISTS (SELECT 1 FROM main.litepost_unrouted u WHERE u.seq = e.seq) OR \
@@ -158,15 +158,15 @@ fn needs(
     Ok(found)
 }
 
-/// Looks up where blocked lines start, once per line.
-struct LineStarts<'a> {
+/// Looks up the first position of each blocked ordering group, once per group.
+struct BlockedGroupStarts<'a> {
     connection: &'a Connection,
     /// The names of all blocked keys and topics, unless there are many. Most events then need no query.
     few: Option<Vec<String>>,
     known: HashMap<(&'static str, String, bool), i64>,
 }
 
-impl<'a> LineStarts<'a> {
+impl<'a> BlockedGroupStarts<'a> {
     const FEW: u8 = 64;
 
     fn new(connection: &'a Connection) -> Result<Self, StoreError> {

@@ -7,7 +7,7 @@ use litepost_store::retention::{self};
 use rusqlite::{Connection, params};
 
 use super::{DOING, SqliteState};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes::Lease;
 
 /// Records the lines whose first event is settled. Must run before the settlement changes them.
@@ -28,13 +28,13 @@ pub(crate) fn record(tx: &Connection, lease: &Lease, settlement: &Settlement) ->
     Ok(())
 }
 
-/// Looks up recorded lines.
-pub(super) struct Released<'a> {
+/// Looks up the ordering groups that are recorded as released.
+pub(super) struct ReleasedGroups<'a> {
     connection: &'a Connection,
     generations: Vec<String>,
 }
 
-impl<'a> Released<'a> {
+impl<'a> ReleasedGroups<'a> {
     pub(super) fn load(connection: &'a Connection) -> Result<Self, StoreError> {
         Ok(Self { connection, generations: retention::generations(&SqliteState(connection))? })
     }

@@ -12,8 +12,8 @@ use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
 use super::{DOING, all_events, is_available, text};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes::{self, CursorRow};
 
 const WRITING: &str = "applying a routing change";
@@ -37,9 +37,9 @@ impl DerefMut for SqliteState<Connection> {
     }
 }
 
-struct Open<'a>(rusqlite::Transaction<'a>, &'static str);
+struct SqliteStateTransaction<'a>(rusqlite::Transaction<'a>, &'static str);
 
-impl StateTransaction for Open<'_> {
+impl StateTransaction for SqliteStateTransaction<'_> {
     fn commit(self: Box<Self>) -> Result<(), StoreError> {
         let Self(transaction, doing) = *self;
         transaction.commit().doing(doing)
@@ -72,11 +72,11 @@ impl<C: Borrow<Connection>> SqliteState<C> {
 impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
         let begun = rusqlite::Transaction::new_unchecked(self.connection(), TransactionBehavior::Deferred);
-        Ok(Box::new(Open(begun.doing(doing)?, doing)))
+        Ok(Box::new(SqliteStateTransaction(begun.doing(doing)?, doing)))
     }
 
     fn begin_write(&self, doing: &'static str) -> Result<Box<dyn StateTransaction + '_>, StoreError> {
-        Ok(Box::new(Open(crate::write_lock::begin(self.connection()).doing(doing)?, doing)))
+        Ok(Box::new(SqliteStateTransaction(crate::write_lock::begin(self.connection()).doing(doing)?, doing)))
     }
 
     fn can_set_aside(&self) -> Result<bool, StoreError> {
@@ -188,7 +188,7 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
         let mut statement = self.connection().prepare_cached(&sql).doing(DOING)?;
         let mut rows = statement.query([after.0, last.0]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
-            if visit(&Stored(row))?.is_break() {
+            if visit(&SqliteEnvelope(row))?.is_break() {
                 break;
             }
         }
@@ -280,9 +280,9 @@ impl<C: Borrow<Connection>> StoredState for SqliteState<C> {
 }
 
 /// A row of [`StoredState::each_stored`].
-struct Stored<'a>(&'a Row<'a>);
+struct SqliteEnvelope<'a>(&'a Row<'a>);
 
-impl EventEnvelope for Stored<'_> {
+impl EventEnvelope for SqliteEnvelope<'_> {
     fn seq(&self) -> Seq {
         Seq(self.0.get_ref_unwrap(0).as_i64().unwrap_or_default())
     }

@@ -5,7 +5,7 @@
 
 use rusqlite::Connection;
 
-use super::Answer;
+use super::EnqueueResult;
 use crate::enqueue::write;
 use crate::enqueue_error::EnqueueError;
 use crate::event::NewEvent;
@@ -13,7 +13,7 @@ use crate::event::NewEvent;
 pub(super) struct GroupTransaction<'a> {
     connection: &'a Connection,
     begun: Result<(), EnqueueError>,
-    results: Vec<Answer>,
+    results: Vec<EnqueueResult>,
 }
 
 impl<'a> GroupTransaction<'a> {
@@ -32,7 +32,7 @@ impl<'a> GroupTransaction<'a> {
     }
 
     /// Commits: the answers, in the order of the events.
-    pub(super) fn end(mut self) -> Vec<Answer> {
+    pub(super) fn end(mut self) -> Vec<EnqueueResult> {
         let mut results = std::mem::take(&mut self.results);
         if self.begun.is_err() {
             return results;

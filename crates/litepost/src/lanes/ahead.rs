@@ -11,7 +11,7 @@ use super::LaneStore;
 use super::prune::{BeforeCommit, Pruner};
 use super::sweep::schema_version;
 use crate::connection::journal_mode;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "writing receipts";
 
@@ -26,7 +26,7 @@ impl LaneStore {
     ) -> Result<(T, Option<PrunedBatches>), StoreError> {
         let (pruner, reader) = self.pruner()?;
         let is_wal = budget.is_some() && journal_mode(reader)? == "wal";
-        let mut round = budget.filter(|_| is_wal).map(|budget| Round::new(pruner, budget, now_wall));
+        let mut round = budget.filter(|_| is_wal).map(|budget| PruneRound::new(pruner, budget, now_wall));
         // A `Transaction` cannot be sent to another thread.
         reader.execute_batch("BEGIN").doing(DOING)?;
         // Writes wait for readers of the newest state, see `write_lock`. A snapshot from just before a commit is not such a reader.
@@ -52,8 +52,8 @@ impl LaneStore {
     }
 }
 
-/// The pruning beside one read.
-struct Round<'a> {
+/// The pruning that runs during one read.
+struct PruneRound<'a> {
     pruner: Pruner<'a>,
     budget: PruneBudget,
     now_wall: Millis,
@@ -61,7 +61,7 @@ struct Round<'a> {
     done: Option<PrunedBatches>,
 }
 
-impl<'a> Round<'a> {
+impl<'a> PruneRound<'a> {
     fn new(pruner: Pruner<'a>, budget: PruneBudget, now_wall: Millis) -> Self {
         Self { pruner, budget, now_wall, done: Some(PrunedBatches::default()) }
     }

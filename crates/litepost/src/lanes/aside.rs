@@ -9,7 +9,7 @@ use litepost_store::routing::{self, ConfiguredDestination, FilterChangeOutcome, 
 
 use super::{AsideCleanupReport, LaneStore, Lease, StartPosition};
 use crate::aside::{self, SqliteState, keep};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::locate::DestinationFilter;
 
 /// Events that are set aside and inspected in one step.

@@ -8,8 +8,8 @@ use litepost_core::pipeline::{BlockedGroup, BlockedState, ScheduledRows};
 use litepost_core::{Millis, OrderingGroup, OrderingGroupKind, Seq};
 use rusqlite::{Connection, Params, Row, params};
 
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "loading blocked keys";
 

@@ -12,8 +12,8 @@ use super::{
     AsideCleanupReport, HandoverRequest, LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse, PruneReport,
     RetentionPolicy, SettlementOutcome, StartPosition,
 };
-use crate::cached::Cached as _;
-use crate::error::Doing as _;
+use crate::cached::CachedStatements as _;
+use crate::error::ErrorContext as _;
 use crate::log::LogReader;
 
 impl LogRead for LogReader {

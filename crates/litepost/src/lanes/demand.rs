@@ -11,8 +11,8 @@ use litepost_store::routing::{self, LanePosition};
 use rusqlite::params;
 
 use super::{LaneDemand, LaneStore};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::log;
 
 impl LaneStore {

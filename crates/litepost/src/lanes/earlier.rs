@@ -8,7 +8,7 @@ use crate::snapshot::SqliteSnapshot;
 
 /// The rejected event.
 #[derive(Clone, Copy, Debug)]
-pub struct Dependent<'a> {
+pub struct DependentEvent<'a> {
     /// Its destination.
     pub destination: &'a str,
     /// Its lane.
@@ -25,10 +25,10 @@ pub struct Dependent<'a> {
 /// `same_error(code, message)` is true: many wrong events would otherwise become dead letters one at a time.
 pub fn may_wait_for_earlier(
     connection: &Connection,
-    event: &Dependent<'_>,
+    event: &DependentEvent<'_>,
     same_error: impl Fn(&str, &str) -> bool,
 ) -> Result<bool, StoreError> {
-    let Dependent { destination, lane, seq, line } = *event;
+    let DependentEvent { destination, lane, seq, line } = *event;
     let (snapshot, events) = (SqliteSnapshot::begin(connection)?, [(seq, line.clone())]);
     Ok(litepost_store::earlier::may_wait(&snapshot, destination, lane, &events, same_error)?.contains(&true))
 }

@@ -25,9 +25,9 @@ use rusqlite::{Connection, params};
 
 use super::register::split_of;
 use super::{HandoverRequest, LaneStore, Lease, LeaseClaim, LeaseHeartbeat, LeaseResponse};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::clock;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
 
 /// Stores [`meta::IDLE_BEFORE_UPGRADE`] before this version first changes a lease. One that was not released may have been used until it
@@ -75,7 +75,7 @@ impl LaneStore {
             return Err(StoreError::UnknownLane { destination: destination.into(), lane });
         }
         // What we may have asked for is ours now.
-        forget_wish(&tx, destination, lane, &claim.owner)?;
+        delete_handover_request(&tx, destination, lane, &claim.owner)?;
         failpoint::pass(Failpoint::AcquireBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
         failpoint::hit(Failpoint::AcquireAfterCommit);
@@ -120,7 +120,7 @@ impl LaneStore {
     pub fn lapse(&mut self, wish: &HandoverRequest) -> Result<bool, StoreError> {
         let doing = "clearing an operator's handover request";
         let tx = self.write(doing)?;
-        let changed = forget_wish(&tx, &wish.destination, wish.lane, &wish.nonce)?;
+        let changed = delete_handover_request(&tx, &wish.destination, wish.lane, &wish.nonce)?;
         tx.commit().doing(doing)?;
         Ok(changed == 1)
     }
@@ -201,7 +201,7 @@ impl LaneStore {
 }
 
 /// Forgets a wish; returns how many there were, one or none.
-fn forget_wish(tx: &Connection, destination: &str, lane: u32, nonce: &str) -> Result<usize, StoreError> {
+fn delete_handover_request(tx: &Connection, destination: &str, lane: u32, nonce: &str) -> Result<usize, StoreError> {
     let sql = "DELETE FROM main.litepost_wanted WHERE destination = ?1 AND lane = ?2 AND nonce = ?3";
     tx.run("clearing a handover request", sql, params![destination, lane, nonce])
 }

@@ -6,12 +6,12 @@
 
 mod ahead;
 mod aside;
+mod batch_size;
 pub(crate) mod blocked;
 mod delivery;
 mod demand;
 mod earlier;
 mod lease;
-mod pace;
 mod prune;
 pub(crate) mod receipts;
 mod register;
@@ -36,26 +36,27 @@ pub use litepost_store::lanes::{
 use rusqlite::Connection;
 
 use crate::aside::SqliteState;
-use crate::connection::{self, Access};
-use crate::durable::Durable;
-use crate::error::{Doing as _, StoreError};
+use crate::connection::{self, AccessMode};
+use crate::durable::WalSyncer;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
-use crate::sqloutbox::{Bridge, Step};
+use crate::sqloutbox::{BridgeStepReport, SqloutboxBridge};
 
-pub use earlier::{Dependent, may_wait_for_earlier};
+pub use earlier::{DependentEvent, may_wait_for_earlier};
 pub(crate) use lease::{record_idle, wishes};
-pub use prune::{CheckpointResult, Mode};
+pub use prune::{CheckpointMode, CheckpointResult};
 pub use register::load;
 pub(crate) use register::{decisions, former, split, split_of};
 pub(crate) use settle::{block, forget_line};
-pub use vacuum::Vacuumed;
+pub use vacuum::VacuumReport;
 
 // Names from earlier releases.
 #[doc(no_inline)]
 pub use self::{
-    AsideCleanupReport as Tended, FormerAssignment as FormerSplit, HandoverRequest as Wish, LaneAssignment as Split,
-    LaneDemand as Demand, LeaseHeartbeat as Beat, LeaseResponse as Acquire, PruneReport as Pruned,
-    RetentionPolicy as Retention, SettlementOutcome as Settled, StartPosition as Start,
+    AsideCleanupReport as Tended, CheckpointMode as Mode, DependentEvent as Dependent, FormerAssignment as FormerSplit,
+    HandoverRequest as Wish, LaneAssignment as Split, LaneDemand as Demand, LeaseHeartbeat as Beat,
+    LeaseResponse as Acquire, PruneReport as Pruned, RetentionPolicy as Retention, SettlementOutcome as Settled,
+    StartPosition as Start, VacuumReport as Vacuumed,
 };
 
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
@@ -69,15 +70,15 @@ const STATEMENTS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct LaneStore {
     connection: SqliteState<Connection>,
-    durable: Durable,
+    durable: WalSyncer,
     busy_timeout_ms: u32,
     /// How each destination is split, as far as this process knows.
     registered: HashMap<Box<str>, LaneAssignment>,
     /// The pulses of the lanes that were granted here.
     shown: lease::WrittenHeartbeats,
-    pace: pace::Pace,
+    pace: batch_size::PruneBatchSize,
     /// Made when something is pruned for the first time.
-    sweeper: Option<sweep::Sweeper>,
+    sweeper: Option<sweep::LogDeleter>,
     pages_kib: usize,
     /// Whether the WAL is moved by [`LaneStore::checkpoint`] alone.
     moves_wal: bool,
@@ -107,8 +108,10 @@ impl LaneStore {
 
     /// As [`LaneStore::open`], waiting for a lock for `busy_timeout_ms`.
     pub fn open_with(path: impl AsRef<Path>, busy_timeout_ms: u32) -> Result<Self, StoreError> {
-        let connection =
-            connection::Options::new(Access::ReadWrite).use_reserve().busy_timeout_ms(busy_timeout_ms).open(path)?;
+        let connection = connection::ConnectionOptions::new(AccessMode::ReadWrite)
+            .use_reserve()
+            .busy_timeout_ms(busy_timeout_ms)
+            .open(path)?;
         connection::plan_once(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         schema::require_known(&connection)?;
@@ -121,11 +124,11 @@ impl LaneStore {
             .doing("opening the database")?;
         Ok(Self {
             connection: SqliteState(connection),
-            durable: Durable::default(),
+            durable: WalSyncer::default(),
             busy_timeout_ms,
             registered: HashMap::new(),
             shown: lease::WrittenHeartbeats::default(),
-            pace: pace::Pace::default(),
+            pace: batch_size::PruneBatchSize::default(),
             sweeper: None,
             pages_kib: PAGES_KIB,
             moves_wal: false,
@@ -151,16 +154,16 @@ impl LaneStore {
         crate::sqloutbox::is_present(&self.connection)
     }
 
-    /// One step of the bridge from sqloutbox, see [`Bridge::step`].
-    pub fn bridge(&mut self, bridge: &mut Bridge, limit: u32) -> Result<Step, StoreError> {
+    /// One step of the bridge from sqloutbox, see [`SqloutboxBridge::step`].
+    pub fn bridge(&mut self, bridge: &mut SqloutboxBridge, limit: u32) -> Result<BridgeStepReport, StoreError> {
         bridge.step(&mut self.connection, limit)
     }
 
     /// Starts watching for a process that uses the file with a different -wal and -shm.
     #[doc(hidden)]
     #[must_use]
-    pub fn watch_wal_sharing(&self, path: &Path) -> crate::wal_sharing::Watch {
-        crate::wal_sharing::Watch::new(&self.connection, path)
+    pub fn watch_wal_sharing(&self, path: &Path) -> crate::wal_sharing::WalConflictWatch {
+        crate::wal_sharing::WalConflictWatch::new(&self.connection, path)
     }
 
     /// Marks the file as the one that is delivered from; an error when it is a copy, see [`crate::incarnation`].
@@ -177,7 +180,7 @@ impl LaneStore {
     /// Whether the file at `path`, which this store has open, holds another file's outbox.
     #[doc(hidden)]
     pub fn is_copy(&self, path: &Path) -> Result<bool, StoreError> {
-        Ok(crate::incarnation::marked(&self.connection, path)? == crate::incarnation::Marked::Copy)
+        Ok(crate::incarnation::marked(&self.connection, path)? == crate::incarnation::CopyStatus::Copy)
     }
 
     /// Limits the number of pending events, see [`schema::set_max_pending`].
@@ -222,7 +225,7 @@ mod tests {
             store.keep_pages(300).unwrap();
             assert_eq!(asked(&store, "cache_size"), -300);
             assert_ne!(asked(&store, "wal_autocheckpoint"), 0);
-            store.checkpoint(Mode::Passive).unwrap();
+            store.checkpoint(CheckpointMode::Passive).unwrap();
             assert_eq!(asked(&store, "wal_autocheckpoint"), 0);
         }
     }

@@ -10,14 +10,14 @@ use litepost_core::{Millis, Seq};
 use litepost_store::{retention, routing};
 use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
-use super::pace::{Pace, ROWS_MAX};
+use super::batch_size::{PruneBatchSize, ROWS_MAX};
 use super::{LaneStore, PruneReport, RetentionPolicy, sweep, tally};
 use crate::aside::{self, SqliteState};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::clock;
 use crate::connection::set_patience;
 use crate::durable::sync_database;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
 use crate::log;
 
@@ -38,10 +38,10 @@ pub(crate) fn has_replica(connection: &rusqlite::Connection) -> rusqlite::Result
 
 /// How a checkpoint is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum CheckpointMode {
     /// Checkpoints as many frames as it can without waiting.
     Passive,
-    /// As [`Mode::Passive`]; then takes the write lock, waits briefly for readers, checkpoints the rest and truncates
+    /// As [`CheckpointMode::Passive`]; then takes the write lock, waits briefly for readers, checkpoints the rest and truncates
     /// the -wal to zero bytes.
     Truncate,
 }
@@ -108,7 +108,7 @@ pub(super) struct Pruner<'a> {
     pub(super) connection: &'a mut rusqlite::Connection,
     /// The version of the schema for which `connection` was chosen.
     pub(super) version: i64,
-    pub(super) pace: &'a mut Pace,
+    pub(super) pace: &'a mut PruneBatchSize,
 }
 
 impl Pruner<'_> {
@@ -148,7 +148,7 @@ impl Pruner<'_> {
         let expired = retention::track(&SqliteState(connection), keep.retain_ms, now_wall)?;
         let snapshot = connection.unchecked_transaction().doing(doing)?;
         let found = prunable(&snapshot, keep, expired, now_wall, limit.min(ROWS_MAX))?;
-        let Some(Prunable { first: found_first, last: found_last, topics }) = found else {
+        let Some(PrunableRange { first: found_first, last: found_last, topics }) = found else {
             return Ok(Some(PruneReport::default()));
         };
         require_continuous(&snapshot)?;
@@ -197,7 +197,7 @@ impl LaneStore {
     }
 
     /// The WAL's length, and how much of it is checkpointed. This only reads in SQLite 3.51 or newer; an older version
-    /// runs a [`Mode::Passive`] checkpoint.
+    /// runs a [`CheckpointMode::Passive`] checkpoint.
     pub fn wal(&mut self) -> Result<CheckpointResult, StoreError> {
         let asked = self.connection.query_row("PRAGMA main.wal_checkpoint(NOOP)", [], CheckpointResult::of);
         match asked.doing("checking the WAL") {
@@ -231,7 +231,7 @@ impl LaneStore {
 
     /// Checkpoints the WAL. Does nothing in rollback mode. The first call turns off this connection's automatic
     /// checkpoints, so that they do not slow its commits; the caller must then keep calling this.
-    pub fn checkpoint(&mut self, mode: Mode) -> Result<CheckpointResult, StoreError> {
+    pub fn checkpoint(&mut self, mode: CheckpointMode) -> Result<CheckpointResult, StoreError> {
         let doing = "checkpointing";
         if !self.moves_wal {
             sweep::leave_wal(&self.connection)?;
@@ -240,15 +240,15 @@ impl LaneStore {
             }
             self.moves_wal = true;
         }
-        if mode == Mode::Truncate
+        if mode == CheckpointMode::Truncate
             && let Some(pinned) = self.catch_up()?
         {
             return Ok(pinned);
         }
         failpoint::pass(Failpoint::CheckpointBefore, doing)?;
         let (sql, patience) = match mode {
-            Mode::Passive => ("PRAGMA main.wal_checkpoint(PASSIVE)", None),
-            Mode::Truncate => ("PRAGMA main.wal_checkpoint(TRUNCATE)", Some(TRUNCATE_PATIENCE_MS)),
+            CheckpointMode::Passive => ("PRAGMA main.wal_checkpoint(PASSIVE)", None),
+            CheckpointMode::Truncate => ("PRAGMA main.wal_checkpoint(TRUNCATE)", Some(TRUNCATE_PATIENCE_MS)),
         };
         if let Some(ms) = patience {
             crate::write_lock::wait_for_readers(&self.connection).doing(doing)?;
@@ -272,7 +272,7 @@ impl LaneStore {
     fn catch_up(&mut self) -> Result<Option<CheckpointResult>, StoreError> {
         let mut before = self.wal()?;
         while before.left() > 0 {
-            let pass = self.checkpoint(Mode::Passive)?;
+            let pass = self.checkpoint(CheckpointMode::Passive)?;
             if pass.left() > PINNED_FRAMES_MAX {
                 return Ok(Some(CheckpointResult { busy: true, ..pass }));
             }
@@ -318,8 +318,8 @@ fn allowed(tx: &Transaction<'_>, keep: RetentionPolicy) -> Result<Option<(i64, i
     Ok(found.0.zip(found.1))
 }
 
-/// The oldest events that nobody needs.
-struct Prunable {
+/// The oldest events that no destination needs.
+struct PrunableRange {
     first: i64,
     last: i64,
     /// Their number by topic.
@@ -344,7 +344,7 @@ fn prunable(
     expired: Seq,
     now: Millis,
     limit: u32,
-) -> Result<Option<Prunable>, StoreError> {
+) -> Result<Option<PrunableRange>, StoreError> {
     let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
     let mut last = aside::keep::limit(tx, first, bound.min(expired.0).min(first.saturating_add(i64::from(limit)) - 1))?;
     let (mut topics, mut bytes) = (BTreeMap::<Vec<u8>, i64>::new(), 0_i64);
@@ -367,7 +367,7 @@ fn prunable(
         Ok(())
     };
     scan().doing("pruning the log")?;
-    Ok((last >= first).then(|| Prunable { first, last, topics: topics.into_iter().collect() }))
+    Ok((last >= first).then(|| PrunableRange { first, last, topics: topics.into_iter().collect() }))
 }
 
 #[cfg(test)]
@@ -403,10 +403,10 @@ mod tests {
         reader.execute_batch("BEGIN").unwrap();
         reader.query_row("SELECT count(*) FROM litepost_outbox", [], |_| Ok(())).unwrap();
         app.execute_batch("CREATE TABLE large AS SELECT zeroblob(6000000)").unwrap();
-        assert!(store.checkpoint(Mode::Truncate).unwrap().busy);
+        assert!(store.checkpoint(CheckpointMode::Truncate).unwrap().busy);
         assert_eq!(SEEN.get(), None, "the lock is not taken while a reader keeps much from being moved");
         drop(reader);
-        assert_eq!(store.checkpoint(Mode::Truncate).unwrap().wal_frames, 0);
+        assert_eq!(store.checkpoint(CheckpointMode::Truncate).unwrap().wal_frames, 0);
         let seen = SEEN.get().unwrap();
         assert!(seen.wal_frames > 0 && seen.moved == seen.wal_frames, "{seen:?}");
     }

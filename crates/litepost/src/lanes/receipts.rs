@@ -9,9 +9,9 @@ use litepost_store::receipts::{self, LaneReceipts, PruneBudget, ReceiptRow, Rece
 use rusqlite::{Connection, params};
 
 use super::LaneStore;
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::digest::{self, RangeDigest};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::sqloutbox::retention;
 
 const DOING: &str = "writing receipts";
@@ -38,9 +38,9 @@ impl LaneStore {
     ) -> Result<ReceiptWriteReport, StoreError> {
         let has_backlog = lanes(&self.connection)?.iter().any(|lane| lane.unwritten() > i64::from(limit));
         let before = now_wall.0.saturating_sub(keep_ms);
-        let read = |snapshot: &Connection| Plan::read(snapshot, before, now_wall, limit);
+        let read = |snapshot: &Connection| ReceiptPlan::read(snapshot, before, now_wall, limit);
         let (plan, pruned) = self.read_while_pruning(read, budget.filter(|_| has_backlog), now_wall)?;
-        let Plan { changes, more, old, old_of_sqloutbox } = plan;
+        let ReceiptPlan { changes, more, old, old_of_sqloutbox } = plan;
         if changes.is_empty() && old.is_empty() && !old_of_sqloutbox {
             return Ok(ReceiptWriteReport { more: 0, pruned });
         }
@@ -60,8 +60,8 @@ impl LaneStore {
     }
 }
 
-/// The receipts to write and to forget.
-pub(crate) struct Plan {
+/// The receipts to write and to delete.
+pub(crate) struct ReceiptPlan {
     changes: Vec<ReceiptWrite>,
     /// Lanes that have more to write after these changes.
     more: usize,
@@ -69,7 +69,7 @@ pub(crate) struct Plan {
     old_of_sqloutbox: bool,
 }
 
-impl Plan {
+impl ReceiptPlan {
     /// Hashes up to `limit` events per lane, and finds the receipts that ended before the time `before`.
     pub(crate) fn read(snapshot: &Connection, before: i64, now_wall: Millis, limit: u32) -> Result<Self, StoreError> {
         let hashes =

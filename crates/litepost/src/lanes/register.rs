@@ -10,9 +10,9 @@ use rusqlite::{Connection, Row, params};
 
 use super::blocked::{self, settled_by_all};
 use super::{CursorRow, FormerAssignment, LaneAssignment, LaneStore, LeaseHeartbeat, StartPosition};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::clock;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
 use crate::log::newest;
 

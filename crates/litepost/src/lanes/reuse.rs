@@ -5,9 +5,9 @@
 use rusqlite::Connection;
 
 use super::{LaneStore, lease, prune};
-use crate::cached::Cached as _;
-use crate::durable::Durable;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::durable::WalSyncer;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "reusing the connection";
 
@@ -42,7 +42,7 @@ impl LaneStore {
     #[doc(hidden)]
     pub fn reset(&mut self) -> Result<(), StoreError> {
         self.registered.clear();
-        (self.shown, self.durable) = (lease::WrittenHeartbeats::default(), Durable::default());
+        (self.shown, self.durable) = (lease::WrittenHeartbeats::default(), WalSyncer::default());
         (self.sweeper, self.watcher, self.inspected_upto) = (None, None, 0);
         self.connection.execute_batch("PRAGMA shrink_memory").doing(DOING)
     }

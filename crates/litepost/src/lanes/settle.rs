@@ -11,8 +11,8 @@ use rusqlite::{Connection, Transaction, params};
 use super::lease::WrittenHeartbeats;
 use super::{LaneStore, Lease, SettlementOutcome, tally};
 use crate::aside::{all_events, released};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
 
 const DOING: &str = "settling";
@@ -105,7 +105,7 @@ fn settle_one(
         forget_line(tx, &lease.destination, lease.lane, line)?;
     }
     for letter in &settlement.dead {
-        bury(tx, lease, letter, now)?;
+        insert_dead_letter(tx, lease, letter, now)?;
         tally::buried(tx, &lease.destination, letter.seq.0)?;
     }
     let mut of_no_topic = settlement.added.delivered;
@@ -220,7 +220,7 @@ pub(crate) fn block(
 }
 
 /// Copies the event as it stands in the log. The copy is made inside SQLite, so no byte of it can change on the way.
-fn bury(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, now: Millis) -> Result<(), StoreError> {
+fn insert_dead_letter(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, now: Millis) -> Result<(), StoreError> {
     let events = all_events(tx)?;
     let sql = format!(
         "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, \

@@ -1,4 +1,4 @@
-//! Divides the last space of a disk between the [`Reserve`], the WAL and the application.
+//! Divides the last space of a disk between the [`DiskReserve`], the WAL and the application.
 //!
 //! Pruning frees pages inside the database, but the application also needs room for a journal to use them. So the reserve lends
 //! it some. Invariant: the loan is at most half of the free pages. Until the next check, new events then fill those and
@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use super::prune::TRUNCATE_PATIENCE_MS;
 use super::{CheckpointResult, LaneStore};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::connection::{self, set_patience};
-use crate::error::{Doing as _, StoreError};
-use crate::reserve::{Reserve, Size};
+use crate::error::{ErrorContext as _, StoreError};
+use crate::reserve::{DiskReserve, ReserveSize};
 use crate::{clock, location, platform};
 
 const DOING: &str = "keeping disk space in reserve";
@@ -37,9 +37,9 @@ const TRUNCATE_AGAIN: Duration = Duration::from_secs(1);
 /// For each database, the most that its pages and the reserve's space have had together. It outlasts a closed file.
 static ROOM: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
 
-/// What a disk holds, in bytes.
+/// Sizes in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Space {
+struct DiskSpace {
     free: u64,
     reserved: u64,
     wal: u64,
@@ -52,9 +52,9 @@ struct Space {
     is_drained: bool,
 }
 
-impl Space {
+impl DiskSpace {
     /// The size for the reserve, whose full size has been `full` so far. Updates `room`, see [`ROOM`].
-    fn size(self, full: u64, room: &mut u64) -> Size {
+    fn size(self, full: u64, room: &mut u64) -> ReserveSize {
         let unreserved = (self.free + self.wal).saturating_sub(self.growth);
         let found = self.reserved + unreserved;
         let full = full.max(self.reserved).max((found / PARTS).min(RESERVE_MAX));
@@ -70,7 +70,7 @@ impl Space {
         };
         let loan = wanted.min(self.free_pages / 2).min(all / 2).min(all.saturating_sub(RESERVE_MIN));
         let target = full.min(all - loan);
-        Size { full, target, floor: target.min(found) / 2 }
+        ReserveSize { full, target, floor: target.min(found) / 2 }
     }
 }
 
@@ -80,7 +80,7 @@ impl LaneStore {
     #[doc(hidden)]
     pub fn keep_reserve(&mut self) -> Result<bool, StoreError> {
         let Some(database) = self.connection.path().map(PathBuf::from) else { return Ok(false) };
-        let reserve = Reserve::beside(&database);
+        let reserve = DiskReserve::beside(&database);
         let Some(space) = self.space(&database, &reserve)? else { return Ok(false) };
         let full = reserve.full_bytes();
         let size =
@@ -111,7 +111,7 @@ impl LaneStore {
         }
     }
 
-    /// Unlike [`super::Mode::Truncate`], this copies everything under the write lock. Only then can it borrow, and can the
+    /// Unlike [`super::CheckpointMode::Truncate`], this copies everything under the write lock. Only then can it borrow, and can the
     /// application not reuse the emptied WAL.
     fn truncate_under_lock(&mut self, timeout_ms: u32) -> Result<CheckpointResult, StoreError> {
         crate::write_lock::wait_for_readers(&self.connection).doing(DOING)?;
@@ -122,7 +122,7 @@ impl LaneStore {
     }
 
     /// `None` unless space is low.
-    fn space(&self, database: &Path, reserve: &Reserve) -> Result<Option<Space>, StoreError> {
+    fn space(&self, database: &Path, reserve: &DiskReserve) -> Result<Option<DiskSpace>, StoreError> {
         let free = || platform::free_bytes(location::directory(database)).filter(|free| *free < LOW_BELOW);
         if free().is_none() {
             return Ok(None);
@@ -137,7 +137,7 @@ impl LaneStore {
         // The queries may have waited for a lock, so the files are measured after them.
         let length = |path: &Path| path.metadata().map_or(0, |found| found.len());
         let (wal, growth) = (length(&location::beside(database, "-wal")), pages.saturating_sub(length(database)));
-        Ok(free().map(|free| Space {
+        Ok(free().map(|free| DiskSpace {
             free,
             reserved: reserve.bytes(),
             wal,
@@ -162,18 +162,18 @@ mod tests {
             [free, reserved, wal, growth, free_pages, full] in prop::array::uniform6(prop_oneof![Just(0), 0..RESERVE_MAX]),
             (is_wal, is_drained) in any::<(bool, bool)>(),
         ) {
-            let space = Space { free, reserved, wal, pages: growth + free_pages, growth, free_pages, is_wal, is_drained };
+            let space = DiskSpace { free, reserved, wal, pages: growth + free_pages, growth, free_pages, is_wal, is_drained };
             let mut room = 0;
-            let Size { full, target, .. } = space.size(full, &mut room);
+            let ReserveSize { full, target, .. } = space.size(full, &mut room);
             let lent = reserved.saturating_sub(target);
             prop_assert!(lent <= free_pages && lent <= reserved / 2 && target >= reserved.min(RESERVE_MIN));
             prop_assert!(lent == 0 || is_wal || is_drained);
-            let mut emptied = Space { free: 0, wal: 0, ..space };
+            let mut emptied = DiskSpace { free: 0, wal: 0, ..space };
             for _ in 0..4 {
                 emptied.reserved = emptied.reserved.min(emptied.size(full, &mut room).target);
             }
             prop_assert!(emptied.reserved >= reserved / 2, "a loan that vanished was repeated");
-            let first = Space { reserved: 0, ..space }.size(0, &mut 0).target;
+            let first = DiskSpace { reserved: 0, ..space }.size(0, &mut 0).target;
             prop_assert!(first <= (free + wal) / PARTS);
         }
     }

@@ -8,7 +8,7 @@
 use rusqlite::Connection;
 
 use super::LaneStore;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "removing outdated statistics";
 
@@ -89,7 +89,7 @@ mod tests {
     use rusqlite::StatementStatus;
 
     use super::*;
-    use crate::connection::{Access, Options};
+    use crate::connection::{AccessMode, ConnectionOptions};
 
     /// Whether a statement that the connection keeps goes through the whole log to find its end.
     fn walks(connection: &Connection) -> bool {
@@ -103,7 +103,7 @@ mod tests {
         for later in ["", "ANALYZE"] {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("shop.db");
-            let open = || Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+            let open = || ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
             let mut app = open();
             crate::schema::migrate(&mut app).unwrap();
             let run = |sql: &str| app.execute_batch(sql).unwrap();

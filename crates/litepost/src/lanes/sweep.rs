@@ -9,9 +9,9 @@ use rusqlite::config::DbConfig;
 
 use super::LaneStore;
 use super::prune::Pruner;
-use crate::cached::Cached as _;
-use crate::connection::{self, Access};
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::connection::{self, AccessMode};
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "pruning the log";
 
@@ -20,17 +20,17 @@ const PAGES_KIB_MAX: usize = 512;
 
 /// Two ways to delete from one file.
 #[derive(Debug)]
-pub(super) struct Sweeper {
+pub(super) struct LogDeleter {
     /// Has no triggers.
     bare: Connection,
     /// The schema's version, and whether the log had only triggers of ours then.
     seen: Option<(i64, bool)>,
 }
 
-impl Sweeper {
+impl LogDeleter {
     fn open(store: &LaneStore) -> Result<Self, StoreError> {
         let path = store.connection.path().unwrap_or_default();
-        let bare = connection::Options::new(Access::ReadWrite)
+        let bare = connection::ConnectionOptions::new(AccessMode::ReadWrite)
             .use_reserve()
             .busy_timeout_ms(store.busy_timeout_ms)
             .open(path)?;
@@ -51,7 +51,7 @@ impl Sweeper {
     }
 
     /// The schema's version, and whether the log has only the triggers that litepost gave it.
-    fn look(&mut self) -> Result<(i64, bool), StoreError> {
+    fn inspect_triggers(&mut self) -> Result<(i64, bool), StoreError> {
         let version = schema_version(&self.bare)?;
         if let Some(seen) = self.seen
             && seen.0 == version
@@ -81,9 +81,9 @@ impl LaneStore {
     pub(super) fn pruner(&mut self) -> Result<(Pruner<'_>, &mut Connection), StoreError> {
         let mut sweeper = match self.sweeper.take() {
             Some(sweeper) => sweeper,
-            None => Sweeper::open(self)?,
+            None => LogDeleter::open(self)?,
         };
-        let (version, ours) = sweeper.look()?;
+        let (version, ours) = sweeper.inspect_triggers()?;
         let (bare, main) = (&mut self.sweeper.insert(sweeper).bare, &mut *self.connection);
         let (connection, other) = if ours { (bare, main) } else { (main, bare) };
         Ok((Pruner { connection, version, pace: &mut self.pace }, other))
@@ -93,7 +93,7 @@ impl LaneStore {
     pub(super) fn without_triggers(&mut self) -> Result<&mut Connection, StoreError> {
         let sweeper = match self.sweeper.take() {
             Some(sweeper) => sweeper,
-            None => Sweeper::open(self)?,
+            None => LogDeleter::open(self)?,
         };
         Ok(&mut self.sweeper.insert(sweeper).bare)
     }

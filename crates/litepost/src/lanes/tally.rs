@@ -6,8 +6,8 @@
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, params};
 
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "updating the per-topic counters";
 

@@ -5,7 +5,7 @@
 
 use super::LaneStore;
 use crate::connection;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "releasing free pages";
 
@@ -14,7 +14,7 @@ const STEP_PAGES: u32 = 128;
 
 /// The result of [`LaneStore::vacuum`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Vacuumed {
+pub struct VacuumReport {
     /// Whether the file can shrink in steps (`auto_vacuum = INCREMENTAL`). Others shrink by `VACUUM` only.
     pub can_shrink: bool,
     /// Bytes returned to the file system.
@@ -25,7 +25,7 @@ pub struct Vacuumed {
 
 impl LaneStore {
     /// Returns all free pages to the file system, and checkpoints the WAL so that the file shrinks.
-    pub fn vacuum(&mut self) -> Result<Vacuumed, StoreError> {
+    pub fn vacuum(&mut self) -> Result<VacuumReport, StoreError> {
         let page = self.pragma("page_size")?;
         // 2 is INCREMENTAL; with 1 (FULL) every commit has shrunk the file already.
         let can_shrink = self.pragma("auto_vacuum")? == 2;
@@ -47,9 +47,9 @@ impl LaneStore {
             std::thread::yield_now();
         }
         if left < before && connection::journal_mode(&self.connection)? == "wal" {
-            self.checkpoint(super::Mode::Truncate)?;
+            self.checkpoint(super::CheckpointMode::Truncate)?;
         }
-        Ok(Vacuumed { can_shrink, freed_bytes: (before - left) * page, free_bytes: left * page })
+        Ok(VacuumReport { can_shrink, freed_bytes: (before - left) * page, free_bytes: left * page })
     }
 
     fn pragma(&self, name: &str) -> Result<i64, StoreError> {

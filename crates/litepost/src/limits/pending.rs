@@ -9,7 +9,7 @@ use std::time::Duration;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use super::{BYTES_MIN, DOING};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::log::newest;
 
 const TRIGGER: &str = "litepost_outbox_max_pending_bytes";

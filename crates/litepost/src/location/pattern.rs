@@ -12,20 +12,20 @@ const NOT_DATABASES: [&str; 4] = ["-wal", "-shm", "-journal", ".part"];
 /// Whether `path` has a wildcard in a part that does not exist under that name.
 #[must_use]
 pub fn is_pattern(path: &Path) -> bool {
-    Pattern::new(Path::new(""), path).is_some()
+    PathPattern::new(Path::new(""), path).is_some()
 }
 
 /// A path with wildcards.
 #[derive(Clone, Debug)]
-pub struct Pattern {
+pub struct PathPattern {
     /// The directory before the first wildcard.
     base: PathBuf,
-    parts: Vec<Part>,
+    parts: Vec<PatternComponent>,
     /// Matches that are left out.
     pub skipped: HashSet<PathBuf>,
 }
 
-impl Pattern {
+impl PathPattern {
     /// `None` if `path`, which starts at `folder`, names a single file.
     pub fn new(folder: &Path, path: &Path) -> Option<Self> {
         let (mut base, mut parts) = (folder.to_owned(), Vec::new());
@@ -36,7 +36,7 @@ impl Pattern {
             if parts.is_empty() && !(is_name && has_wildcard && base.join(component).symlink_metadata().is_err()) {
                 base.push(component);
             } else {
-                parts.push(Part::new(&name));
+                parts.push(PatternComponent::new(&name));
             }
         }
         (!parts.is_empty()).then(|| Self { base, parts, skipped: HashSet::new() })
@@ -70,7 +70,7 @@ impl Pattern {
         parts.collect::<Vec<_>>().join("/")
     }
 
-    /// The match that [`Pattern::name_of`] gives this name.
+    /// The match that [`PathPattern::name_of`] gives this name.
     pub fn file_of(&self, name: &str) -> PathBuf {
         self.base.join(name)
     }
@@ -98,7 +98,7 @@ pub fn real(path: &Path) -> PathBuf {
 }
 
 /// The matching files, or directories, of `directory`, and whether each is a symbolic link.
-fn entries(directory: &Path, part: &Part, files: bool) -> Vec<(PathBuf, bool)> {
+fn entries(directory: &Path, part: &PatternComponent, files: bool) -> Vec<(PathBuf, bool)> {
     let listed = std::fs::read_dir(if directory.as_os_str().is_empty() { Path::new(".") } else { directory });
     let matching = |entry: std::fs::DirEntry| {
         let name = entry.file_name();
@@ -114,19 +114,18 @@ fn entries(directory: &Path, part: &Part, files: bool) -> Vec<(PathBuf, bool)> {
 }
 
 /// As in a shell, a wildcard does not match a leading dot.
-fn matches(part: &Part, name: &str) -> bool {
+fn matches(part: &PatternComponent, name: &str) -> bool {
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
     name == part.text || part.pattern.matches_with(name, options)
 }
 
-/// One component of a path.
 #[derive(Clone, Debug)]
-struct Part {
+struct PatternComponent {
     text: String,
     pattern: glob::Pattern,
 }
 
-impl Part {
+impl PatternComponent {
     /// As in a shell, `**` is `*`, `[^…]` is `[!…]`, and a bracket that is not closed stands for itself.
     fn new(text: &str) -> Self {
         let mut chars: Vec<char> = text.replace("[^", "[!").chars().collect();
@@ -153,7 +152,7 @@ mod tests {
             std::fs::write(path, "").unwrap();
         }
         let found = |text: &str| {
-            let files = Pattern::new(folder.path(), Path::new(text))?.files();
+            let files = PathPattern::new(folder.path(), Path::new(text))?.files();
             Some(files.iter().map(|file| file.file_name().unwrap().to_str().unwrap()).collect::<Vec<_>>().join(" "))
         };
         for (text, files) in [

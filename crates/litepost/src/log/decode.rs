@@ -13,7 +13,7 @@ use rusqlite::types::ValueRef;
 use crate::contract::millis;
 use crate::stored::optional_time;
 
-/// The columns in the order in which [`Decoder::push`] asks for them.
+/// The columns in the order in which [`ChunkDecoder::push`] asks for them.
 macro_rules! columns {
     () => {
         $crate::log::decode::columns!(
@@ -40,14 +40,14 @@ pub(super) use columns;
 /// How many they are.
 pub(super) const COLUMNS: i32 = 13;
 
-/// Few distinct texts, often: topics and types.
+/// Shares the strings that repeat often: topics and types.
 #[derive(Debug, Default)]
-struct Interner {
+struct StringInterner {
     known: HashMap<Box<[u8]>, Arc<str>>,
     last: Option<Arc<str>>,
 }
 
-impl Interner {
+impl StringInterner {
     /// Names that hold more than this are no topics; start over rather than grow.
     const LIMIT: usize = 4_096;
 
@@ -90,11 +90,11 @@ impl Interner {
 /// before, and a count that both change for each event goes to and fro between their processors.
 const SHARED_EVENTS_MAX: usize = 256;
 
-/// A chunk in the making, and what is kept from one to the next.
+/// Builds a chunk, and keeps its buffers for the next one.
 #[derive(Debug, Default)]
-pub(super) struct Decoder {
-    topics: Interner,
-    kinds: Interner,
+pub(super) struct ChunkDecoder {
+    topics: StringInterner,
+    kinds: StringInterner,
     /// How large the last chunk was: the next is likely as large.
     last_events: usize,
     last_bytes: usize,
@@ -105,7 +105,7 @@ pub(super) struct Decoder {
     weight: usize,
 }
 
-impl Decoder {
+impl ChunkDecoder {
     /// Room for as many events as the last chunk had, or twice as many when so many are asked for: chunks grow like that. The
     /// chunk ends with the event that makes it `bytes_max`: room for more would only have to be given back, by a copy.
     pub(super) fn begin(&mut self, events_max: usize, bytes_max: usize) {
@@ -128,7 +128,7 @@ impl Decoder {
 
     /// Adds the event at `seq`, whose values `column` gives by their numbers.
     pub(super) fn push<'a>(&mut self, seq: Seq, column: impl Fn(usize) -> ValueRef<'a>) {
-        let mut defects = Defects::default();
+        let mut defects = RowDefects::default();
         let start = self.buffer.len();
         let event = Event {
             seq,
@@ -153,7 +153,7 @@ impl Decoder {
 
     /// An empty payload of the value's type: its bytes move into their place when the buffer is complete.
     #[inline]
-    fn payload(&mut self, value: ValueRef<'_>, defects: &mut Defects) -> Payload {
+    fn payload(&mut self, value: ValueRef<'_>, defects: &mut RowDefects) -> Payload {
         if let ValueRef::Blob(stored) = value
             && change::is_change(stored)
             && let Some(json) = change::render(stored)
@@ -187,11 +187,10 @@ impl Decoder {
     }
 }
 
-/// What is wrong with a row.
 #[derive(Default)]
-struct Defects(Option<String>);
+struct RowDefects(Option<String>);
 
-impl Defects {
+impl RowDefects {
     fn add(&mut self, column: &str, problem: &str) {
         let text = self.0.get_or_insert_default();
         if !text.is_empty() {
@@ -208,20 +207,20 @@ impl Defects {
 }
 
 #[inline]
-fn text<'a, T: From<&'a str> + From<String>>(value: ValueRef<'a>, column: &str, defects: &mut Defects) -> Option<T> {
+fn text<'a, T: From<&'a str> + From<String>>(value: ValueRef<'a>, column: &str, defects: &mut RowDefects) -> Option<T> {
     // The table is STRICT: anything else is NULL.
     let ValueRef::Text(bytes) = value else { return None };
     Some(std::str::from_utf8(bytes).map_or_else(|_| lossy(bytes, column, defects), Into::into))
 }
 
 #[cold]
-fn lossy<T: From<String>>(bytes: &[u8], column: &str, defects: &mut Defects) -> T {
+fn lossy<T: From<String>>(bytes: &[u8], column: &str, defects: &mut RowDefects) -> T {
     defects.add(column, "is not valid UTF-8");
     String::from_utf8_lossy(bytes).into_owned().into()
 }
 
 #[inline]
-fn interned(interner: &mut Interner, value: ValueRef<'_>, column: &str, defects: &mut Defects) -> Arc<str> {
+fn interned(interner: &mut StringInterner, value: ValueRef<'_>, column: &str, defects: &mut RowDefects) -> Arc<str> {
     let bytes = match value {
         ValueRef::Text(bytes) => bytes,
         _ => b"",
@@ -251,7 +250,7 @@ mod tests {
 
     use super::*;
 
-    fn chunk(decoder: &mut Decoder, outbox: &Connection, events: u32) -> Arc<LogChunk> {
+    fn chunk(decoder: &mut ChunkDecoder, outbox: &Connection, events: u32) -> Arc<LogChunk> {
         let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
              SELECT i, 'id', 't', NULL, '', printf('%.*c', 1000, 'x'), NULL, NULL, NULL, 1, NULL, NULL, NULL FROM n";
         let mut statement = outbox.prepare(sql).unwrap();
@@ -266,7 +265,7 @@ mod tests {
     #[test]
     fn a_small_chunk_keeps_no_room_of_a_large_one() {
         let outbox = Connection::open_in_memory().unwrap();
-        let mut decoder = Decoder::default();
+        let mut decoder = ChunkDecoder::default();
         chunk(&mut decoder, &outbox, 1_000);
         let small = chunk(&mut decoder, &outbox, 1);
         let (Payload::Text(bytes) | Payload::Blob(bytes)) = small.events()[0].payload.clone();
@@ -279,9 +278,9 @@ mod tests {
     #[test]
     fn large_payloads_get_no_more_room_than_a_chunk_may_have() {
         let outbox = Connection::open_in_memory().unwrap();
-        let mut decoder = Decoder::default();
+        let mut decoder = ChunkDecoder::default();
         chunk(&mut decoder, &outbox, 10);
-        let room = |decoder: &mut Decoder, bytes_max| {
+        let room = |decoder: &mut ChunkDecoder, bytes_max| {
             decoder.begin(1_000, bytes_max);
             decoder.buffer.capacity()
         };

@@ -11,8 +11,8 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::{Connection, ffi};
 
 use super::DOING;
-use super::decode::{COLUMNS, Decoder, columns};
-use crate::error::{Doing as _, StoreError};
+use super::decode::{COLUMNS, ChunkDecoder, columns};
+use crate::error::{ErrorContext as _, StoreError};
 
 /// `litepost_take` is true for the row at which the read ends. `NOT INDEXED` leaves SQLite the rowid alone: with statistics of a
 /// short log it would walk an index of the application's, and sort the rows only after the function has seen them.
@@ -22,23 +22,24 @@ pub(super) const SCAN: &str = concat!(
     ") ORDER BY seq"
 );
 
-/// What the reader shares with the function on its connection. Both run on one thread: nobody ever waits for the lock.
+/// State shared by the reader and the SQL function on its connection. Both run on one thread, so the lock is never
+/// contended.
 #[derive(Debug)]
-pub(crate) struct Scanner(Arc<Mutex<Scan>>);
+pub(crate) struct LogScanner(Arc<Mutex<LogScanState>>);
 
 #[derive(Debug, Default)]
-struct Scan {
-    decoder: Decoder,
+struct LogScanState {
+    decoder: ChunkDecoder,
     after: i64,
     events_left: usize,
     bytes_max: usize,
     out_of_order: bool,
 }
 
-impl Scanner {
+impl LogScanner {
     /// Registers the function with `connection`.
     pub(crate) fn on(connection: &Connection) -> Result<Self, StoreError> {
-        let scan = Arc::<Mutex<Scan>>::default();
+        let scan = Arc::<Mutex<LogScanState>>::default();
         let shared = Self(Arc::clone(&scan));
         // Not DETERMINISTIC, so it is called for every row; DIRECTONLY, so nothing in the file's schema can call it.
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DIRECTONLY;
@@ -73,13 +74,13 @@ impl Scanner {
         Ok(chunk)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Scan> {
+    fn lock(&self) -> MutexGuard<'_, LogScanState> {
         // Each read sets all of it anew.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Scan {
+impl LogScanState {
     /// Whether the read ends here.
     fn take(&mut self, row: &Context<'_>) -> rusqlite::Result<bool> {
         let seq = row.get_raw(0).as_i64()?;
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     /// A table with the log's columns and none of its guards, with rows at these positions.
-    fn log(seqs: &str) -> (Connection, Scanner) {
+    fn log(seqs: &str) -> (Connection, LogScanner) {
         let connection = Connection::open_in_memory().unwrap();
         let table = concat!(
             "CREATE TABLE litepost_outbox (",
@@ -109,7 +110,7 @@ mod tests {
              CREATE TABLE litepost_blocked (first_seq)"
         );
         connection.execute_batch(&format!("{table}; INSERT INTO litepost_outbox (seq) VALUES {seqs}")).unwrap();
-        let scanner = Scanner::on(&connection).unwrap();
+        let scanner = LogScanner::on(&connection).unwrap();
         (connection, scanner)
     }
 

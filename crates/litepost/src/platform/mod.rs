@@ -49,7 +49,7 @@ mod tests {
     use std::fs::{self, File, TryLockError};
 
     use super::*;
-    use crate::connection::{Access, Options};
+    use crate::connection::{AccessMode, ConnectionOptions};
 
     #[test]
     fn identity_survives_a_rename_and_not_a_copy() {
@@ -82,7 +82,8 @@ mod tests {
     #[test]
     fn connections_use_full_sync() {
         let directory = tempfile::tempdir().unwrap();
-        let connection = Options::new(Access::ReadWrite).create(true).open(directory.path().join("shop.db")).unwrap();
+        let connection =
+            ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(directory.path().join("shop.db")).unwrap();
         assert!(connection.pragma_query_value(None, "fullfsync", |row| row.get::<_, bool>(0)).unwrap());
     }
 }

@@ -1,4 +1,4 @@
-//! SQLite's own VFS, except that a write which finds the disk full borrows from the [`Reserve`] and is repeated.
+//! SQLite's own VFS, except that a write which finds the disk full borrows from the [`DiskReserve`] and is repeated.
 //!
 //! An application that keeps trying would take any space that is simply released. Invariant: space is borrowed under the
 //! database's write lock, and what is free again is taken back before that lock is released. Only a VFS runs at that moment.
@@ -13,7 +13,7 @@ use std::sync::Once;
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_io_methods, sqlite3_vfs};
 
-use super::{Purpose, Reserve};
+use super::{DiskReserve, ReservePurpose};
 
 pub(crate) const NAME: &CStr = c"litepost-reserve";
 const SYSTEM_NAME: &CStr = if cfg!(windows) { c"win32" } else { c"unix" };
@@ -43,17 +43,17 @@ fn system() -> *mut sqlite3_vfs {
 
 /// What an open file's `pMethods` points to. The file itself stays as the system's VFS has made it.
 #[repr(C)]
-struct Hooks {
+struct FileHooks {
     /// Must be first.
     methods: sqlite3_io_methods,
     system: &'static sqlite3_io_methods,
-    reserve: Reserve,
-    purpose: Purpose,
+    reserve: DiskReserve,
+    purpose: ReservePurpose,
     /// Only a database has locks. Its journal is written under them.
     has_write_lock: Cell<bool>,
 }
 
-impl Hooks {
+impl FileHooks {
     /// # Safety
     /// [`open`] has installed the methods of `file`, which stays open meanwhile. SQLite uses a file on one thread at a time.
     unsafe fn of<'a>(file: *mut sqlite3_file) -> &'a Self {
@@ -109,9 +109,15 @@ unsafe extern "C" fn open(
         methods.xShmMap = Some(shm_map);
         methods.xShmLock = Some(shm_lock);
     }
-    let purpose = if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 { Purpose::Journal } else { Purpose::Database };
-    let hooks =
-        Hooks { methods, system, reserve: Reserve::beside(Path::new(path)), purpose, has_write_lock: false.into() };
+    let purpose =
+        if flags & ffi::SQLITE_OPEN_MAIN_DB == 0 { ReservePurpose::Journal } else { ReservePurpose::Database };
+    let hooks = FileHooks {
+        methods,
+        system,
+        reserve: DiskReserve::beside(Path::new(path)),
+        purpose,
+        has_write_lock: false.into(),
+    };
     // SAFETY: the file is open, and `close` frees the hooks.
     unsafe { (*file).pMethods = Box::into_raw(Box::new(hooks)).cast() };
     code
@@ -120,7 +126,7 @@ unsafe extern "C" fn open(
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `open` has leaked this box, and SQLite closes a file once. The file does not point to it afterwards.
     let hooks = unsafe {
-        let hooks = Box::from_raw((*file).pMethods.cast::<Hooks>().cast_mut());
+        let hooks = Box::from_raw((*file).pMethods.cast::<FileHooks>().cast_mut());
         (*file).pMethods = hooks.system;
         hooks
     };
@@ -130,9 +136,9 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
 
 unsafe extern "C" fn write(file: *mut sqlite3_file, data: *const c_void, length: c_int, offset: i64) -> c_int {
     // SAFETY: SQLite has found this function in the methods of `file`.
-    let hooks = unsafe { Hooks::of(file) };
+    let hooks = unsafe { FileHooks::of(file) };
     // A passive checkpoint has no write lock. It would spend the reserve on emptying the WAL for the application.
-    let may_borrow = hooks.purpose == Purpose::Journal || hooks.has_write_lock.get();
+    let may_borrow = hooks.purpose == ReservePurpose::Journal || hooks.has_write_lock.get();
     loop {
         let code = forward!(hooks.system.xWrite, file, data, length, offset);
         if code != ffi::SQLITE_FULL || !may_borrow || !hooks.reserve.borrow(hooks.purpose) {
@@ -143,7 +149,7 @@ unsafe extern "C" fn write(file: *mut sqlite3_file, data: *const c_void, length:
 
 unsafe extern "C" fn lock(file: *mut sqlite3_file, level: c_int) -> c_int {
     // SAFETY: as in `write`.
-    let hooks = unsafe { Hooks::of(file) };
+    let hooks = unsafe { FileHooks::of(file) };
     let code = forward!(hooks.system.xLock, file, level);
     if code == ffi::SQLITE_OK && level >= ffi::SQLITE_LOCK_RESERVED {
         hooks.has_write_lock.set(true);
@@ -153,14 +159,14 @@ unsafe extern "C" fn lock(file: *mut sqlite3_file, level: c_int) -> c_int {
 
 unsafe extern "C" fn unlock(file: *mut sqlite3_file, level: c_int) -> c_int {
     // SAFETY: as in `write`.
-    let hooks = unsafe { Hooks::of(file) };
+    let hooks = unsafe { FileHooks::of(file) };
     hooks.before_unlock();
     forward!(hooks.system.xUnlock, file, level)
 }
 
 unsafe extern "C" fn shm_lock(file: *mut sqlite3_file, first: c_int, count: c_int, flags: c_int) -> c_int {
     // SAFETY: as in `write`.
-    let hooks = unsafe { Hooks::of(file) };
+    let hooks = unsafe { FileHooks::of(file) };
     if first == WAL_WRITE_LOCK && flags & ffi::SQLITE_SHM_UNLOCK != 0 {
         hooks.before_unlock();
     }
@@ -179,10 +185,10 @@ unsafe extern "C" fn shm_map(
     address: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: as in `write`.
-    let hooks = unsafe { Hooks::of(file) };
+    let hooks = unsafe { FileHooks::of(file) };
     let map = || forward!(hooks.system.xShmMap, file, region, bytes, may_extend, address);
     let mut code = map();
-    if code == ffi::SQLITE_IOERR_SHMSIZE && hooks.reserve.borrow(Purpose::Database) {
+    if code == ffi::SQLITE_IOERR_SHMSIZE && hooks.reserve.borrow(ReservePurpose::Database) {
         code = map();
         hooks.reserve.refill();
     }

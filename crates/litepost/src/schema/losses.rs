@@ -6,21 +6,20 @@
 use litepost_store::meta;
 use rusqlite::Connection;
 
-use super::repair::{DOING, Loss};
-use crate::error::{Doing as _, StoreError};
+use super::repair::{DOING, RepairLoss};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::{aside, clock};
 
-/// What was wrong with the schema's objects.
 #[derive(Default)]
-pub(super) struct Damage {
+pub(super) struct SchemaDamage {
     /// Tables that were missing.
     pub(super) dropped: Vec<String>,
     /// Objects that were missing or different.
     pub(super) changed: Vec<String>,
 }
 
-/// One kind of loss. The SQL may use the names in [`FRAGMENTS`] and those that [`Script::new`] defines.
-struct Rule {
+/// One kind of loss. The SQL may use the names in [`FRAGMENTS`] and those that [`LossRuleRunner::new`] defines.
+struct LossRule {
     table: &'static str,
     /// An expression that is positive if the rule applies.
     found: &'static str,
@@ -104,7 +103,7 @@ const FRAGMENTS: [(&str, &str); 13] = [
     ("$fence", "UPDATE litepost_cursor SET token = token + 1, beat = beat + 1, owner = NULL, holder = NULL"),
 ];
 
-const DEAD_LETTERS: Rule = Rule {
+const DEAD_LETTERS: LossRule = LossRule {
     table: "litepost_dead",
     found: "(SELECT sum(max(n, 0)) FROM (SELECT sum(dead + expired + skipped - purged) - $stored_letters AS n
              FROM litepost_cursor t GROUP BY destination))",
@@ -114,7 +113,7 @@ const DEAD_LETTERS: Rule = Rule {
 
 /// A ledger's position passes blocked events, so reading them again would skip them. Those that are not due yet are
 /// blocked again before the ledger is asked.
-const CURSORS: Rule = Rule {
+const CURSORS: LossRule = LossRule {
     table: "litepost_cursor",
     found: "EXISTS $without_cursor OR 'litepost_cursor' IN $dropped
             OR $damaged AND $has_run AND NOT EXISTS (SELECT 1 FROM litepost_cursor)",
@@ -131,7 +130,7 @@ const CURSORS: Rule = Rule {
               destination's ledger records",
 };
 
-const BLOCKED: Rule = Rule {
+const BLOCKED: LossRule = LossRule {
     table: "litepost_blocked",
     found: "(SELECT sum(max($unsettled, 0)) FROM litepost_cursor
              WHERE NOT $restarted AND NOT EXISTS (SELECT 1 FROM litepost_blocked))",
@@ -146,7 +145,7 @@ const BLOCKED: Rule = Rule {
 };
 
 /// Set-aside events return to the log, because their old positions will be used again. A new epoch starts new ledgers.
-const LOG: Rule = Rule {
+const LOG: LossRule = LossRule {
     table: "litepost_outbox",
     found: "$restarted",
     fix: "$dead_letter FROM litepost_cursor d, litepost_aside e WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled
@@ -177,7 +176,7 @@ const LOG: Rule = Rule {
               the log now are delivered from the first",
 };
 
-const ASIDE_UPTO: Rule = Rule {
+const ASIDE_UPTO: LossRule = LossRule {
     table: "litepost_meta",
     found: "(SELECT max(seq) FROM litepost_aside) >
             coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'aside_upto'), 0)",
@@ -186,7 +185,7 @@ const ASIDE_UPTO: Rule = Rule {
 };
 
 /// [`recount_lines`] completes the fix.
-const ASIDE: Rule = Rule {
+const ASIDE: LossRule = LossRule {
     table: "litepost_aside",
     found: "NOT EXISTS (SELECT 1 FROM litepost_aside) AND (EXISTS (SELECT 1 FROM litepost_unrouted WHERE seq < $oldest)
             OR EXISTS (SELECT 1 FROM litepost_blocked d WHERE first_seq < $oldest AND waiting > 0 AND (state = 'backoff'
@@ -198,7 +197,7 @@ const ASIDE: Rule = Rule {
 };
 
 /// Pruning would delete set-aside events that nothing refers to. The relay classifies them again if it has the routes.
-const UNROUTED: Rule = Rule {
+const UNROUTED: LossRule = LossRule {
     table: "litepost_unrouted",
     found: "NOT EXISTS (SELECT 1 FROM litepost_unrouted) AND ($damaged AND NOT EXISTS (SELECT 1 FROM litepost_cursor)
               OR 'litepost_unrouted' IN $dropped OR EXISTS (SELECT 1 FROM litepost_cursor WHERE unrouted > 0)
@@ -213,7 +212,7 @@ const UNROUTED: Rule = Rule {
 };
 
 /// A cursor passes a gap only after an operator has accepted it.
-const HOLES: Rule = Rule {
+const HOLES: LossRule = LossRule {
     table: "litepost_hole",
     found: "'litepost_hole' IN $dropped",
     fix: "INSERT INTO litepost_hole (first_seq, last_seq, accepted_at, actor)
@@ -224,7 +223,7 @@ const HOLES: Rule = Rule {
 };
 
 /// Differences go to `purged`, and to the empty topic.
-const COUNTERS: Rule = Rule {
+const COUNTERS: LossRule = LossRule {
     table: "litepost_tally",
     found: "EXISTS (SELECT 1 FROM (
               SELECT destination, delivered AS d, dead + expired + skipped AS b FROM litepost_cursor
@@ -248,7 +247,7 @@ const COUNTERS: Rule = Rule {
     message: "some delivery counts by topic",
 };
 
-const VERSIONS: Rule = Rule {
+const VERSIONS: LossRule = LossRule {
     table: "litepost_version",
     found: "EXISTS (SELECT 1 FROM litepost_outbox e WHERE version IS NOT NULL AND key IS NOT NULL AND NOT EXISTS
              (SELECT 1 FROM litepost_version v WHERE v.topic = e.topic AND v.key = e.key AND v.version >= e.version))",
@@ -260,7 +259,8 @@ const VERSIONS: Rule = Rule {
 };
 
 /// In the order of application.
-const RULES: [Rule; 10] = [DEAD_LETTERS, CURSORS, BLOCKED, LOG, ASIDE_UPTO, ASIDE, UNROUTED, HOLES, COUNTERS, VERSIONS];
+const RULES: [LossRule; 10] =
+    [DEAD_LETTERS, CURSORS, BLOCKED, LOG, ASIDE_UPTO, ASIDE, UNROUTED, HOLES, COUNTERS, VERSIONS];
 
 /// What a dropped table may have held, reported unless a rule has found more.
 const DROPPED: [(&str, &str); 12] = [
@@ -283,13 +283,13 @@ const DROPPED: [(&str, &str); 12] = [
 ];
 
 /// Runs the SQL of rules on one file.
-struct Script<'a> {
+struct LossRuleRunner<'a> {
     connection: &'a Connection,
     values: Vec<(&'static str, String)>,
 }
 
-impl<'a> Script<'a> {
-    fn new(connection: &'a Connection, damage: &Damage) -> Result<Self, StoreError> {
+impl<'a> LossRuleRunner<'a> {
+    fn new(connection: &'a Connection, damage: &SchemaDamage) -> Result<Self, StoreError> {
         // These are litepost's own names, which need no escaping.
         let list = |names: &[String]| format!("('{}')", names.join("', '"));
         let mut values: Vec<_> = FRAGMENTS.iter().map(|(name, sql)| (*name, (*sql).to_owned())).collect();
@@ -321,13 +321,13 @@ impl<'a> Script<'a> {
 
 /// Whether a file with a complete schema has lost rows.
 pub(super) fn any(connection: &Connection) -> Result<bool, StoreError> {
-    let script = Script::new(connection, &Damage::default())?;
+    let script = LossRuleRunner::new(connection, &SchemaDamage::default())?;
     RULES.iter().try_fold(false, |any, rule| Ok(any || script.number(rule.found)? > 0))
 }
 
 /// Applies every rule. The tables must be those of the current format, without their triggers.
-pub(super) fn reconcile(tx: &Connection, damage: &Damage, lost: &mut Vec<Loss>) -> Result<(), StoreError> {
-    let script = Script::new(tx, damage)?;
+pub(super) fn reconcile(tx: &Connection, damage: &SchemaDamage, lost: &mut Vec<RepairLoss>) -> Result<(), StoreError> {
+    let script = LossRuleRunner::new(tx, damage)?;
     let letters = "SELECT count(*) FROM litepost_dead";
     let before = script.number(letters)?;
     for rule in &RULES {
@@ -340,7 +340,7 @@ pub(super) fn reconcile(tx: &Connection, damage: &Damage, lost: &mut Vec<Loss>) 
             recount_lines(tx)?;
         }
         if !rule.message.is_empty() {
-            lost.push(Loss { table: rule.table, message: rule.message.replace("{n}", &found.to_string()) });
+            lost.push(RepairLoss { table: rule.table, message: rule.message.replace("{n}", &found.to_string()) });
         }
     }
     if script.number("'litepost_split' IN $dropped AND NOT $restarted")? > 0 {
@@ -350,11 +350,11 @@ pub(super) fn reconcile(tx: &Connection, damage: &Damage, lost: &mut Vec<Loss>) 
     if added > 0 {
         let message =
             format!("the state of waiting events. {added} dead letters hold them now: see `litepost dead list`");
-        lost.push(Loss { table: BLOCKED.table, message });
+        lost.push(RepairLoss { table: BLOCKED.table, message });
     }
     for (table, message) in DROPPED {
         if damage.dropped.iter().any(|name| name == table) && lost.iter().all(|loss| loss.table != table) {
-            lost.push(Loss { table, message: message.into() });
+            lost.push(RepairLoss { table, message: message.into() });
         }
     }
     Ok(())
@@ -386,8 +386,8 @@ fn record_lost_ledgers(tx: &Connection) -> Result<(), StoreError> {
 }
 
 /// Gives the file a new origin, also when only the epoch was lost: a guessed epoch could select an old ledger.
-pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
-    let script = Script::new(tx, &Damage::default())?;
+pub(super) fn replace_identity(tx: &Connection) -> Result<RepairLoss, StoreError> {
+    let script = LossRuleRunner::new(tx, &SchemaDamage::default())?;
     script.run(
         "UPDATE litepost_meta SET value = lower(hex(randomblob(16))) WHERE name = 'origin';
          UPDATE litepost_cursor SET reached = 0; DELETE FROM litepost_split;
@@ -407,5 +407,5 @@ pub(super) fn replace_identity(tx: &Connection) -> Result<Loss, StoreError> {
              and other destinations may get them twice"
         );
     }
-    Ok(Loss { table: "litepost_meta", message })
+    Ok(RepairLoss { table: "litepost_meta", message })
 }

@@ -11,7 +11,7 @@ use super::{VERSION, definitions};
 
 /// A row of `sqlite_schema`, with names in lower case.
 #[derive(Clone, Debug)]
-pub(super) struct Object {
+pub(super) struct SchemaObject {
     pub(super) kind: String,
     pub(super) name: String,
     table: String,
@@ -19,28 +19,28 @@ pub(super) struct Object {
 }
 
 /// A row of `pragma_table_info`.
-struct Column {
+struct ColumnInfo {
     name: String,
     /// The type, NOT NULL, the default and the position in the primary key.
     definition: String,
 }
 
 /// The objects of a file, beside those of a new file of one version.
-pub(super) struct Comparison<'a> {
+pub(super) struct SchemaComparison<'a> {
     file: &'a Connection,
-    found: Vec<Object>,
+    found: Vec<SchemaObject>,
     reference: Connection,
-    wanted: Vec<Object>,
+    wanted: Vec<SchemaObject>,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> SchemaComparison<'a> {
     pub(super) fn new(file: &'a Connection, version: u32) -> Result<Self> {
         let reference = Connection::open_in_memory()?;
         reference.execute_batch(&definitions(version).join(";"))?;
         Ok(Self { file, found: objects(file)?, wanted: objects(&reference)?, reference })
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<&Object> {
+    pub(super) fn find(&self, name: &str) -> Option<&SchemaObject> {
         self.found.iter().find(|object| object.name == name)
     }
 
@@ -70,7 +70,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// The objects that are missing or have another meaning.
-    pub(super) fn differing(&self) -> Result<Vec<Object>> {
+    pub(super) fn differing(&self) -> Result<Vec<SchemaObject>> {
         let mut differing = Vec::new();
         for wanted in &self.wanted {
             let is_sound = match self.find(&wanted.name) {
@@ -91,7 +91,7 @@ impl<'a> Comparison<'a> {
             connection.query_row(sql, [table], |row| Ok((row.get(0)?, row.get(1)?)))
         };
         let (have, need) = (columns(self.file, table)?, columns(&self.reference, table)?);
-        let same = |(a, b): (&Column, &Column)| a.name == b.name && is_equivalent(&a.definition, &b.definition);
+        let same = |(a, b): (&ColumnInfo, &ColumnInfo)| a.name == b.name && is_equivalent(&a.definition, &b.definition);
         Ok(options(self.file)? == options(&self.reference)?
             && have.len() >= need.len()
             && have.iter().zip(&need).all(same))
@@ -113,7 +113,8 @@ impl<'a> Comparison<'a> {
                 continue;
             }
             self.rebuild(table)?;
-            let added = |found: &&Object| found.kind == "index" && found.table == table.name && !is_wanted(&found.name);
+            let added =
+                |found: &&SchemaObject| found.kind == "index" && found.table == table.name && !is_wanted(&found.name);
             self.found.iter().filter(added).try_for_each(|index| self.file.execute_batch(&index.sql))?;
         }
         for index in Self::new(self.file, VERSION)?.differing()?.iter().filter(|object| object.kind == "index") {
@@ -124,8 +125,8 @@ impl<'a> Comparison<'a> {
     }
 
     /// Copies the rows out and back. ALTER TABLE RENAME would rewrite the application's references to the table.
-    fn rebuild(&self, table: &Object) -> Result<()> {
-        let Object { name, sql, .. } = table;
+    fn rebuild(&self, table: &SchemaObject) -> Result<()> {
+        let SchemaObject { name, sql, .. } = table;
         let (have, need) = (columns(self.file, name)?, columns(&self.reference, name)?);
         self.file.execute_batch(&format!(
             "CREATE TABLE main.litepost_repair_copy AS SELECT * FROM main.{name}; DROP TABLE main.{name}; {sql}"
@@ -150,9 +151,9 @@ impl<'a> Comparison<'a> {
     }
 
     /// The tables whose stored definition is still formatted as in a migration script.
-    pub(super) fn unformatted(&self) -> impl Iterator<Item = &Object> {
+    pub(super) fn unformatted(&self) -> impl Iterator<Item = &SchemaObject> {
         self.wanted.iter().filter(|wanted| {
-            let differs = |found: &Object| {
+            let differs = |found: &SchemaObject| {
                 ["--", " CHECK (", " DEFAULT ("].iter().any(|text| found.sql.contains(text))
                     && is_equivalent(&found.sql, &wanted.sql)
             };
@@ -167,7 +168,7 @@ pub(super) fn reformat(tx: &Connection) -> Result<()> {
     if tx.db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE)? {
         return Ok(());
     }
-    let comparison = Comparison::new(tx, VERSION)?;
+    let comparison = SchemaComparison::new(tx, VERSION)?;
     tx.execute_batch("PRAGMA writable_schema = ON")?;
     let written = comparison.unformatted().try_for_each(|table| {
         let sql = "UPDATE main.sqlite_schema SET sql = ?2 WHERE type = 'table' AND name = ?1";
@@ -176,19 +177,21 @@ pub(super) fn reformat(tx: &Connection) -> Result<()> {
     tx.execute_batch("PRAGMA writable_schema = RESET").and(written)
 }
 
-fn objects(connection: &Connection) -> Result<Vec<Object>> {
+fn objects(connection: &Connection) -> Result<Vec<SchemaObject>> {
     connection
         .prepare("SELECT type, lower(name), lower(tbl_name), sql FROM main.sqlite_schema WHERE sql IS NOT NULL")?
-        .query_map([], |row| Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? }))?
+        .query_map([], |row| {
+            Ok(SchemaObject { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
+        })?
         .collect()
 }
 
-fn columns(connection: &Connection, table: &str) -> Result<Vec<Column>> {
+fn columns(connection: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
     connection
         .prepare(
             "SELECT lower(name), printf('%s %d %d %s', type, \"notnull\", pk, dflt_value) \
              FROM pragma_table_info(?1, 'main') ORDER BY cid",
         )?
-        .query_map([table], |row| Ok(Column { name: row.get(0)?, definition: row.get(1)? }))?
+        .query_map([table], |row| Ok(ColumnInfo { name: row.get(0)?, definition: row.get(1)? }))?
         .collect()
 }

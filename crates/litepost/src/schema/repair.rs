@@ -7,12 +7,12 @@ use rusqlite::{Connection, TransactionBehavior};
 use serde::Serialize;
 use serde_json::json;
 
-use super::losses::{self, Damage};
-use super::objects::{self, Comparison};
-use super::state::{self, APPLIED_BY, MAX_PENDING_TRIGGER, Migrated, SchemaState};
+use super::losses::{self, SchemaDamage};
+use super::objects::{self, SchemaComparison};
+use super::state::{self, APPLIED_BY, MAX_PENDING_TRIGGER, MigrationReport, SchemaState};
 use super::{VERSION, definitions, record};
 use crate::admin::audit;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::operate::AuditAttribution;
 
 pub(super) const DOING: &str = "repairing the schema";
@@ -20,24 +20,24 @@ pub(super) const DOING: &str = "repairing the schema";
 /// What [`repair`] found. Both lists are empty for a sound file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Repair {
+pub struct RepairReport {
     /// The tables, indexes, triggers and settings that were created again.
     pub recreated: Vec<String>,
     /// What could not be restored.
-    pub lost: Vec<Loss>,
+    pub lost: Vec<RepairLoss>,
 }
 
 /// Data that a repair could not restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Loss {
+pub struct RepairLoss {
     /// The table that held it.
     pub table: &'static str,
     /// What was lost, and what that means for delivery.
     pub message: String,
 }
 
-impl Repair {
+impl RepairReport {
     /// Whether there was nothing to repair.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -47,7 +47,7 @@ impl Repair {
 
 /// As [`migrate`](super::migrate), but repairs a damaged schema instead of refusing it, and refuses every newer one. Show
 /// the result to an operator: some losses cause events to be delivered again.
-pub fn repair(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
+pub fn repair(connection: &mut Connection) -> Result<(MigrationReport, RepairReport), StoreError> {
     // An upgrade first, so that the search for lost rows does not hold the write lock.
     let upgraded = match state::version(connection)? {
         SchemaState::Older(_) => Some(state::migrate(connection)?),
@@ -58,7 +58,7 @@ pub fn repair(connection: &mut Connection) -> Result<(Migrated, Repair), StoreEr
     let is_needed = is_needed(&snapshot)?;
     drop(snapshot);
     if !is_needed {
-        return Ok((upgraded.unwrap_or(state::migrate(connection)?), Repair::default()));
+        return Ok((upgraded.unwrap_or(state::migrate(connection)?), RepairReport::default()));
     }
     // With foreign keys on, DROP TABLE would cascade into the application's tables.
     let enforced: bool = connection.pragma_query_value(None, "foreign_keys", |row| row.get(0)).doing(DOING)?;
@@ -72,7 +72,7 @@ fn is_needed(snapshot: &Connection) -> Result<bool, StoreError> {
     match state::version(snapshot)? {
         SchemaState::Damaged { .. } => Ok(true),
         SchemaState::Current(_) => {
-            let comparison = Comparison::new(snapshot, VERSION).doing(DOING)?;
+            let comparison = SchemaComparison::new(snapshot, VERSION).doing(DOING)?;
             Ok(!comparison.differing().doing(DOING)?.is_empty()
                 || comparison.unformatted().next().is_some()
                 || !missing_settings(snapshot)?.is_empty()
@@ -83,14 +83,14 @@ fn is_needed(snapshot: &Connection) -> Result<bool, StoreError> {
     }
 }
 
-fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
+fn run(connection: &mut Connection) -> Result<(MigrationReport, RepairReport), StoreError> {
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
     match state::require_known(&tx) {
         Ok(()) | Err(StoreError::SchemaDamaged { .. }) => {}
         Err(error) => return Err(error),
     }
     let from = state::recorded_version(&tx)?;
-    let current = Comparison::new(&tx, VERSION).doing(DOING)?;
+    let current = SchemaComparison::new(&tx, VERSION).doing(DOING)?;
     if let Some(object) = current.foreign().doing(DOING)? {
         return Err(StoreError::ForeignObject { object });
     }
@@ -98,14 +98,14 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     let has_any = |names: &[&str]| names.iter().any(|name| current.find(name).is_some());
     let by_objects = if has_any(&state::OBJECTS_3) { 3 } else { 1 + u32::from(has_any(&state::OBJECTS_2)) };
     let format = by_objects.max(from.unwrap_or(if has_any(&state::OBJECTS_1) { 1 } else { 2 }));
-    let mut differing = Comparison::new(&tx, format).and_then(|old| old.differing()).doing(DOING)?;
+    let mut differing = SchemaComparison::new(&tx, format).and_then(|old| old.differing()).doing(DOING)?;
     differing.retain(|object| !state::OBJECTS_1.contains(&&*object.name));
-    let is_dropped = |object: &&objects::Object| object.kind == "table" && current.find(&object.name).is_none();
-    let damage = Damage {
+    let is_dropped = |object: &&objects::SchemaObject| object.kind == "table" && current.find(&object.name).is_none();
+    let damage = SchemaDamage {
         dropped: differing.iter().filter(is_dropped).map(|table| table.name.clone()).collect(),
         changed: differing.iter().map(|object| object.name.clone()).collect(),
     };
-    let mut repair = Repair { recreated: damage.changed.clone(), lost: Vec::new() };
+    let mut repair = RepairReport { recreated: damage.changed.clone(), lost: Vec::new() };
     let limit_in_trigger = state::limit_in_trigger(&tx)?;
 
     let triggers = current.restore_tables().doing(DOING)?;
@@ -131,7 +131,7 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     objects::reformat(&tx).doing(DOING)?;
     drop(current);
     tx.commit().doing(DOING)?;
-    Ok((Migrated { from, to: VERSION }, repair))
+    Ok((MigrationReport { from, to: VERSION }, repair))
 }
 
 fn missing_settings(connection: &Connection) -> Result<Vec<&'static str>, StoreError> {
@@ -139,7 +139,7 @@ fn missing_settings(connection: &Connection) -> Result<Vec<&'static str>, StoreE
 }
 
 /// Records the version, and gives missing settings their defaults.
-fn restore_settings(tx: &Connection, from: Option<u32>, repair: &mut Repair) -> Result<(), StoreError> {
+fn restore_settings(tx: &Connection, from: Option<u32>, repair: &mut RepairReport) -> Result<(), StoreError> {
     let missing = missing_settings(tx)?;
     let defaults = definitions(VERSION).into_iter().filter(|statement| statement.starts_with("INSERT"));
     for statement in defaults.chain((1..=VERSION).map(|number| record(number, APPLIED_BY))) {

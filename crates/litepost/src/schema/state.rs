@@ -4,9 +4,9 @@ use litepost_store::meta;
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
 use super::compatibility::{PRODUCER_OBJECTS, admits_producer};
-use super::objects::{self, Comparison};
+use super::objects::{self, SchemaComparison};
 use super::{MIGRATIONS, VERSION, definitions, record, text};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 /// How this program signs a migration.
 pub(super) const APPLIED_BY: &str = concat!("litepost ", env!("CARGO_PKG_VERSION"));
@@ -40,7 +40,7 @@ pub enum SchemaState {
 
 /// What [`migrate`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Migrated {
+pub struct MigrationReport {
     /// The version before; `None` if the file had no schema.
     pub from: Option<u32>,
     /// The version now.
@@ -142,7 +142,9 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
         }
     };
     for format in 1..=VERSION {
-        if let Some(object) = Comparison::new(connection, format).and_then(|found| found.foreign()).doing(doing)? {
+        if let Some(object) =
+            SchemaComparison::new(connection, format).and_then(|found| found.foreign()).doing(doing)?
+        {
             return Ok(SchemaState::Foreign { object });
         }
     }
@@ -235,24 +237,24 @@ fn known(state: SchemaState) -> Result<(), StoreError> {
 ///
 /// Older relays refuse the file afterwards. [`install`] never upgrades. A newer file stays as it is, and is refused only if
 /// the producer's contract has changed.
-pub fn migrate(connection: &mut Connection) -> Result<Migrated, StoreError> {
+pub fn migrate(connection: &mut Connection) -> Result<MigrationReport, StoreError> {
     run_migrations(connection, true)
 }
 
 /// Creates the schema in a file that has none. A file of an older version stays as it is.
-pub fn install(connection: &mut Connection) -> Result<Migrated, StoreError> {
+pub fn install(connection: &mut Connection) -> Result<MigrationReport, StoreError> {
     run_migrations(connection, false)
 }
 
-fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated, StoreError> {
-    let unchanged = |connection: &Connection, state: &SchemaState| -> Result<Option<Migrated>, StoreError> {
+fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<MigrationReport, StoreError> {
+    let unchanged = |connection: &Connection, state: &SchemaState| -> Result<Option<MigrationReport>, StoreError> {
         let number = match *state {
             SchemaState::Current(number) => number,
             SchemaState::Older(number) if !upgrade => number,
             SchemaState::Newer(number) => require_contract(connection, number).map(|()| number)?,
             _ => return Ok(None),
         };
-        Ok(Some(Migrated { from: Some(number), to: number }))
+        Ok(Some(MigrationReport { from: Some(number), to: number }))
     };
     // Most calls find nothing to do, and must not wait for the write lock to say so.
     if let Some(unchanged) = unchanged(connection, &version(connection)?)? {
@@ -285,14 +287,14 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated
         objects::reformat(&tx).doing(doing)?;
     }
     tx.commit().doing(doing)?;
-    Ok(Migrated { from, to: VERSION })
+    Ok(MigrationReport { from, to: VERSION })
 }
 
 /// Rewrites the definitions that an earlier release stored in a form that schema tools cannot parse. The version stays.
 #[doc(hidden)]
 pub fn reformat(connection: &Connection) -> Result<(), StoreError> {
     let doing = "reformatting the schema";
-    if Comparison::new(connection, VERSION).doing(doing)?.unformatted().next().is_none() {
+    if SchemaComparison::new(connection, VERSION).doing(doing)?.unformatted().next().is_none() {
         return Ok(());
     }
     let tx = crate::write_lock::begin(connection).doing(doing)?;

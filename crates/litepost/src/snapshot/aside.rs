@@ -7,7 +7,7 @@ use rusqlite::{Connection, params};
 
 use super::{SqliteSnapshot, optional_millis, text};
 use crate::aside::{SqliteState, is_available};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::cancelled::excluding;
 use crate::error::StoreError;
 

@@ -4,7 +4,7 @@ use litepost_core::{Millis, Seq};
 use litepost_store::snapshot::CancelledRead;
 
 use super::SqliteSnapshot;
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::cancelled::{DOING, is_available};
 use crate::error::StoreError;
 

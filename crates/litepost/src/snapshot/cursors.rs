@@ -10,7 +10,7 @@ use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
 use rusqlite::{Connection, Row, params};
 
 use super::{DOING, SqliteSnapshot, optional_millis, optional_text, text};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 use crate::{cancelled, lanes};
 

@@ -10,9 +10,9 @@ use rusqlite::types::Value as Bound;
 use rusqlite::{Row, params, params_from_iter};
 
 use super::{SqliteSnapshot, optional_millis, optional_text, order, text};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::contract::millis;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::stored::optional_time;
 
 const DOING: &str = "reading the dead letters";

@@ -10,9 +10,9 @@ use rusqlite::{Row, params};
 
 use super::{SqliteSnapshot, optional_text, order, text};
 use crate::aside::{self, all_events};
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::contract::millis;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::log::{self, LogReader};
 use crate::stored::optional_time;
 

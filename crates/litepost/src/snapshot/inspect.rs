@@ -12,9 +12,9 @@ use rusqlite::Row;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::{SqliteSnapshot, text, triggers};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
-use crate::integrity::{self, Check};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
+use crate::integrity::{self, IntegrityCheckMode};
 use crate::schema::{self, SchemaState};
 use crate::{aside, digest, sqloutbox};
 
@@ -29,7 +29,7 @@ impl VerifiableSnapshot for SqliteSnapshot<'_> {
     }
 
     fn check_storage(&self, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError> {
-        let reports = integrity::reports(self.connection, Check::Whole, DOING)?;
+        let reports = integrity::reports(self.connection, IntegrityCheckMode::Whole, DOING)?;
         problems.extend(reports.into_iter().map(|report| VerifyProblem::Damaged { report }));
         triggers::check(self.connection, problems)
     }

@@ -5,8 +5,8 @@ use litepost_store::StoredValue;
 use rusqlite::types::ValueRef;
 
 use super::SqliteSnapshot;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "reading a payload";
 

@@ -18,8 +18,8 @@ use super::SqliteSnapshot;
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::dead::{SUMMARY, summary};
 use crate::aside::all_events;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::lanes;
 use crate::log::only_for;
 

@@ -6,7 +6,7 @@ use litepost_store::verify::VerifyProblem;
 use rusqlite::Connection;
 
 use super::inspect::DOING;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::schema;
 
 pub(super) fn check(snapshot: &Connection, problems: &mut Vec<VerifyProblem>) -> Result<(), StoreError> {

@@ -8,16 +8,16 @@ use std::collections::HashSet;
 use rusqlite::{Connection, params};
 use serde::Serialize;
 
-use super::layout::Layout;
-use super::receipts::{self, Imported};
-use crate::cached::Cached as _;
+use super::layout::SqloutboxTables;
+use super::receipts::{self, ImportedReceipt};
+use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 
 const DOING: &str = "checking the sqloutbox chain";
 
 /// A break in the chain of `prev_seq` links between sqloutbox's rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct ChainBreak {
     /// The namespace.
     pub namespace: String,
     /// sqloutbox's number of the row whose link is broken.
@@ -25,13 +25,13 @@ pub struct Finding {
     /// The predecessor that the row names.
     pub prev_seq: i64,
     /// What it means.
-    pub kind: FindingKind,
+    pub kind: ChainBreakKind,
 }
 
 /// What a broken chain means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FindingKind {
+pub enum ChainBreakKind {
     /// The predecessor is not found, so its event is lost. The namespace waits for an operator.
     Missing,
     /// The predecessor is not found, but the directly preceding row exists: sqloutbox linked a batch to numbers that
@@ -41,21 +41,21 @@ pub enum FindingKind {
     Pruned,
 }
 
-impl std::fmt::Display for Finding {
+impl std::fmt::Display for ChainBreak {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { namespace, seq, prev_seq, kind } = self;
         match kind {
-            FindingKind::Missing => write!(
+            ChainBreakKind::Missing => write!(
                 f,
                 "{namespace:?}: the predecessor {prev_seq} of row {seq} is not queued, delivered or dead-lettered; it \
                  is lost, unless `sqloutbox dead-letter replay` requeued it under a new number"
             ),
-            FindingKind::Mislinked => write!(
+            ChainBreakKind::Mislinked => write!(
                 f,
                 "{namespace:?}: row {seq} is linked to {prev_seq}, a number that was never assigned; the previous row \
                  exists and nothing is missing"
             ),
-            FindingKind::Pruned => write!(
+            ChainBreakKind::Pruned => write!(
                 f,
                 "{namespace:?}: the predecessor {prev_seq} of row {seq} is older than the sync log; cannot determine \
                  whether it was delivered and pruned or lost"
@@ -73,31 +73,39 @@ pub(super) fn note_reached(tx: &Connection, namespace: &str, seq: i64) -> Result
     Ok(())
 }
 
-/// Judges rows of one namespace, ascending.
-pub(super) struct Chain<'a> {
+/// Checks the rows of one namespace in ascending order.
+pub(super) struct ChainChecker<'a> {
     connection: &'a Connection,
-    layout: Layout,
+    layout: SqloutboxTables,
     namespace: &'a str,
     passed: HashSet<i64>,
 }
 
-impl<'a> Chain<'a> {
-    pub(super) fn new(connection: &'a Connection, layout: Layout, namespace: &'a str) -> Self {
+impl<'a> ChainChecker<'a> {
+    pub(super) fn new(connection: &'a Connection, layout: SqloutboxTables, namespace: &'a str) -> Self {
         Self { connection, layout, namespace, passed: HashSet::new() }
     }
 
     /// What is wrong with the link of row `seq`, if anything; the row counts as passed from then on.
-    pub(super) fn judge(&mut self, seq: i64, prev_seq: Option<i64>) -> Result<Option<Finding>, StoreError> {
+    pub(super) fn check_and_advance(
+        &mut self,
+        seq: i64,
+        prev_seq: Option<i64>,
+    ) -> Result<Option<ChainBreak>, StoreError> {
         let kind = match prev_seq {
             None => None,
             Some(prev) if self.passed.contains(&prev) || self.is_accounted(prev)? => None,
-            Some(_) if self.passed.contains(&(seq - 1)) || self.is_ours(seq - 1)? => Some(FindingKind::Mislinked),
-            Some(prev) if !self.knows_older_than(prev)? => Some(FindingKind::Pruned),
-            Some(_) => Some(FindingKind::Missing),
+            Some(_) if self.passed.contains(&(seq - 1)) || self.is_ours(seq - 1)? => Some(ChainBreakKind::Mislinked),
+            Some(prev) if !self.knows_older_than(prev)? => Some(ChainBreakKind::Pruned),
+            Some(_) => Some(ChainBreakKind::Missing),
         };
         self.passed.insert(seq);
-        let finding =
-            |kind| Finding { namespace: self.namespace.to_owned(), seq, prev_seq: prev_seq.unwrap_or_default(), kind };
+        let finding = |kind| ChainBreak {
+            namespace: self.namespace.to_owned(),
+            seq,
+            prev_seq: prev_seq.unwrap_or_default(),
+            kind,
+        };
         Ok(kind.map(finding))
     }
 
@@ -143,7 +151,7 @@ impl<'a> Chain<'a> {
     }
 
     /// The receipt that was brought over and covers this number.
-    fn receipt(&self, seq: i64) -> Result<Option<Imported>, StoreError> {
+    fn receipt(&self, seq: i64) -> Result<Option<ImportedReceipt>, StoreError> {
         if self.layout.taken { receipts::covering(self.connection, seq) } else { Ok(None) }
     }
 

@@ -5,7 +5,7 @@
 
 use rusqlite::Connection;
 
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 
 const DOING: &str = "checking for sqloutbox tables";
@@ -13,7 +13,7 @@ const DOING: &str = "checking for sqloutbox tables";
 /// The tables of one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a table or a column that may be there or not")]
-pub(super) struct Layout {
+pub(super) struct SqloutboxTables {
     /// Whether rows name their producer (not in the oldest files).
     pub(super) source: bool,
     /// Whether failed attempts are counted (from 0.5 on).
@@ -26,7 +26,7 @@ pub(super) struct Layout {
     pub(super) taken: bool,
 }
 
-impl Layout {
+impl SqloutboxTables {
     /// `None` when the file has no queue of sqloutbox.
     pub(super) fn read(connection: &Connection) -> Result<Option<Self>, StoreError> {
         let sql = "SELECT name, (SELECT group_concat(c.name) FROM pragma_table_info(t.name, 'main') AS c) \

@@ -19,7 +19,7 @@ pub const LOCK_FILE: &str = ".sqloutbox.lock";
 /// The modification time of a lock file that litepost creates: the year 2000, before any queue.
 const NEVER_STARTED: Duration = Duration::from_secs(946_684_800);
 
-type Lock = fn(&File) -> Result<(), TryLockError>;
+type TryLockFn = fn(&File) -> Result<(), TryLockError>;
 
 /// A lock on a sqloutbox folder, held until it is dropped.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl DrainLock {
         self.apply(platform::downgrade_lock)
     }
 
-    fn take(folder: &Path, how: Lock) -> Result<Self, StoreError> {
+    fn take(folder: &Path, how: TryLockFn) -> Result<Self, StoreError> {
         let path = folder.join(LOCK_FILE);
         let refused = |error: io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
         let file = match File::create_new(&path) {
@@ -58,7 +58,7 @@ impl DrainLock {
         Self { file, path }.apply(how)
     }
 
-    fn apply(self, how: Lock) -> Result<Self, StoreError> {
+    fn apply(self, how: TryLockFn) -> Result<Self, StoreError> {
         match how(&self.file) {
             Ok(()) => Ok(self),
             Err(TryLockError::WouldBlock) => Err(held(self.path, &self.file)),

@@ -10,10 +10,10 @@
 //! to prove that no earlier row is missing. For the same purpose, a moved row gets a temporary entry in the sync log.
 
 mod chain;
-mod hands;
 mod layout;
 mod lock;
 mod numbers;
+mod operations;
 mod payload;
 mod receipts;
 pub(crate) mod retention;
@@ -30,36 +30,48 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::clock;
-use crate::connection::{self, Access};
-use crate::error::{Doing as _, StoreError};
+use crate::connection::{self, AccessMode};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::failpoint::{self, Failpoint};
 use crate::schema::{self, SchemaState};
 
-pub use chain::{Finding, FindingKind};
-pub use hands::{Deed, replay_dead, skip_waiting};
-use layout::Layout;
+pub use chain::{ChainBreak, ChainBreakKind};
+use layout::SqloutboxTables;
 pub use lock::{DrainLock, LOCK_FILE};
-pub use numbers::{OldDead, REASON_HEADER, SEQ_HEADER, Sighting, dead_log, dead_log_with, position_of, sightings};
-pub use receipts::Imported;
+pub use numbers::{
+    REASON_HEADER, SEQ_HEADER, SqloutboxDeadLetter, SqloutboxRowStatus, dead_log, dead_log_with, position_of, sightings,
+};
+pub use operations::{OperationContext, replay_dead, skip_waiting};
+pub use receipts::ImportedReceipt;
 pub(crate) use receipts::check as check_receipts;
-use rows::Mover;
+use rows::RowMover;
 #[doc(hidden)]
-pub use stuck::{Stuck, StuckReason, stuck};
-pub use survey::{NamespaceSurvey, Survey, newest_waiting, survey, waiting, waiting_up_to};
-use unconfirmed::Unconfirmed;
+pub use stuck::{StuckReason, StuckSqloutboxRow, stuck};
+pub use survey::{NamespaceSurvey, SqloutboxSurvey, newest_waiting, survey, waiting, waiting_up_to};
+use unconfirmed::UnconfirmedRows;
 pub use unconfirmed::{UNCONFIRMED_HEADER, column_key};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::StuckSqloutboxRow as Stuck;
+#[doc(no_inline)]
+pub use self::{
+    BridgeStepReport as Step, ChainBreak as Finding, ChainBreakKind as FindingKind, ImportedReceipt as Imported,
+    NamespaceRoute as Route, NamespaceRouter as Routes, OperationContext as Deed, SqloutboxBridge as Bridge,
+    SqloutboxDeadLetter as OldDead, SqloutboxRowStatus as Sighting, SqloutboxSurvey as Survey,
+};
 
 const DOING: &str = "importing sqloutbox rows";
 /// A namespace that waits for an operator is looked at again after this time: the file may have been put right by hand.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
 /// Returns the route for the rows of a namespace; `None` leaves them where they are.
-pub type Routes = dyn Fn(&str) -> Option<Route> + Send;
+pub type NamespaceRouter = dyn Fn(&str) -> Option<NamespaceRoute> + Send;
 
 /// What happens to the rows of a namespace. A row whose payload is a JSON array becomes a statement event, with its tag
 /// as the SQL. Any other row becomes an event with its tag as the type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Route {
+pub struct NamespaceRoute {
     /// The destinations that get the dead letters; without one they stay where they are.
     pub dead_to: Vec<String>,
     /// Whether any destination executes statements. If so, every row becomes a statement event whatever its payload,
@@ -69,7 +81,7 @@ pub struct Route {
 
 /// What one step did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Step {
+pub struct BridgeStepReport {
     /// Rows moved into the log.
     pub moved: u64,
     /// Rows that had been delivered before and were deleted.
@@ -79,7 +91,7 @@ pub struct Step {
     /// Lines of the sync log that became receipts.
     pub receipts: u64,
     /// What is wrong with the chain, found in this step.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ChainBreak>,
     /// There is more to move.
     pub more: bool,
     /// The log is at its `max_pending`: nothing was moved, try again later.
@@ -87,23 +99,23 @@ pub struct Step {
 }
 
 /// Moves the rows of one file.
-pub struct Bridge {
-    route: Box<Routes>,
+pub struct SqloutboxBridge {
+    route: Box<NamespaceRouter>,
     accept_missing: bool,
     held: HashMap<String, Instant>,
-    unconfirmed: HashMap<String, Unconfirmed>,
+    unconfirmed: HashMap<String, UnconfirmedRows>,
 }
 
-impl std::fmt::Debug for Bridge {
+impl std::fmt::Debug for SqloutboxBridge {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Bridge").field("held", &self.held).finish_non_exhaustive()
+        f.debug_struct("SqloutboxBridge").field("held", &self.held).finish_non_exhaustive()
     }
 }
 
-impl Bridge {
+impl SqloutboxBridge {
     /// Takes over the namespaces for which `route` has an answer; all others stay as they are, since events that no
     /// destination takes would be pruned.
-    pub fn new(route: impl Fn(&str) -> Option<Route> + Send + 'static) -> Self {
+    pub fn new(route: impl Fn(&str) -> Option<NamespaceRoute> + Send + 'static) -> Self {
         Self { route: Box::new(route), accept_missing: false, held: HashMap::new(), unconfirmed: HashMap::new() }
     }
 
@@ -116,7 +128,7 @@ impl Bridge {
 
     /// Moves at most `limit` rows of each kind, in one transaction; fewer if `max_pending` leaves less room. Nothing is
     /// written when there is nothing to do.
-    pub fn step(&mut self, connection: &mut Connection, limit: u32) -> Result<Step, StoreError> {
+    pub fn step(&mut self, connection: &mut Connection, limit: u32) -> Result<BridgeStepReport, StoreError> {
         let mut limit = limit;
         loop {
             let step = self.step_of(connection, limit)?;
@@ -127,26 +139,26 @@ impl Bridge {
         }
     }
 
-    fn step_of(&mut self, connection: &mut Connection, limit: u32) -> Result<Step, StoreError> {
+    fn step_of(&mut self, connection: &mut Connection, limit: u32) -> Result<BridgeStepReport, StoreError> {
         self.held.retain(|_, since| clock::mono().duration_since(*since) < LOOK_AGAIN);
-        let Some(layout) = Layout::read(connection)? else { return Ok(Step::default()) };
+        let Some(layout) = SqloutboxTables::read(connection)? else { return Ok(BridgeStepReport::default()) };
         // Asked again at every wake, most often in vain: without the write lock.
         if self.work(connection, layout)?.is_empty() {
-            return Ok(Step::default());
+            return Ok(BridgeStepReport::default());
         }
         let tx = crate::write_lock::begin(connection).doing(DOING)?;
-        let Some(layout) = Layout::read(&tx)? else { return Ok(Step::default()) };
+        let Some(layout) = SqloutboxTables::read(&tx)? else { return Ok(BridgeStepReport::default()) };
         let work = self.work(&tx, layout)?;
         for (namespace, _) in &work {
             if !self.unconfirmed.contains_key(namespace) {
-                self.unconfirmed.insert(namespace.clone(), Unconfirmed::read(&tx, layout, namespace)?);
+                self.unconfirmed.insert(namespace.clone(), UnconfirmedRows::read(&tx, layout, namespace)?);
             }
         }
-        let mut mover = Mover::new(&tx, layout, limit, self.accept_missing, &self.unconfirmed);
+        let mut mover = RowMover::new(&tx, layout, limit, self.accept_missing, &self.unconfirmed);
         match mover.run(&work) {
             Ok(()) => {}
             Err(StoreError::Sqlite { message, .. }) if message.contains("litepost: outbox is full") => {
-                return Ok(Step { full: true, ..Step::default() });
+                return Ok(BridgeStepReport { full: true, ..BridgeStepReport::default() });
             }
             Err(error) => return Err(error),
         }
@@ -159,7 +171,11 @@ impl Bridge {
     }
 
     /// The namespaces with something to move, and where it goes.
-    fn work(&self, connection: &Connection, layout: Layout) -> Result<Vec<(String, Route)>, StoreError> {
+    fn work(
+        &self,
+        connection: &Connection,
+        layout: SqloutboxTables,
+    ) -> Result<Vec<(String, NamespaceRoute)>, StoreError> {
         let mut work = Vec::new();
         for namespace in survey::namespaces(connection, layout)? {
             if self.held.contains_key(&namespace) {
@@ -186,11 +202,11 @@ pub fn is_newer(connection: &Connection) -> Result<bool, StoreError> {
 
 /// Whether a file holds an outbox at all, litepost's or sqloutbox's: a folder of outboxes may have other databases in it.
 pub fn is_outbox(path: impl AsRef<Path>) -> Result<bool, StoreError> {
-    let connection = connection::open(path, Access::ReadOnly)?;
+    let connection = connection::open(path, AccessMode::ReadOnly)?;
     Ok(schema::version(&connection)? != SchemaState::Absent || is_present(&connection)?)
 }
 
 /// Whether the file has a queue of sqloutbox.
 pub fn is_present(connection: &Connection) -> Result<bool, StoreError> {
-    Ok(Layout::read(connection)?.is_some())
+    Ok(SqloutboxTables::read(connection)?.is_some())
 }

@@ -7,10 +7,10 @@ use litepost_core::Seq;
 use rusqlite::{Connection, Row, params};
 use serde::Serialize;
 
-use super::layout::Layout;
-use super::receipts::{self, Imported};
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use super::layout::SqloutboxTables;
+use super::receipts::{self, ImportedReceipt};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::schema::{self, SchemaState};
 
 const DOING: &str = "locating a sqloutbox row";
@@ -33,11 +33,11 @@ pub fn position_of(connection: &Connection, namespace: &str, number: i64) -> Res
     Ok(found.map(Seq))
 }
 
-/// Where the row of a namespace with a certain number is.
+/// The status of the row with a given namespace and number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "place")]
 #[non_exhaustive]
-pub enum Sighting {
+pub enum SqloutboxRowStatus {
     /// In sqloutbox's queue, where the relay has not taken it over yet.
     Waiting,
     /// In a receipt, in the sync log, or marked as delivered in the queue: sqloutbox has delivered it.
@@ -45,7 +45,7 @@ pub enum Sighting {
         /// The time as sqloutbox wrote it. `None` for a row that is only marked in the queue, and for one with a receipt.
         synced_at: Option<String>,
         /// The receipt, once it was imported from the sync log.
-        receipt: Option<Imported>,
+        receipt: Option<ImportedReceipt>,
     },
     /// In sqloutbox's store of dead letters.
     DeadAtSqloutbox,
@@ -68,15 +68,15 @@ pub enum Sighting {
 }
 
 /// All places where sqloutbox's row `seq` of `namespace` is.
-pub fn sightings(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec<Sighting>, StoreError> {
+pub fn sightings(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec<SqloutboxRowStatus>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     let mut found = Vec::new();
     if schema::version(&snapshot)? != SchemaState::Absent {
         found.extend(of_litepost(&snapshot, namespace, seq)?);
         let receipt = receipts::covering(&snapshot, seq)?.filter(|receipt| receipt.namespace == namespace);
-        found.extend(receipt.map(|receipt| Sighting::Delivered { synced_at: None, receipt: Some(receipt) }));
+        found.extend(receipt.map(|receipt| SqloutboxRowStatus::Delivered { synced_at: None, receipt: Some(receipt) }));
     }
-    if let Some(layout) = Layout::read(&snapshot)? {
+    if let Some(layout) = SqloutboxTables::read(&snapshot)? {
         found.extend(of_sqloutbox(&snapshot, layout, namespace, seq)?);
     }
     snapshot.commit().doing(DOING)?;
@@ -85,10 +85,10 @@ pub fn sightings(connection: &Connection, namespace: &str, seq: i64) -> Result<V
 
 fn of_sqloutbox(
     connection: &Connection,
-    layout: Layout,
+    layout: SqloutboxTables,
     namespace: &str,
     seq: i64,
-) -> Result<Vec<Sighting>, StoreError> {
+) -> Result<Vec<SqloutboxRowStatus>, StoreError> {
     let mut found = Vec::new();
     let sql = "SELECT synced FROM main.outbox_queue WHERE seq = ?1 AND namespace = ?2";
     let synced: Option<i64> = connection.row(DOING, sql, params![seq, namespace], |row| row.get(0))?;
@@ -97,21 +97,21 @@ fn of_sqloutbox(
     // A row that was moved has a line in the sync log while a waiting one names it: that is no delivery.
     let receipt = if layout.taken && receipts::is_kept(connection, seq)? { None } else { receipt };
     match (synced, receipt) {
-        (Some(0), _) => found.push(Sighting::Waiting),
-        (_, Some(at)) => found.push(Sighting::Delivered { synced_at: Some(at), receipt: None }),
-        (Some(_), None) => found.push(Sighting::Delivered { synced_at: None, receipt: None }),
+        (Some(0), _) => found.push(SqloutboxRowStatus::Waiting),
+        (_, Some(at)) => found.push(SqloutboxRowStatus::Delivered { synced_at: Some(at), receipt: None }),
+        (Some(_), None) => found.push(SqloutboxRowStatus::Delivered { synced_at: None, receipt: None }),
         (None, None) => {}
     }
     if layout.dead {
         let sql = "SELECT EXISTS (SELECT 1 FROM main.outbox_dead_log WHERE namespace = ?2 AND seq = ?1)";
         if connection.value(DOING, sql, params![seq, namespace])? {
-            found.push(Sighting::DeadAtSqloutbox);
+            found.push(SqloutboxRowStatus::DeadAtSqloutbox);
         }
     }
     Ok(found)
 }
 
-fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec<Sighting>, StoreError> {
+fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec<SqloutboxRowStatus>, StoreError> {
     let mut found = rows(
         connection,
         &format!(
@@ -119,14 +119,14 @@ fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec
             crate::aside::all_events(connection)?
         ),
         (namespace, seq),
-        |row| Ok(Sighting::Moved { seq: Seq(row.get(0)?), id: row.get(1)? }),
+        |row| Ok(SqloutboxRowStatus::Moved { seq: Seq(row.get(0)?), id: row.get(1)? }),
     )?;
     found.extend(rows(
         connection,
         "SELECT dead_id, destination, coalesce(replayed_at, discarded_at) IS NOT NULL FROM main.litepost_dead \
          WHERE topic = ?2 AND json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?1 ORDER BY dead_id",
         (namespace, seq),
-        |row| Ok(Sighting::Dead { dead_id: row.get(0)?, destination: row.get(1)?, done: row.get(2)? }),
+        |row| Ok(SqloutboxRowStatus::Dead { dead_id: row.get(0)?, destination: row.get(1)?, done: row.get(2)? }),
     )?);
     Ok(found)
 }
@@ -135,15 +135,15 @@ fn rows(
     connection: &Connection,
     sql: &str,
     (namespace, seq): (&str, i64),
-    read: impl FnMut(&Row<'_>) -> rusqlite::Result<Sighting>,
-) -> Result<Vec<Sighting>, StoreError> {
+    read: impl FnMut(&Row<'_>) -> rusqlite::Result<SqloutboxRowStatus>,
+) -> Result<Vec<SqloutboxRowStatus>, StoreError> {
     let mut statement = connection.prepare(sql).doing(DOING)?;
     statement.query_map(params![seq, namespace], read).and_then(Iterator::collect).doing(DOING)
 }
 
 /// A row of sqloutbox's store of dead letters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct OldDead {
+pub struct SqloutboxDeadLetter {
     /// The table.
     pub namespace: String,
     /// sqloutbox's number.
@@ -167,7 +167,7 @@ pub struct OldDead {
 }
 
 /// The dead letters that the relay has not taken over, of one namespace or of all.
-pub fn dead_log(connection: &Connection, namespace: Option<&str>) -> Result<Vec<OldDead>, StoreError> {
+pub fn dead_log(connection: &Connection, namespace: Option<&str>) -> Result<Vec<SqloutboxDeadLetter>, StoreError> {
     dead_log_with(connection, namespace, Some)
 }
 
@@ -176,9 +176,9 @@ pub fn dead_log(connection: &Connection, namespace: Option<&str>) -> Result<Vec<
 pub fn dead_log_with(
     connection: &Connection,
     namespace: Option<&str>,
-    mut keep: impl FnMut(OldDead) -> Option<OldDead>,
-) -> Result<Vec<OldDead>, StoreError> {
-    if !Layout::read(connection)?.is_some_and(|layout| layout.dead) {
+    mut keep: impl FnMut(SqloutboxDeadLetter) -> Option<SqloutboxDeadLetter>,
+) -> Result<Vec<SqloutboxDeadLetter>, StoreError> {
+    if !SqloutboxTables::read(connection)?.is_some_and(|layout| layout.dead) {
         return Ok(Vec::new());
     }
     let mut statement = connection
@@ -193,7 +193,7 @@ pub fn dead_log_with(
         Ok::<_, rusqlite::Error>(String::from_utf8_lossy(bytes).into_owned())
     };
     let read = |row: &Row<'_>| {
-        Ok(OldDead {
+        Ok(SqloutboxDeadLetter {
             namespace: text(row, 0)?,
             seq: row.get(1)?,
             reason: text(row, 2)?,

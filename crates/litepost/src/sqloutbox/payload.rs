@@ -8,12 +8,12 @@ use serde_json::value::RawValue;
 
 /// Whether Python's `json.loads` would make a list of it: what tells a statement's bind values from another payload.
 pub(super) fn is_array(payload: &str) -> bool {
-    Scanner { text: payload, at: 0 }.elements().is_some()
+    JsonArraySplitter { text: payload, at: 0 }.elements().is_some()
 }
 
 /// The JSON text of each bind value; none if the payload is not an array.
 pub(super) fn values(payload: &str) -> Vec<&str> {
-    Scanner { text: payload, at: 0 }.elements().unwrap_or_default()
+    JsonArraySplitter { text: payload, at: 0 }.elements().unwrap_or_default()
 }
 
 /// The payload of the statement event for `sql` with bind values as `json.dumps` wrote them.
@@ -23,7 +23,7 @@ pub(super) fn statement(sql: &str, payload: &str) -> String {
     // A str always serialises.
     out.push_str(&serde_json::to_string(sql).unwrap_or_default());
     out.push_str(",\"args\":");
-    match (Scanner { text: payload, at: 0 }).elements() {
+    match (JsonArraySplitter { text: payload, at: 0 }).elements() {
         Some(elements) => {
             out.push('[');
             for (at, element) in elements.into_iter().enumerate() {
@@ -58,13 +58,13 @@ fn push(out: &mut String, element: &str) {
     }
 }
 
-/// Cuts a JSON array into its elements, without judging them.
-struct Scanner<'a> {
+/// Splits a JSON array into its elements without validating them.
+struct JsonArraySplitter<'a> {
     text: &'a str,
     at: usize,
 }
 
-impl<'a> Scanner<'a> {
+impl<'a> JsonArraySplitter<'a> {
     fn peek(&self) -> Option<u8> {
         self.text.as_bytes().get(self.at).copied()
     }
@@ -110,7 +110,7 @@ impl<'a> Scanner<'a> {
         let from = self.at;
         match self.peek()? {
             b'"' => self.string()?,
-            b'[' | b'{' => self.nested()?,
+            b'[' | b'{' => self.skip_nested()?,
             _ => {
                 while !matches!(self.peek(), None | Some(b',' | b']' | b' ' | b'\t' | b'\n' | b'\r')) {
                     self.at += 1;
@@ -135,7 +135,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn nested(&mut self) -> Option<()> {
+    fn skip_nested(&mut self) -> Option<()> {
         let mut depth = 0_usize;
         loop {
             match self.peek()? {

@@ -8,9 +8,9 @@ use litepost_core::Seq;
 use rusqlite::{Connection, params};
 use serde::Serialize;
 
-use super::layout::Layout;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use super::layout::SqloutboxTables;
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::verify::VerifyProblem;
 
 const DOING: &str = "importing sqloutbox receipts";
@@ -32,7 +32,7 @@ const FREE: &str = "FROM main.outbox_sync_log AS l WHERE l.namespace = ?1 \
 /// A receipt imported from sqloutbox, which delivered every row of the namespace with a number in the range. It has no
 /// digest, because the events were already deleted when it was imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Imported {
+pub struct ImportedReceipt {
     /// The namespace.
     pub namespace: String,
     /// The destination that takes the namespace; empty when that is not exactly one.
@@ -49,8 +49,7 @@ pub struct Imported {
     pub to: i64,
 }
 
-/// What [`carry`] did.
-pub(super) struct Carried {
+pub(super) struct ReceiptImportReport {
     /// Numbers that are in receipts now.
     pub(super) receipts: u64,
     /// There may be more.
@@ -69,14 +68,14 @@ pub(super) fn carry(
     destination: &str,
     limit: u32,
     now: i64,
-) -> Result<Carried, StoreError> {
+) -> Result<ReceiptImportReport, StoreError> {
     let sql = format!(
         "SELECT l.seq, coalesce(CAST((julianday(l.synced_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), ?2) {FREE} \
          ORDER BY l.seq LIMIT ?3"
     );
     let values = params![namespace, now, limit];
     let lines: Vec<(i64, i64)> = tx.rows(DOING, &sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let mut carried = Carried { receipts: 0, more: lines.len() >= limit as usize };
+    let mut carried = ReceiptImportReport { receipts: 0, more: lines.len() >= limit as usize };
     for (seq, at) in lines {
         if !forget_kept(tx, seq)? {
             carried.receipts += u64::from(add(tx, namespace, destination, seq, at)?);
@@ -118,11 +117,11 @@ fn add(tx: &Connection, namespace: &str, destination: &str, seq: i64, at: i64) -
 }
 
 /// The last range that begins at `seq` or before.
-fn nearest(connection: &Connection, seq: i64) -> Result<Option<Imported>, StoreError> {
+fn nearest(connection: &Connection, seq: i64) -> Result<Option<ImportedReceipt>, StoreError> {
     let sql = "SELECT namespace, destination, first_seq, last_seq, events, first_at, last_at \
          FROM main.litepost_receipt_imported WHERE first_seq <= ?1 ORDER BY first_seq DESC LIMIT 1";
     connection.row(DOING, sql, [seq], |row| {
-        Ok(Imported {
+        Ok(ImportedReceipt {
             namespace: row.get(0)?,
             destination: row.get(1)?,
             first: row.get(2)?,
@@ -135,7 +134,7 @@ fn nearest(connection: &Connection, seq: i64) -> Result<Option<Imported>, StoreE
 }
 
 /// The receipt that covers `seq`.
-pub(super) fn covering(connection: &Connection, seq: i64) -> Result<Option<Imported>, StoreError> {
+pub(super) fn covering(connection: &Connection, seq: i64) -> Result<Option<ImportedReceipt>, StoreError> {
     Ok(nearest(connection, seq)?.filter(|range| range.last >= seq))
 }
 
@@ -196,7 +195,7 @@ pub(crate) fn check(connection: &Connection, problems: &mut Vec<VerifyProblem>) 
             last: Seq(last),
         },
     )?);
-    if Layout::read(connection)?.is_some() {
+    if SqloutboxTables::read(connection)?.is_some() {
         problems.extend(read(
             "SELECT q.namespace, q.seq, q.seq FROM main.litepost_receipt_imported AS r JOIN main.outbox_queue AS q \
              ON q.seq BETWEEN r.first_seq AND r.last_seq AND q.synced = 0 ORDER BY q.seq LIMIT ?1",

@@ -6,9 +6,9 @@
 
 use rusqlite::{Connection, params};
 
-use super::layout::Layout;
+use super::layout::SqloutboxTables;
 use super::receipts;
-use crate::cached::Cached as _;
+use crate::cached::CachedStatements as _;
 use crate::error::StoreError;
 
 const DOING: &str = "pruning sqloutbox receipts";
@@ -20,7 +20,7 @@ pub(crate) fn has_old(connection: &Connection, before_ms: i64) -> Result<bool, S
     if receipts::has_old(connection, before_ms)? {
         return Ok(true);
     }
-    if Layout::read(connection)?.is_none() {
+    if SqloutboxTables::read(connection)?.is_none() {
         return Ok(false);
     }
     let sql = "SELECT EXISTS (SELECT 1 FROM (SELECT seq, synced_at FROM main.outbox_sync_log ORDER BY seq LIMIT ?2) \
@@ -32,7 +32,7 @@ pub(crate) fn has_old(connection: &Connection, before_ms: i64) -> Result<bool, S
 /// Deletes receipts that are older than that; returns how many.
 pub(crate) fn forget(tx: &Connection, before_ms: i64) -> Result<usize, StoreError> {
     let brought = receipts::forget(tx, before_ms)?;
-    if Layout::read(tx)?.is_none() {
+    if SqloutboxTables::read(tx)?.is_none() {
         return Ok(brought);
     }
     let sql = "DELETE FROM main.outbox_sync_log WHERE seq IN \

@@ -1,6 +1,6 @@
 //! Moves rows: the statements of one step of the bridge.
 //!
-//! Called by [`super::Bridge::step`] inside its transaction. Invariant: every row that is deleted here has been written
+//! Called by [`super::SqloutboxBridge::step`] inside its transaction. Invariant: every row that is deleted here has been written
 //! elsewhere before, and the number of rows of each statement is checked.
 
 use std::collections::HashMap;
@@ -8,13 +8,13 @@ use std::collections::HashMap;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, Row, params};
 
-use super::chain::{Chain, FindingKind, note_reached};
-use super::layout::Layout;
-use super::unconfirmed::{UNCONFIRMED_HEADER, Unconfirmed};
-use super::{DOING, Route, SEQ_HEADER, Step, payload, receipts};
-use crate::cached::Cached as _;
+use super::chain::{ChainBreakKind, ChainChecker, note_reached};
+use super::layout::SqloutboxTables;
+use super::unconfirmed::{UNCONFIRMED_HEADER, UnconfirmedRows};
+use super::{BridgeStepReport, DOING, NamespaceRoute, SEQ_HEADER, payload, receipts};
+use crate::cached::CachedStatements as _;
 use crate::clock;
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::ids;
 use crate::lanes::tally;
 
@@ -29,12 +29,12 @@ const RECEIPTS_PER_ROW: u32 = 4;
 /// A step reads no further rows of a namespace once their statements and payloads have reached this size.
 const STEP_BYTES: usize = 8 << 20;
 
-/// Whether the namespace has anything that [`Mover::run`] would move.
+/// Whether the namespace has anything that [`RowMover::run`] would move.
 pub(super) fn anything(
     connection: &Connection,
-    layout: Layout,
+    layout: SqloutboxTables,
     namespace: &str,
-    route: &Route,
+    route: &NamespaceRoute,
 ) -> Result<bool, StoreError> {
     let ask = |sql: &str| -> Result<bool, StoreError> { connection.value(DOING, sql, [namespace]) };
     Ok(ask("SELECT EXISTS (SELECT 1 FROM main.outbox_queue WHERE namespace = ?1 AND synced IN (0, 1))")?
@@ -45,7 +45,7 @@ pub(super) fn anything(
 }
 
 /// A row of the queue.
-struct Pending {
+struct SqloutboxRow {
     namespace: String,
     seq: i64,
     prev_seq: Option<i64>,
@@ -55,26 +55,26 @@ struct Pending {
     created_at: Option<i64>,
 }
 
-/// One step in the making.
-pub(super) struct Mover<'a> {
+/// The state of one step of the bridge.
+pub(super) struct RowMover<'a> {
     tx: &'a Connection,
-    layout: Layout,
+    layout: SqloutboxTables,
     limit: u32,
     accept_missing: bool,
-    unconfirmed: &'a HashMap<String, Unconfirmed>,
-    step: Step,
+    unconfirmed: &'a HashMap<String, UnconfirmedRows>,
+    step: BridgeStepReport,
     held: Vec<String>,
     /// The lowest number at which [`STEP_BYTES`] ended the reading. Later rows of other namespaces must wait too.
     cut_at: i64,
 }
 
-impl<'a> Mover<'a> {
+impl<'a> RowMover<'a> {
     pub(super) fn new(
         tx: &'a Connection,
-        layout: Layout,
+        layout: SqloutboxTables,
         limit: u32,
         accept_missing: bool,
-        unconfirmed: &'a HashMap<String, Unconfirmed>,
+        unconfirmed: &'a HashMap<String, UnconfirmedRows>,
     ) -> Self {
         Self {
             tx,
@@ -82,17 +82,17 @@ impl<'a> Mover<'a> {
             limit,
             accept_missing,
             unconfirmed,
-            step: Step::default(),
+            step: BridgeStepReport::default(),
             held: Vec::new(),
             cut_at: i64::MAX,
         }
     }
 
-    pub(super) fn finish(self) -> (Step, Vec<String>) {
+    pub(super) fn finish(self) -> (BridgeStepReport, Vec<String>) {
         (self.step, self.held)
     }
 
-    pub(super) fn run(&mut self, work: &[(String, Route)]) -> Result<(), StoreError> {
+    pub(super) fn run(&mut self, work: &[(String, NamespaceRoute)]) -> Result<(), StoreError> {
         let mut pending = Vec::new();
         for (namespace, route) in work {
             self.leftovers(namespace)?;
@@ -135,7 +135,7 @@ impl<'a> Mover<'a> {
     }
 
     /// What the sync log tells, as receipts: last, when nothing that has moved needs its lines any more.
-    fn receipts(&mut self, namespace: &str, route: &Route) -> Result<(), StoreError> {
+    fn receipts(&mut self, namespace: &str, route: &NamespaceRoute) -> Result<(), StoreError> {
         let destination = match &route.dead_to[..] {
             [only] => only.as_str(),
             _ => "",
@@ -148,7 +148,7 @@ impl<'a> Mover<'a> {
     }
 
     /// The oldest pending rows, as far as nothing is missing before them.
-    fn pending(&mut self, namespace: &str) -> Result<Vec<Pending>, StoreError> {
+    fn pending(&mut self, namespace: &str) -> Result<Vec<SqloutboxRow>, StoreError> {
         let sql = if self.layout.source {
             "SELECT seq, prev_seq, tag, payload, CAST((julianday(created_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), \
              source FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT ?2"
@@ -158,12 +158,12 @@ impl<'a> Mover<'a> {
         };
         let mut statement = self.tx.prepare_cached(sql).doing(DOING)?;
         let mut rows = statement.query(params![namespace, self.limit]).doing(DOING)?;
-        let mut chain = Chain::new(self.tx, self.layout, namespace);
+        let mut chain = ChainChecker::new(self.tx, self.layout, namespace);
         let (mut found, mut bytes) = (Vec::new(), 0);
         while let Some(row) = rows.next().doing(DOING)? {
             let pending = read(row, namespace).doing(DOING)?;
-            if let Some(finding) = chain.judge(pending.seq, pending.prev_seq)? {
-                let stop = finding.kind == FindingKind::Missing && !self.accept_missing;
+            if let Some(finding) = chain.check_and_advance(pending.seq, pending.prev_seq)? {
+                let stop = finding.kind == ChainBreakKind::Missing && !self.accept_missing;
                 let before_gap = finding.prev_seq.saturating_sub(1);
                 self.step.findings.push(finding);
                 if stop {
@@ -185,7 +185,7 @@ impl<'a> Mover<'a> {
     }
 
     /// One row, into the log and out of the queue.
-    fn take(&mut self, row: &Pending, statements: bool) -> Result<(), StoreError> {
+    fn take(&mut self, row: &SqloutboxRow, statements: bool) -> Result<(), StoreError> {
         let as_text = |value: &Value| match value {
             Value::Text(text) => Some(text.clone()),
             _ => None,
@@ -219,7 +219,7 @@ impl<'a> Mover<'a> {
     }
 
     /// Dead letters, to each destination that takes the namespace.
-    fn dead(&mut self, namespace: &str, route: &Route) -> Result<(), StoreError> {
+    fn dead(&mut self, namespace: &str, route: &NamespaceRoute) -> Result<(), StoreError> {
         if !self.layout.dead || route.dead_to.is_empty() {
             return Ok(());
         }
@@ -312,7 +312,7 @@ impl<'a> Mover<'a> {
     }
 }
 
-fn read(row: &Row<'_>, namespace: &str) -> rusqlite::Result<Pending> {
+fn read(row: &Row<'_>, namespace: &str) -> rusqlite::Result<SqloutboxRow> {
     // Text that is no UTF-8 is kept as bytes.
     let text = |value: ValueRef<'_>| match value {
         ValueRef::Text(bytes) => {
@@ -323,7 +323,7 @@ fn read(row: &Row<'_>, namespace: &str) -> rusqlite::Result<Pending> {
         ValueRef::Real(number) => Value::Text(format!("{number:?}")),
         ValueRef::Null => Value::Text(String::new()),
     };
-    Ok(Pending {
+    Ok(SqloutboxRow {
         namespace: namespace.to_owned(),
         seq: row.get(0)?,
         prev_seq: row.get(1)?,

@@ -6,9 +6,9 @@
 
 use rusqlite::{Connection, params};
 
-use super::layout::Layout;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use super::layout::SqloutboxTables;
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "advancing sqloutbox's sequence";
 
@@ -29,7 +29,7 @@ pub(crate) fn record_base(connection: &Connection, table: &str, base: i64) -> Re
 pub(crate) fn advance(connection: &mut Connection, in_db_dir: bool) -> Result<(), StoreError> {
     let bounds: Vec<(String, i64)> = connection.rows(DOING, BOUNDS, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
     for (table, bound) in bounds {
-        if Layout::read(connection)?.is_some() {
+        if SqloutboxTables::read(connection)?.is_some() {
             advance_queue(connection, bound).doing(DOING)?;
         } else if in_db_dir {
             advance_seed(connection, &table, bound).doing(DOING)?;

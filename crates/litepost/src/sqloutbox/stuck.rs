@@ -7,10 +7,10 @@ use litepost_core::statement::STATEMENT_KIND;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::Serialize;
 
-use super::chain::{Chain, FindingKind};
-use super::layout::Layout;
+use super::chain::{ChainBreakKind, ChainChecker};
+use super::layout::SqloutboxTables;
 use super::{SEQ_HEADER, survey};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 use crate::schema::{self, SchemaState};
 
 const DOING: &str = "finding stuck rows";
@@ -21,7 +21,7 @@ const LISTED_MAX: u32 = 100;
 /// The first pending row of a table that does not advance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
-pub struct Stuck {
+pub struct StuckSqloutboxRow {
     /// The table.
     pub namespace: String,
     /// The number that sqloutbox gave the row, or else its position.
@@ -54,13 +54,13 @@ pub enum StuckReason {
 }
 
 /// The stuck rows of a file, those in the log first. In a file that is not named after a table, only statements count.
-pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError> {
+pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     let mut found = Vec::new();
     if matches!(schema::version(&snapshot)?, SchemaState::Current(_) | SchemaState::Older(_)) {
         found = in_log(&snapshot, table)?;
     }
-    if let Some(layout) = Layout::read(&snapshot)? {
+    if let Some(layout) = SqloutboxTables::read(&snapshot)? {
         for namespace in survey::namespaces(&snapshot, layout)? {
             found.extend(in_queue(&snapshot, layout, namespace)?);
         }
@@ -69,7 +69,7 @@ pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreEr
     Ok(found)
 }
 
-fn in_log(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError> {
+fn in_log(connection: &Connection, table: &str) -> Result<Vec<StuckSqloutboxRow>, StoreError> {
     // A blocked table is listed once. Without one, an outage names the next event of a table's own file.
     let heads = "SELECT destination, first_seq AS position, state, attempts, error FROM main.litepost_blocked \
         WHERE (state = 'held' AND error_code IS NOT 'paused' AND waiting > 0) OR (state <> 'held' AND attempts > 0) \
@@ -92,7 +92,7 @@ fn in_log(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError
     );
     let mut statement = connection.prepare(&sql).doing(DOING)?;
     let rows = statement.query_map(params![STATEMENT_KIND, table], |row| {
-        Ok(Stuck {
+        Ok(StuckSqloutboxRow {
             namespace: row.get(0)?,
             seq: row.get(1)?,
             position: Some(Seq(row.get(2)?)),
@@ -110,19 +110,23 @@ fn in_log(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError
     rows.and_then(Iterator::collect).doing(DOING)
 }
 
-fn in_queue(connection: &Connection, layout: Layout, namespace: String) -> Result<Option<Stuck>, StoreError> {
+fn in_queue(
+    connection: &Connection,
+    layout: SqloutboxTables,
+    namespace: String,
+) -> Result<Option<StuckSqloutboxRow>, StoreError> {
     let failure = if layout.attempts { "coalesce(attempts, 0), last_error" } else { "0, NULL" };
     let sql = format!(
         "SELECT seq, prev_seq, {failure} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT 1"
     );
     let head = connection.query_row(&sql, [&namespace], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)));
     let Some((seq, prev_seq, attempts, error)) = head.optional().doing(DOING)? else { return Ok(None) };
-    let (reason, error) = match Chain::new(connection, layout, &namespace).judge(seq, prev_seq)? {
-        Some(gap) if gap.kind == FindingKind::Missing => {
+    let (reason, error) = match ChainChecker::new(connection, layout, &namespace).check_and_advance(seq, prev_seq)? {
+        Some(gap) if gap.kind == ChainBreakKind::Missing => {
             (StuckReason::Lost, Some(format!("row {} is lost", gap.prev_seq)))
         }
         _ if attempts > 0 => (StuckReason::Rejected, error),
         _ => return Ok(None),
     };
-    Ok(Some(Stuck { namespace, seq, position: None, destination: None, reason, attempts, error }))
+    Ok(Some(StuckSqloutboxRow { namespace, seq, position: None, destination: None, reason, attempts, error }))
 }

@@ -5,17 +5,17 @@
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::Serialize;
 
-use super::chain::{Chain, Finding};
-use super::layout::Layout;
+use super::chain::{ChainBreak, ChainChecker};
+use super::layout::SqloutboxTables;
 use super::receipts;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 
 const DOING: &str = "inspecting sqloutbox rows";
 
 /// A summary of sqloutbox's data in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Survey {
+pub struct SqloutboxSurvey {
     /// Its namespaces, by name.
     pub namespaces: Vec<NamespaceSurvey>,
 }
@@ -38,11 +38,11 @@ pub struct NamespaceSurvey {
     /// The high-water mark, when there is one.
     pub hwm: Option<i64>,
     /// What is wrong with the chain of the pending rows.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<ChainBreak>,
 }
 
 /// The namespaces of the queue, of the sync log and of the dead letters. Hops from name to name: a backlog of any length costs nothing.
-pub(super) fn namespaces(connection: &Connection, layout: Layout) -> Result<Vec<String>, StoreError> {
+pub(super) fn namespaces(connection: &Connection, layout: SqloutboxTables) -> Result<Vec<String>, StoreError> {
     let read = |sql: &str| -> Result<Vec<String>, StoreError> { connection.rows(DOING, sql, [], |row| row.get(0)) };
     let mut found = read(
         "WITH RECURSIVE names(n) AS (SELECT min(namespace) FROM main.outbox_queue UNION ALL \
@@ -70,7 +70,7 @@ pub(super) fn namespaces(connection: &Connection, layout: Layout) -> Result<Vec<
 
 /// The newest row that waits in sqloutbox's queue; 0 when there is none.
 pub fn newest_waiting(connection: &Connection) -> Result<i64, StoreError> {
-    if Layout::read(connection)?.is_none() {
+    if SqloutboxTables::read(connection)?.is_none() {
         return Ok(0);
     }
     connection.value(DOING, "SELECT coalesce(max(seq), 0) FROM main.outbox_queue WHERE synced = 0", [])
@@ -83,7 +83,7 @@ pub fn waiting(connection: &Connection) -> Result<Vec<(String, i64)>, StoreError
 
 /// As [`waiting`], but only rows numbered up to `last`, so that the counts reach zero even while a producer keeps writing.
 pub fn waiting_up_to(connection: &Connection, last: i64) -> Result<Vec<(String, i64)>, StoreError> {
-    let Some(layout) = Layout::read(connection)? else { return Ok(Vec::new()) };
+    let Some(layout) = SqloutboxTables::read(connection)? else { return Ok(Vec::new()) };
     let mut all = Vec::new();
     for namespace in namespaces(connection, layout)? {
         let pending = "SELECT count(*) FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 AND seq <= ?2";
@@ -103,10 +103,10 @@ fn count(connection: &Connection, sql: &str, namespace: &str) -> Result<u64, Sto
 }
 
 /// Summarises sqloutbox's data in the file; `None` if it has no sqloutbox queue.
-pub fn survey(connection: &Connection) -> Result<Option<Survey>, StoreError> {
+pub fn survey(connection: &Connection) -> Result<Option<SqloutboxSurvey>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let Some(layout) = Layout::read(&snapshot)? else { return Ok(None) };
-    let mut all = Survey::default();
+    let Some(layout) = SqloutboxTables::read(&snapshot)? else { return Ok(None) };
+    let mut all = SqloutboxSurvey::default();
     let brought = if layout.taken { receipts::totals(&snapshot)? } else { Vec::new() };
     let mut names = namespaces(&snapshot, layout)?;
     names.extend(brought.iter().map(|(namespace, _)| namespace.clone()));
@@ -121,7 +121,7 @@ pub fn survey(connection: &Connection) -> Result<Option<Survey>, StoreError> {
     Ok(Some(all))
 }
 
-fn of(connection: &Connection, layout: Layout, namespace: String) -> Result<NamespaceSurvey, StoreError> {
+fn of(connection: &Connection, layout: SqloutboxTables, namespace: String) -> Result<NamespaceSurvey, StoreError> {
     let count = |sql: &str| count(connection, sql, &namespace);
     let hwm = if layout.hwm {
         let found = connection.query_row("SELECT hwm FROM main.outbox_hwm WHERE namespace = ?1", [&namespace], |row| {
@@ -133,13 +133,13 @@ fn of(connection: &Connection, layout: Layout, namespace: String) -> Result<Name
     };
     let mut findings = Vec::new();
     {
-        let mut chain = Chain::new(connection, layout, &namespace);
+        let mut chain = ChainChecker::new(connection, layout, &namespace);
         let mut statement = connection
             .prepare("SELECT seq, prev_seq FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq")
             .doing(DOING)?;
         let mut rows = statement.query([&namespace]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
-            findings.extend(chain.judge(row.get(0).doing(DOING)?, row.get(1).doing(DOING)?)?);
+            findings.extend(chain.check_and_advance(row.get(0).doing(DOING)?, row.get(1).doing(DOING)?)?);
         }
     }
     Ok(NamespaceSurvey {

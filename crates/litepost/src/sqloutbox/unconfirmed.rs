@@ -10,9 +10,9 @@ use std::path::Path;
 use rusqlite::{Connection, params};
 use serde_json::{Value, json};
 
-use super::layout::Layout;
+use super::layout::SqloutboxTables;
 use super::{DOING, lock, payload};
-use crate::error::{Doing as _, StoreError};
+use crate::error::{ErrorContext as _, StoreError};
 
 /// The header of a row that sqloutbox may have applied. Its value is an object:
 ///
@@ -38,15 +38,15 @@ pub fn column_key(text: &str) -> String {
 
 /// One namespace's queue as the bridge first found it.
 #[derive(Default)]
-pub(super) struct Unconfirmed {
+pub(super) struct UnconfirmedRows {
     last: i64,
     active: bool,
     /// Rows whose failure sqloutbox recorded.
     failed: Vec<i64>,
     /// UPDATEs by all values of their WHERE clause.
-    by_filter: HashMap<String, Updates>,
+    by_filter: HashMap<String, SameRowUpdates>,
     /// UPDATEs by the first value of their WHERE clause; those without one are under the empty string.
-    by_first_value: HashMap<String, Updates>,
+    by_first_value: HashMap<String, SameRowUpdates>,
     /// The last relative UPDATE, by column and text of the WHERE clause.
     relative: HashMap<String, HashMap<String, i64>>,
     /// Columns assigned by `ON CONFLICT DO UPDATE`.
@@ -57,7 +57,7 @@ pub(super) struct Unconfirmed {
 
 /// UPDATEs that appear to address the same row.
 #[derive(Default)]
-struct Updates {
+struct SameRowUpdates {
     /// In ascending order.
     numbers: Vec<i64>,
     /// Each assigned column, with the last UPDATE that assigns it.
@@ -68,8 +68,8 @@ struct Updates {
     absolute: HashMap<String, (i64, String)>,
 }
 
-impl Unconfirmed {
-    pub(super) fn read(connection: &Connection, layout: Layout, namespace: &str) -> Result<Self, StoreError> {
+impl UnconfirmedRows {
+    pub(super) fn read(connection: &Connection, layout: SqloutboxTables, namespace: &str) -> Result<Self, StoreError> {
         // Only the daemon removes rows or seeds the sequence, so without it the queue is numbered like the log.
         let (last, advanced): (i64, bool) = connection
             .query_row(
@@ -194,7 +194,7 @@ impl Unconfirmed {
     }
 
     /// The UPDATEs whose success shows that sqloutbox sent this statement before them.
-    fn updates_of_the_same_row(&self, seq: i64, sql: &str, args: &str) -> Vec<&Updates> {
+    fn updates_of_the_same_row(&self, seq: i64, sql: &str, args: &str) -> Vec<&SameRowUpdates> {
         if self.by_filter.is_empty() || self.failed.contains(&seq) {
             return Vec::new();
         }

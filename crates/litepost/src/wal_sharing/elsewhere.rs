@@ -16,7 +16,7 @@ use crate::location::beside;
 pub(super) const READ_EVERY: Duration = Duration::from_secs(10);
 
 /// A line of `/proc/PID/mountinfo`. The paths keep their escapes.
-struct Mount {
+struct MountEntry {
     device: String,
     /// The mounted file or directory, within its file system.
     root: PathBuf,
@@ -24,17 +24,17 @@ struct Mount {
     is_writable: bool,
 }
 
-type Table = Vec<Mount>;
+type MountTable = Vec<MountEntry>;
 
 /// Whether a process can write to the database through a mount that has another -shm beside it.
 pub(super) fn is_mounted_elsewhere(database: &Path) -> bool {
-    static TABLES: Mutex<Option<(Instant, Vec<Table>)>> = Mutex::new(None);
+    static TABLES: Mutex<Option<(Instant, Vec<MountTable>)>> = Mutex::new(None);
     let Some(path) = escaped(database) else { return false };
     let (mut cached, now) = (TABLES.lock().unwrap_or_else(PoisonError::into_inner), clock::mono());
     cached.take_if(|(read_at, _)| now >= *read_at + READ_EVERY);
     let (_, tables) = cached.get_or_insert_with(|| (now, read_tables()));
     let Some((device, file)) = tables.first().and_then(|own| resolve(own, &path)) else { return false };
-    let is_it = |mount: &&Mount| mount.is_writable && mount.device == device && mount.root == file;
+    let is_it = |mount: &&MountEntry| mount.is_writable && mount.device == device && mount.root == file;
     let shm = Some((device, beside(&file, "-shm")));
     tables
         .iter()
@@ -49,7 +49,7 @@ pub(super) fn is_mounted_here_or_by(pid: i32, database: &Path) -> Option<bool> {
     }
     let read = |process: &str| {
         let text = std::fs::read(format!("/proc/{process}/mountinfo")).ok().filter(|text| !text.is_empty())?;
-        String::from_utf8_lossy(&text).lines().map(parse).collect::<Option<Table>>()
+        String::from_utf8_lossy(&text).lines().map(parse).collect::<Option<MountTable>>()
     };
     let (other, own) = (read(&pid.to_string())?, read("self")?);
     let (device, file) = resolve(&own, &escaped(database)?)?;
@@ -64,14 +64,14 @@ fn escaped(path: &Path) -> Option<PathBuf> {
 }
 
 /// The file system that has `path`, and the path within it.
-fn resolve<'t>(table: &'t [Mount], path: &Path) -> Option<(&'t str, PathBuf)> {
+fn resolve<'t>(table: &'t [MountEntry], path: &Path) -> Option<(&'t str, PathBuf)> {
     let above = table.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.point).ok()?)));
     let (mount, rest) = above.max_by_key(|(mount, _)| mount.point.as_os_str().len())?;
     Some((&mount.device, mount.root.iter().chain(rest).collect()))
 }
 
 /// The table of each mount namespace, beginning with that of this process.
-fn read_tables() -> Vec<Table> {
+fn read_tables() -> Vec<MountTable> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter(|entry| entry.file_name().to_string_lossy().parse::<u32>().is_ok());
     let mut seen = HashSet::new();
@@ -86,9 +86,9 @@ fn read_tables() -> Vec<Table> {
 }
 
 /// For example `721 603 8:1 /srv/shop/shop.db /data/shop.db rw,relatime - ext4 /dev/sda1 rw`.
-fn parse(line: &str) -> Option<Mount> {
+fn parse(line: &str) -> Option<MountEntry> {
     let [_, _, device, root, point, options, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-    Some(Mount {
+    Some(MountEntry {
         device: device.into(),
         root: root.into(),
         point: point.into(),

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ffi};
 
-use super::{Budget, is_wal};
+use super::{ReaderWaitBudget, is_wal};
 use crate::platform::{FileId, file_id};
-use crate::vfs::{self, Descriptor};
+use crate::vfs::{self, SqliteDescriptor};
 use crate::{busy, clock};
 
 /// A migration is over after this long with neither a commit nor a current reader.
@@ -36,13 +36,13 @@ struct GuardState {
     file: Option<FileId>,
     /// The version and the digest of the schema that needs no wait.
     schema: Option<(i64, u64)>,
-    budget: Budget,
+    budget: ReaderWaitBudget,
 }
 
 impl MigrationGuard {
     /// A wait is skipped, or ends, when `may_wait` returns false.
     pub fn new(may_wait: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Self> {
-        let budget = Budget { limit: WAIT_MAX, spent: Duration::ZERO, at: None };
+        let budget = ReaderWaitBudget { limit: WAIT_MAX, spent: Duration::ZERO, at: None };
         Arc::new(Self {
             may_wait: Box::new(may_wait),
             state: Mutex::new(GuardState { file: None, schema: None, budget }),
@@ -135,7 +135,7 @@ fn idle_data_version(connection: &Connection) -> Option<i64> {
     let has_reader = if busy::without_waiting(|| is_wal(connection)).ok()? {
         vfs::has_current_reader(connection)
     } else {
-        Descriptor::of(connection).is_some_and(Descriptor::has_other_reader)
+        SqliteDescriptor::of(connection).is_some_and(SqliteDescriptor::has_other_reader)
     };
     if has_reader { None } else { read(connection, "PRAGMA main.data_version") }
 }

@@ -165,7 +165,7 @@ fn a_long_reader_does_not_stand_in_the_way_and_a_long_writer_is_named() {
     assert_eq!(seen(), 2);
     let writer = open(&file.path);
     let _held = rusqlite::Transaction::new_unchecked(&writer, TransactionBehavior::Immediate).unwrap();
-    let mut other = litepost::connection::Options::new(litepost::connection::Access::ReadWrite)
+    let mut other = litepost::connection::ConnectionOptions::new(litepost::connection::AccessMode::ReadWrite)
         .busy_timeout_ms(50)
         .open(&file.path)
         .unwrap();
@@ -186,7 +186,7 @@ fn no_error_repeats_the_payload() {
 
 #[test]
 fn large_rows_of_sqloutbox_move_in_several_steps_and_in_order() {
-    use litepost::sqloutbox::{Bridge, Route};
+    use litepost::sqloutbox::{NamespaceRoute, SqloutboxBridge};
 
     let file = file();
     let mut app = open(&file.path);
@@ -198,7 +198,7 @@ fn large_rows_of_sqloutbox_move_in_several_steps_and_in_order() {
          SELECT i, '2026-01-01', iif(i % 2, 'large', 'small'), 't' || i, zeroblob(iif(i % 2, 3000000, 1)), NULL, 0 FROM n",
     )
     .unwrap();
-    let mut bridge = Bridge::new(|_| Some(Route::default()));
+    let mut bridge = SqloutboxBridge::new(|_| Some(NamespaceRoute::default()));
     let first = bridge.step(&mut app, 100).unwrap();
     assert!(first.more && first.moved == 5, "{first:?}");
     while bridge.step(&mut app, 100).unwrap().more {}

@@ -1,6 +1,6 @@
 //! Pruning and the WAL as somebody else sees them: other people's triggers fire, nobody waits for what is not worth it.
 
-use litepost::lanes::{LaneStore, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, StartPosition};
+use litepost::lanes::{CheckpointMode, LaneStore, LeaseClaim, LeaseResponse, RetentionPolicy, StartPosition};
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
 
@@ -109,7 +109,7 @@ fn free_pages_go_back_to_the_file_system_where_the_file_was_made_for_it() {
         let file = file_with(pragmas);
         let mut store = delivered(&file, 10_000);
         while prune(&mut store, 500) > 0 {}
-        store.checkpoint(Mode::Truncate).unwrap();
+        store.checkpoint(CheckpointMode::Truncate).unwrap();
         store.begin_wal_anew().unwrap();
         let size = || i64::try_from(std::fs::metadata(&file.path).unwrap().len()).unwrap();
         let (before, wal) = (size(), store.wal().unwrap());
@@ -127,7 +127,7 @@ fn looking_at_the_wal_moves_nothing() {
     let before = store.wal().unwrap();
     assert!(before.wal_frames > 0 && before.moved == 0, "{before:?}");
     assert_eq!(store.wal().unwrap(), before);
-    let moved = store.checkpoint(Mode::Passive).unwrap();
+    let moved = store.checkpoint(CheckpointMode::Passive).unwrap();
     assert_eq!((moved.wal_frames, moved.moved), (before.wal_frames, before.wal_frames));
     assert_eq!(store.wal().unwrap(), moved);
 }
@@ -136,7 +136,7 @@ fn looking_at_the_wal_moves_nothing() {
 fn whoever_moved_the_wal_begins_it_anew_unless_somebody_is_writing() {
     let file = file();
     let mut store = delivered(&file, 100);
-    let moved = store.checkpoint(Mode::Passive).unwrap();
+    let moved = store.checkpoint(CheckpointMode::Passive).unwrap();
     let mut app = open(&file.path);
     let writing = app.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate).unwrap();
     store.begin_wal_anew().unwrap();

@@ -1,7 +1,7 @@
 //! Leases and pruning, as far as they depend on SQLite. The rest is in the conformance suite.
 
 use litepost::lanes::{
-    LaneStore, Lease, LeaseClaim, LeaseResponse, Mode, RetentionPolicy, SettlementOutcome, StartPosition,
+    CheckpointMode, LaneStore, Lease, LeaseClaim, LeaseResponse, RetentionPolicy, SettlementOutcome, StartPosition,
 };
 use litepost_core::pipeline::{DeliveryCounters, Settlement};
 use litepost_core::{Millis, Seq};
@@ -82,6 +82,6 @@ fn pruning_keeps_what_anybody_needs() {
         (1, 0),
         "the newest stays"
     );
-    let result = store.checkpoint(Mode::Truncate).unwrap();
+    let result = store.checkpoint(CheckpointMode::Truncate).unwrap();
     assert!(!result.busy, "{result:?}");
 }

@@ -178,7 +178,7 @@ fn from_a_copy_nobody_delivers_so_that_nobody_is_waited_for() {
     assert!(!desk.store.renew(&lease).unwrap());
     litepost::incarnation::claim(&mut desk.app, &desk.file.path).unwrap();
     let marked = litepost::incarnation::marked(&desk.app, &desk.file.path).unwrap();
-    assert_eq!(marked, litepost::incarnation::Marked::Same, "it carries its own mark now");
+    assert_eq!(marked, litepost::incarnation::CopyStatus::Same, "it carries its own mark now");
     // A file that was copied beside it is another one, whatever it says.
     desk.store.claim_file(&desk.file.path).unwrap();
     desk.app.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();

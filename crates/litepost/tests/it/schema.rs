@@ -2,7 +2,7 @@
 
 use std::sync::Barrier;
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema::{self, SchemaState};
 use litepost::{NewEvent, StoreError};
 use rusqlite::Connection;
@@ -19,7 +19,7 @@ fn ten_connections_migrate_a_new_file_at_once() {
             .map(|_| {
                 scope.spawn(|| {
                     start.wait();
-                    let mut own = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+                    let mut own = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
                     schema::migrate(&mut own).unwrap().from
                 })
             })
@@ -196,7 +196,7 @@ fn only_migrate_upgrades_a_format_1_file() {
     connection.execute_batch(litepost_testkit::FORMAT_1).unwrap();
     assert_eq!(schema::install(&mut connection).unwrap().to, 1);
     schema::require_current(&connection).unwrap();
-    assert_eq!(schema::migrate(&mut connection).unwrap(), schema::Migrated { from: Some(1), to: 3 });
+    assert_eq!(schema::migrate(&mut connection).unwrap(), schema::MigrationReport { from: Some(1), to: 3 });
     assert!(!connection.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'view'").unwrap().exists([]).unwrap());
 }
 
@@ -253,14 +253,14 @@ fn foreign_newer_and_damaged_files_are_refused_and_left_alone() {
 fn what_is_no_database_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing.db");
-    let error = connection::open(&missing, Access::ReadWrite).unwrap_err();
+    let error = connection::open(&missing, AccessMode::ReadWrite).unwrap_err();
     assert_eq!(error.to_string(), format!("{} does not exist", missing.display()));
     assert!(!missing.exists());
-    let error = connection::open(folder.path(), Access::ReadOnly).unwrap_err();
+    let error = connection::open(folder.path(), AccessMode::ReadOnly).unwrap_err();
     assert_eq!(error.to_string(), format!("{} is not a file", folder.path().display()));
     let text = folder.path().join("notes.txt");
     std::fs::write(&text, "x".repeat(5000)).unwrap();
-    let error = connection::open(&text, Access::ReadWrite).unwrap_err();
+    let error = connection::open(&text, AccessMode::ReadWrite).unwrap_err();
     assert_eq!(error.to_string(), format!("{} is not a SQLite database, or it is encrypted", text.display()));
     assert!(!error.hint().is_empty());
     assert_eq!(std::fs::read(&text).unwrap().len(), 5000);
@@ -310,7 +310,7 @@ fn the_applications_pragmas_stay_as_they_are() {
                 let chunk = log.read_after(litepost_core::Seq::ZERO, 100, usize::MAX).unwrap();
                 assert_eq!(chunk.events().len(), 20);
                 assert_eq!(chunk.events()[3].payload.as_str(), Some("{\"n\":3}"));
-                store.checkpoint(litepost::lanes::Mode::Truncate).unwrap();
+                store.checkpoint(litepost::lanes::CheckpointMode::Truncate).unwrap();
                 litepost::status::read(&file.path, litepost_core::Millis(0)).unwrap();
                 drop((store, log));
                 assert_eq!(read(&file.path), before, "{mode} {page} {encoding}");
@@ -364,7 +364,7 @@ fn a_newer_file_with_the_same_contract_admits_producers_but_no_relay() {
     let (_folder, path) = newer_file(&format!("'min_producer_version_{newer}', '{}'", schema::VERSION));
     let mut app = Connection::open(&path).unwrap();
     let before = std::fs::read(&path).unwrap();
-    let unchanged = schema::Migrated { from: Some(newer), to: newer };
+    let unchanged = schema::MigrationReport { from: Some(newer), to: newer };
     assert_eq!([schema::migrate(&mut app).unwrap(), schema::install(&mut app).unwrap()], [unchanged; 2]);
     schema::require_current(&app).unwrap();
     let refusals = [

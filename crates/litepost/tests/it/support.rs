@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::{NewEvent, schema};
 use rusqlite::{Connection, TransactionBehavior};
 use tempfile::TempDir;
@@ -31,7 +31,7 @@ pub(crate) fn file_with(pragmas: &str) -> File {
 
 /// A writing connection as litepost makes them.
 pub(crate) fn open(path: &Path) -> Connection {
-    connection::open(path, Access::ReadWrite).unwrap()
+    connection::open(path, AccessMode::ReadWrite).unwrap()
 }
 
 /// Writes `count` small events in one transaction.

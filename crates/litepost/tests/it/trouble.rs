@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::schema::{self, SchemaState};
 use litepost::{Durability, EnqueueError, Enqueued, GroupWriter, NewEvent, Outbox, StoreError};
 use rusqlite::Connection;
@@ -60,7 +60,7 @@ fn another_process() {
             fill_the_disk(path, "input/output error (SQLite code 778); the event was not written");
         }
         "read-only file" => {
-            let error = connection::open(path, Access::ReadWrite).unwrap_err();
+            let error = connection::open(path, AccessMode::ReadWrite).unwrap_err();
             assert_eq!(error.to_string(), format!("{} cannot be opened: the file is not writable", path.display()));
         }
         "read-only folder" => {
@@ -85,7 +85,7 @@ fn migrate_when_told(path: &Path) {
     while !path.with_extension("go").exists() {
         std::thread::yield_now();
     }
-    let mut own = Options::new(Access::ReadWrite).create(true).open(path).unwrap();
+    let mut own = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path).unwrap();
     let done = schema::migrate(&mut own).unwrap();
     if done.from.is_none() {
         std::fs::write(path.with_extension(format!("first-{}", std::process::id())), "").unwrap();
@@ -118,7 +118,7 @@ fn fill_the_disk(folder: &Path, message: &str) {
     let ballast = folder.join("ballast");
     for durability in [Durability::Normal, Durability::Full] {
         let path = folder.join(format!("{durability:?}.db"));
-        let mut app = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+        let mut app = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
         connection::enable_wal(&app).unwrap();
         schema::migrate(&mut app).unwrap();
         // Nothing is moved out of the WAL meanwhile: it grows until the disk is full.

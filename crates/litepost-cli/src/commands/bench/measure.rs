@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Barrier;
 use std::time::Duration;
 
-use litepost::connection::{self, Access, Options};
+use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost::{Durability, GroupWriter, NewEvent, enqueue, enqueue_many, schema};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
@@ -66,7 +66,7 @@ impl Scratch {
     /// A new outbox of this name.
     pub(crate) fn outbox(&self, name: &str) -> Result<PathBuf, Failure> {
         let path = self.folder.path().join(name);
-        let mut connection = Options::new(Access::ReadWrite).create(true).open(&path)?;
+        let mut connection = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path)?;
         connection.pragma_update(None, "page_size", self.page_bytes)?;
         connection::enable_wal(&connection)?;
         schema::migrate(&mut connection)?;
@@ -74,7 +74,7 @@ impl Scratch {
     }
 
     pub(crate) fn open(path: &Path, durability: Durability) -> Result<Connection, Failure> {
-        let connection = connection::open(path, Access::ReadWrite)?;
+        let connection = connection::open(path, AccessMode::ReadWrite)?;
         let synchronous = if durability == Durability::Full { "FULL" } else { "NORMAL" };
         connection.pragma_update(None, "synchronous", synchronous)?;
         Ok(connection)

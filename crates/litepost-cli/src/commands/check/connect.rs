@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_relay::config::OnCopy;
 use litepost_relay::stores::Location;
 
@@ -235,7 +235,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
 
 fn is_old_queue(path: &Path) -> bool {
     path.exists()
-        && connection::open(path, Access::ReadOnly).is_ok_and(|found| {
+        && connection::open(path, AccessMode::ReadOnly).is_ok_and(|found| {
             litepost::sqloutbox::is_present(&found).unwrap_or(false)
                 && matches!(litepost::schema::version(&found), Ok(SchemaState::Absent))
         })

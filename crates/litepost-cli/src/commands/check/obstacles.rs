@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
@@ -40,7 +40,7 @@ pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool)
         findings.push(Finding::broken(message, hint));
     }
     findings.extend(unwritable(&file.path));
-    let opened = connection::open(&file.path, Access::ReadOnly);
+    let opened = connection::open(&file.path, AccessMode::ReadOnly);
     if opened.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
         findings.push(Finding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
     }
@@ -52,7 +52,7 @@ pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool)
 }
 
 fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreError> {
-    let connection = connection::open(&file.path, Access::ReadOnly)?;
+    let connection = connection::open(&file.path, AccessMode::ReadOnly)?;
     if sqloutbox::is_present(&connection)? {
         let folder = directory(&file.path);
         if folder.join(LOCK_FILE).exists() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use litepost::StoreError;
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost_relay::stores::Location;
 
@@ -58,7 +58,7 @@ fn is_above(bytes: usize, limit: i64) -> bool {
 /// `max_payload_bytes` and `max_header_bytes`.
 pub(super) fn stored(outbox: &Location) -> Result<[i64; 2], StoreError> {
     let connection = match outbox {
-        Location::File(path) => connection::open(path, Access::ReadOnly)?,
+        Location::File(path) => connection::open(path, AccessMode::ReadOnly)?,
         #[cfg(feature = "postgres")]
         Location::Postgres(outbox) => {
             use litepost_postgres::Limit;

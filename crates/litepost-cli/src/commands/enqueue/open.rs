@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_relay::stores::Location;
 use rusqlite::Connection;
 
@@ -15,7 +15,7 @@ pub(super) fn writer(location: &Location, make: bool) -> Result<Box<dyn Producer
         match location {
             Location::File(path) if make && !path.exists() => Ok(Box::new(new_file(path)?)),
             Location::File(path) => {
-                let connection = connection::open(path, Access::ReadWrite)?;
+                let connection = connection::open(path, AccessMode::ReadWrite)?;
                 litepost::schema::require_current(&connection)?;
                 Ok(Box::new(connection))
             }
@@ -32,7 +32,7 @@ fn new_file(path: &Path) -> Result<Connection, Failure> {
             Failure::user(format!("cannot create the directory {}: {error}", folder.display()), "check the permissions")
         })?;
     }
-    let mut connection = connection::Options::new(Access::ReadWrite).create(true).open(path)?;
+    let mut connection = connection::ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(path)?;
     connection::enable_wal(&connection)?;
     litepost::schema::install(&mut connection)?;
     Ok(connection)

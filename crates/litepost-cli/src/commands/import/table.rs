@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
 use litepost_relay::config::{Config, OutboxFile, Purpose};
 use litepost_store::meta;
@@ -37,7 +37,7 @@ struct Report {
 }
 
 pub(super) fn run(command: &Import) -> Result<(), Failure> {
-    let access = if command.dry_run { Access::ReadOnly } else { Access::ReadWrite };
+    let access = if command.dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite };
     let open = |path: &Path| -> Result<Connection, Failure> {
         let connection = connection::open(path, access)?;
         connection.pragma_update(None, "synchronous", "FULL")?;

@@ -5,7 +5,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use litepost::location::{Pattern, real};
+use litepost::location::{PathPattern, real};
 
 use super::{Answers, cannot_write, paths};
 use crate::failure::Failure;
@@ -62,7 +62,7 @@ pub(super) fn write(folder: &Path, answers: &Answers, out: &mut Out) -> Result<(
 
 fn database_owner(folder: &Path, answers: &Answers) -> Option<Owner> {
     let outbox = paths::outbox_files(answers)?;
-    let files = Pattern::new(folder, &outbox).map_or_else(|| vec![folder.join(&outbox)], |pattern| pattern.files());
+    let files = PathPattern::new(folder, &outbox).map_or_else(|| vec![folder.join(&outbox)], |pattern| pattern.files());
     platform::owner(files.first()?)
 }
 

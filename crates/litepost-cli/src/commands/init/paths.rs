@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use litepost::location::{Pattern, database_path};
+use litepost::location::{PathPattern, database_path};
 
 use super::{Answers, SinkKind};
 
@@ -22,7 +22,9 @@ pub(super) fn written_files(answers: &Answers) -> Vec<PathBuf> {
 
 /// The directory that holds `file`, or all matches of that pattern.
 pub(super) fn directory(folder: &Path, file: &Path) -> PathBuf {
-    normalize(&Pattern::new(folder, file).map_or_else(|| folder.join(file).join(".."), |pattern| pattern.file_of("")))
+    normalize(
+        &PathPattern::new(folder, file).map_or_else(|| folder.join(file).join(".."), |pattern| pattern.file_of("")),
+    )
 }
 
 /// An absolute `path` without `.` and `..`. Links are not followed.

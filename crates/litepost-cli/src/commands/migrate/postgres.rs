@@ -1,7 +1,7 @@
 //! `litepost migrate` for an outbox in PostgreSQL. The database and its schema must exist.
 
 use litepost::limits::ByteLimit;
-use litepost::schema::Repair;
+use litepost::schema::RepairReport;
 use litepost_postgres::{PostgresStore, SchemaState, schema};
 use litepost_relay::stores;
 use litepost_store::{Store as _, StoreError};
@@ -13,7 +13,7 @@ pub(super) fn migrate(
     limit: Option<Limit>,
     bytes: &[(ByteLimit, Option<i64>)],
 ) -> Result<Done, StoreError> {
-    let mut repair = Repair::default();
+    let mut repair = RepairReport::default();
     match store.schema_state()? {
         SchemaState::Damaged { missing } => repair.recreated.push(missing),
         SchemaState::Newer(found) => return Err(StoreError::SchemaNewer { found, known: schema::VERSION }),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_relay::config::{Config, Replica};
 use litepost_relay::relay::{Drained, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
@@ -185,7 +185,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
 
 /// Says how replication can delay or fail the application's transactions.
 fn warn_of_locks(database: &Path) -> Result<(), Failure> {
-    let (source, file) = (database.display(), connection::open(database, Access::ReadOnly)?);
+    let (source, file) = (database.display(), connection::open(database, AccessMode::ReadOnly)?);
     if connection::journal_mode(&file)? != "wal" {
         report::say(&format!(
             "warning: {source} is not in WAL mode, so the application waits for replication's reads and writes\n  \

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost_inbox::{Dialect, Inbox, InboxOptions};
 use litepost_replicate::Error;
 use litepost_replicate::catalog::quote;
@@ -36,7 +36,7 @@ pub(super) fn copy(source: &Path, table: &str, target: &Address) -> Result<(), F
     let refused =
         |error: tokio_postgres::Error| failed(error.as_db_error().map_or("the connection failed", |db| db.message()));
     let server = target.postgres().ok_or_else(|| failed("the target is not PostgreSQL"))?;
-    let file = connection::open(source, Access::ReadOnly)?;
+    let file = connection::open(source, AccessMode::ReadOnly)?;
     let options = options(&file, table).map_err(Error::from)?;
     let schema = Inbox::with_options(table, options)?.schema(Dialect::Postgres);
     let (select, insert) = statements(table, options);

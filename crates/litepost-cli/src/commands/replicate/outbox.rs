@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use litepost::connection::{self, Access};
-use litepost::export::{self, Export};
+use litepost::connection::{self, AccessMode};
+use litepost::export::{self, OutboxExport};
 use litepost_core::Seq;
 use litepost_postgres::{Import, PostgresStore};
 use litepost_relay::stores::Location;
@@ -39,7 +39,7 @@ impl<'a> Move<'a> {
     /// Changes nothing. `None` if the target is not PostgreSQL, or the application does not use the outbox.
     pub(super) fn plan(source: &'a Path, target: &Address) -> Result<Option<Self>, Failure> {
         let Some(target) = outbox_in(target) else { return Ok(None) };
-        let file = connection::open(source, Access::ReadOnly)?;
+        let file = connection::open(source, AccessMode::ReadOnly)?;
         let is_closed = export::is_closed(&file)?;
         // First, because a snapshot adds events.
         if !is_closed {
@@ -69,7 +69,7 @@ impl<'a> Move<'a> {
     /// source open, they are resumed.
     pub(super) fn run(&self, replicas: &[String]) -> Result<(), Failure> {
         let moved = self.pause(replicas).and_then(|()| self.transfer(replicas));
-        if moved.is_err() && !export::is_closed(&connection::open(self.source, Access::ReadOnly)?)? {
+        if moved.is_err() && !export::is_closed(&connection::open(self.source, AccessMode::ReadOnly)?)? {
             let mut operator = self.operator()?;
             for pause in operator.read(|snapshot| snapshot.pauses())? {
                 if pause.reason.as_deref() == Some(REASON) {
@@ -99,9 +99,9 @@ impl<'a> Move<'a> {
     }
 
     fn transfer(&self, replicas: &[String]) -> Result<(), StoreError> {
-        let mut file = connection::open(self.source, Access::ReadWrite)?;
+        let mut file = connection::open(self.source, AccessMode::ReadWrite)?;
         self.target.import(&self.origin, |import| {
-            let export = Export::begin(&mut file)?;
+            let export = OutboxExport::begin(&mut file)?;
             if !self.is_closed {
                 changes::require_finished(export.connection()).map_err(|error| match error {
                     Error::Store(error) => error,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use litepost::connection::{self, Access};
+use litepost::connection::{self, AccessMode};
 use litepost::platform::{FileId, file_id};
 use litepost_relay::config::Replica;
 use litepost_relay::replica::Progress;
@@ -106,7 +106,7 @@ fn read(database: &Path, open: Option<Open>) -> Option<(Vec<Progress>, Open)> {
     let file = file_id(database).ok()?;
     let connection = match open {
         Some((known, connection)) if known == file => connection,
-        _ => connection::open(database, Access::ReadOnly).ok()?,
+        _ => connection::open(database, AccessMode::ReadOnly).ok()?,
     };
     Some((litepost_replicate::progress(&connection).ok()?, (file, connection)))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use litepost::location::{Pattern, real};
+use litepost::location::{PathPattern, real};
 use litepost_relay::config::Purpose;
 use litepost_relay::replica;
 use litepost_relay::stores::Location;
@@ -131,7 +131,7 @@ fn files(command: &Replicate) -> Result<Vec<(PathBuf, Option<String>)>, Failure>
         let declared = select::sources(command, &select::replicas(&select::declared(command, Purpose::Look)?))?;
         return Ok(declared.into_iter().map(|replica| (replica.database, Some(replica.name.to_string()))).collect());
     };
-    let files = match Pattern::new(Path::new(""), source) {
+    let files = match PathPattern::new(Path::new(""), source) {
         Some(pattern) => select::chosen(
             command,
             pattern.files().into_iter().map(|file| (Some(pattern.name_of(&file)), file)).collect(),

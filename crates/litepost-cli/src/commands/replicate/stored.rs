@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost_relay::replica::{self, Options};
 use litepost_replicate::destination::SourceTag;
 use litepost_replicate::{Error, MaxBacklog, TimeZones};
@@ -25,7 +25,7 @@ pub(super) fn has_content(file: &Path) -> bool {
 impl Stored {
     /// For a pattern, the choices of the first file that has the replica, with the exclusions of all.
     pub(super) fn read(source: &Path, name: &str) -> Result<Self, Error> {
-        let Some(pattern) = Pattern::new(Path::new(""), source) else { return Self::of_file(source, name) };
+        let Some(pattern) = PathPattern::new(Path::new(""), source) else { return Self::of_file(source, name) };
         let options = |file: PathBuf| Some((litepost_replicate::stored_options(&file, name).ok()??, file));
         let mut started = pattern.files().into_iter().filter(|file| has_content(file)).filter_map(options);
         let mut stored = started.find_map(|(_, file)| Self::of_file(&file, name).ok()).unwrap_or_default();

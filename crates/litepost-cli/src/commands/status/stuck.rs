@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost::sqloutbox::{self, Stuck, StuckReason};
+use litepost::sqloutbox::{self, StuckReason, StuckSqloutboxRow};
 use litepost_relay::config::OutboxFile;
 use serde::Serialize;
 
@@ -18,7 +18,7 @@ pub(crate) struct StuckRow {
     #[serde(serialize_with = "lossy")]
     pub(crate) database: PathBuf,
     #[serde(flatten)]
-    pub(crate) row: Stuck,
+    pub(crate) row: StuckSqloutboxRow,
 }
 
 fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {

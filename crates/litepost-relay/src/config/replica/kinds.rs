@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost_replicate::destination::Address;
 use litepost_replicate::{MaxBacklog, Options, Replication, TimeZones};
 
@@ -117,7 +117,7 @@ pub(super) fn build(
             replication.sink_factory()
         }
         (Some(column), None) => {
-            let pattern = Pattern::new(&settings.base_dir, &database);
+            let pattern = PathPattern::new(&settings.base_dir, &database);
             replication.pattern_factory(pattern.ok_or_else(|| SinkConfigError::new("", "has no source name"))?, &column)
         }
     };

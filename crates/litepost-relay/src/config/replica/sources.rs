@@ -1,6 +1,6 @@
 //! Checks which files a replica reads, and the keys that let many of them share its tables.
 
-use litepost::location::Pattern;
+use litepost::location::PathPattern;
 use litepost_replicate::destination::SourceTag;
 
 use crate::config::build_context::BuildContext;
@@ -14,10 +14,10 @@ pub(super) fn database<'a>(
     target: &TargetSpec,
     context: &BuildContext<'_>,
     problems: &mut Vec<Problem>,
-) -> Option<(&'a str, Option<Pattern>)> {
+) -> Option<(&'a str, Option<PathPattern>)> {
     let hint = match (&app.keys.database, &app.keys.db_dir) {
         (Some(given), _) if app.postgres.is_none() => {
-            let pattern = Pattern::new(context.folder, given.value.as_ref());
+            let pattern = PathPattern::new(context.folder, given.value.as_ref());
             if pattern.is_none() || target.sources.source_column.is_some() {
                 return Some((&given.value, pattern));
             }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
-use litepost::incarnation::{Marked, marked};
+use litepost::connection::{self, AccessMode};
+use litepost::incarnation::{CopyStatus, marked};
 use litepost::write_lock::MigrationGuard;
 use litepost_replicate::Capture;
 
@@ -45,9 +45,9 @@ impl Source {
             return;
         }
         let is_ready = move || {
-            connection::open(&path, Access::ReadOnly).is_ok_and(|open| {
+            connection::open(&path, AccessMode::ReadOnly).is_ok_and(|open| {
                 (!has_replica || Capture::is_installed(&open).unwrap_or(false))
-                    && (!may_be_new || marked(&open, &path).is_ok_and(|mark| mark != Marked::Not))
+                    && (!may_be_new || marked(&open, &path).is_ok_and(|mark| mark != CopyStatus::Not))
             })
         };
         // SQLite deletes the -wal of an empty file that it opens.

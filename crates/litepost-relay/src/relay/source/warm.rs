@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use litepost::lanes::Mode;
+use litepost::lanes::CheckpointMode;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -41,7 +41,7 @@ impl Kept {
             return None;
         }
         if connection.file.keeps_wal_alone() {
-            connection.store.checkpoint(Mode::Truncate).ok()?;
+            connection.store.checkpoint(CheckpointMode::Truncate).ok()?;
         }
         connection.store.reset().ok()?;
         let wal = connection.file.wal().and_then(stamp);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use litepost::location::{Pattern, beside};
+use litepost::location::{PathPattern, beside};
 use litepost_relay::config::Replica;
 use litepost_relay::replica::{self, Progress};
 
@@ -44,7 +44,7 @@ impl File {
 
 pub(super) struct PatternProgress {
     name: Arc<str>,
-    pattern: Pattern,
+    pattern: PathPattern,
     files: HashMap<PathBuf, File>,
     /// The last line, and when it was printed.
     reported: Option<(String, Instant)>,
@@ -53,7 +53,7 @@ pub(super) struct PatternProgress {
 
 impl PatternProgress {
     pub(super) fn new(replica: &Replica) -> Option<Self> {
-        let pattern = Pattern::new(Path::new(""), &replica.database)?;
+        let pattern = PathPattern::new(Path::new(""), &replica.database)?;
         Some(Self { name: Arc::clone(&replica.name), pattern, files: HashMap::new(), reported: None, bar: None })
     }
 

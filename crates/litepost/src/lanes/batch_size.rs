@@ -14,17 +14,17 @@ const ROWS_FIRST: u32 = 64;
 const HOLD: Duration = Duration::from_micros(1_500);
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct PruneBatchSize {
     rows: u32,
 }
 
-impl Default for Pace {
+impl Default for PruneBatchSize {
     fn default() -> Self {
         Self { rows: ROWS_FIRST }
     }
 }
 
-impl Pace {
+impl PruneBatchSize {
     /// How many rows the next transaction takes.
     pub(super) fn rows(&self) -> u32 {
         self.rows
@@ -47,7 +47,7 @@ mod tests {
     #[test]
     fn pruning_takes_smaller_steps_where_they_take_long_and_larger_ones_again() {
         let (slow, fair, fast) = (Duration::from_millis(20), Duration::from_millis(1), Duration::from_micros(300));
-        let mut pace = Pace::default();
+        let mut pace = PruneBatchSize::default();
         assert!(pace.rows() < ROWS_MAX, "the first step is careful");
         for _ in 0..20 {
             pace.held(slow);

@@ -7,11 +7,11 @@
 use rusqlite::{Connection, OptionalExtension as _, Transaction, TransactionBehavior, params};
 use serde_json::json;
 
-use super::layout::Layout;
+use super::layout::SqloutboxTables;
 use super::rows::{DELETE_LETTER, DELETE_WAITING};
 use crate::admin::audit;
-use crate::cached::Cached as _;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::CachedStatements as _;
+use crate::error::{ErrorContext as _, StoreError};
 use crate::operate::AuditAttribution;
 use crate::schema::{self, SchemaState};
 
@@ -20,7 +20,7 @@ const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now')";
 
 /// Who performs an operation, and whether it is a dry run.
 #[derive(Clone, Debug)]
-pub struct Deed {
+pub struct OperationContext {
     /// Recorded in the audit trail, if the file has litepost's tables.
     pub who: AuditAttribution,
     /// Whether to only report what would happen.
@@ -29,10 +29,15 @@ pub struct Deed {
 
 /// Moves a row that waits in the queue to sqloutbox's dead letters. False when no such row waits, or when the file is of a
 /// version that has no dead letters.
-pub fn skip_waiting(connection: &mut Connection, namespace: &str, seq: i64, deed: &Deed) -> Result<bool, StoreError> {
+pub fn skip_waiting(
+    connection: &mut Connection,
+    namespace: &str,
+    seq: i64,
+    deed: &OperationContext,
+) -> Result<bool, StoreError> {
     let doing = "skipping a sqloutbox row";
     let tx = begin(connection, deed, doing)?;
-    if !Layout::read(&tx)?.is_some_and(|layout| layout.dead) {
+    if !SqloutboxTables::read(&tx)?.is_some_and(|layout| layout.dead) {
         return Ok(false);
     }
     if deed.dry_run {
@@ -74,11 +79,11 @@ pub fn replay_dead(
     connection: &mut Connection,
     namespace: &str,
     seq: i64,
-    deed: &Deed,
+    deed: &OperationContext,
 ) -> Result<Option<i64>, StoreError> {
     let doing = "replaying a sqloutbox dead letter";
     let tx = begin(connection, deed, doing)?;
-    let Some(layout) = Layout::read(&tx)?.filter(|layout| layout.dead) else { return Ok(None) };
+    let Some(layout) = SqloutboxTables::read(&tx)?.filter(|layout| layout.dead) else { return Ok(None) };
     if deed.dry_run {
         let sql = "SELECT 1 + max((SELECT coalesce(max(seq), 0) FROM main.outbox_queue), \
                    (SELECT coalesce(max(seq), 0) FROM main.sqlite_sequence WHERE name = 'outbox_queue')) \
@@ -124,14 +129,18 @@ pub fn replay_dead(
     Ok(Some(new))
 }
 
-fn begin<'a>(connection: &'a mut Connection, deed: &Deed, doing: &'static str) -> Result<Transaction<'a>, StoreError> {
+fn begin<'a>(
+    connection: &'a mut Connection,
+    deed: &OperationContext,
+    doing: &'static str,
+) -> Result<Transaction<'a>, StoreError> {
     let behavior = if deed.dry_run { TransactionBehavior::Deferred } else { TransactionBehavior::Immediate };
     connection.transaction_with_behavior(behavior).doing(doing)
 }
 
 fn finish(
     tx: Transaction<'_>,
-    deed: &Deed,
+    deed: &OperationContext,
     action: &'static str,
     detail: &serde_json::Value,
     doing: &'static str,

@@ -8,32 +8,32 @@ use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use super::Answer;
+use super::EnqueueResult;
 use crate::enqueue_error::EnqueueError;
 
-/// Where the events of one transaction find their answers.
+/// Holds the results of one transaction's events.
 #[derive(Debug, Default)]
-pub(super) struct Seats {
-    inner: Mutex<Inner>,
+pub(super) struct ResultSlots {
+    inner: Mutex<ResultSlotsState>,
     answered: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct ResultSlotsState {
     /// By seat; `None` for an answer that was fetched, or that there is none for.
-    answers: Option<Vec<Option<Answer>>>,
+    answers: Option<Vec<Option<EnqueueResult>>>,
     wakers: Vec<(usize, Waker)>,
     /// Threads that wait.
     waiting: usize,
 }
 
-impl Seats {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+impl ResultSlots {
+    fn lock(&self) -> MutexGuard<'_, ResultSlotsState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Leaves the answers, in the order of the seats. The first ones stand.
-    pub(super) fn answer(&self, answers: Vec<Answer>) {
+    pub(super) fn answer(&self, answers: Vec<EnqueueResult>) {
         let mut inner = self.lock();
         if inner.answers.is_some() {
             return;
@@ -51,29 +51,29 @@ impl Seats {
     }
 }
 
-impl Inner {
+impl ResultSlotsState {
     /// The answer, once there is one. A seat that was left without any will never get one.
-    fn take(&mut self, seat: usize) -> Option<Answer> {
+    fn take(&mut self, seat: usize) -> Option<EnqueueResult> {
         let answers = self.answers.as_mut()?;
         answers.get_mut(seat).map_or(Some(Err(EnqueueError::WriterStopped)), Option::take)
     }
 }
 
-/// The result of a queued event. Await it, or block on [`Pending::wait`].
+/// The result of a queued event. Await it, or block on [`PendingEnqueue::wait`].
 #[derive(Debug)]
 #[must_use = "check the result to know whether the event was committed"]
-pub struct Pending {
-    seats: Arc<Seats>,
+pub struct PendingEnqueue {
+    seats: Arc<ResultSlots>,
     seat: usize,
 }
 
-impl Pending {
-    pub(super) fn new(seats: &Arc<Seats>, seat: usize) -> Self {
+impl PendingEnqueue {
+    pub(super) fn new(seats: &Arc<ResultSlots>, seat: usize) -> Self {
         Self { seats: Arc::clone(seats), seat }
     }
 
     /// Blocks until the event is committed or refused.
-    pub fn wait(self) -> Answer {
+    pub fn wait(self) -> EnqueueResult {
         let mut inner = self.seats.lock();
         loop {
             if let Some(answer) = inner.take(self.seat) {
@@ -86,10 +86,10 @@ impl Pending {
     }
 }
 
-impl Future for Pending {
-    type Output = Answer;
+impl Future for PendingEnqueue {
+    type Output = EnqueueResult;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Answer> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<EnqueueResult> {
         let mut inner = self.seats.lock();
         if let Some(answer) = inner.take(self.seat) {
             return Poll::Ready(answer);
