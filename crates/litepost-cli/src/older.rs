@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use litepost_relay::config::OnCopy;
-use litepost_relay::config::{Config, OutboxFile, Problem, Succession};
+use litepost_relay::config::{Config, OutboxFile, Problem, SuccessionPolicy};
 use litepost_store::lanes::StartPosition;
 use litepost_store::routing::{older_events, would_continue};
 use serde::Serialize;
@@ -43,7 +43,7 @@ pub(crate) fn count(config: &Config, connects: bool) -> Vec<Older> {
         let heirs = would_continue(&*state, &filters).unwrap_or_default();
         for sink in source.destinations.iter().filter(|sink| heirs.iter().any(|name| **name == *sink.name)) {
             if sink.start == StartPosition::Now
-                || sink.factory.extra_settings().succession == Some(Succession::Unspecified)
+                || sink.factory.extra_settings().succession == Some(SuccessionPolicy::Unspecified)
             {
                 all.entry(sink.name.to_string()).or_insert_with_key(|name| Older::none(name)).should_continue = true;
             }

@@ -12,15 +12,15 @@ use litepost_store::routing::{ConfiguredDestination, LanePosition, has_other_fil
 use litepost_store::{StoreError, StoredState};
 
 use crate::destination::{DestinationConfig, split_of};
-use crate::lane::Starts;
+use crate::lane::HandlerStarts;
 use crate::lane_usage::LaneUsage;
-use crate::report::Drained;
+use crate::report::DrainOutcome;
 
 /// Longer than a live relay leaves its lanes free.
 const TAKE_BACK_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum AssignmentPhase {
     /// The assignment has been neither in effect nor refused since the start or reload.
     New,
     InEffect,
@@ -43,46 +43,47 @@ pub(crate) enum AssignmentStep {
 
 /// The state of one destination's configured assignment. It outlives the turns of the outbox.
 #[derive(Clone)]
-pub(crate) struct Assignment {
+pub(crate) struct AssignmentTracker {
     pub(crate) split: LaneAssignment,
     pub(crate) usage: LaneUsage,
     /// The trial starts of a handler.
-    pub(crate) starts: Option<Starts>,
+    pub(crate) starts: Option<HandlerStarts>,
     /// Whether the standby was logged.
     pub(crate) is_logged: bool,
-    phase: Phase,
+    phase: AssignmentPhase,
     /// Why the last change was refused.
     refusal: Option<String>,
 }
 
-impl Assignment {
+impl AssignmentTracker {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let starts = Starts::of(destination.factory.extra_settings().program);
+        let starts = HandlerStarts::of(destination.factory.extra_settings().program);
         Self {
             split: split_of(destination),
             usage: LaneUsage::default(),
             starts,
             is_logged: false,
-            phase: Phase::New,
+            phase: AssignmentPhase::New,
             refusal: None,
         }
     }
 
     pub(crate) fn is_in_effect(&self) -> bool {
-        self.phase == Phase::InEffect
+        self.phase == AssignmentPhase::InEffect
     }
 
     pub(crate) fn is_standing_by(&self) -> bool {
-        self.phase == Phase::StandingBy
+        self.phase == AssignmentPhase::StandingBy
     }
 
     pub(crate) fn applied(&mut self) {
-        (self.phase, self.refusal, self.is_logged, self.usage) = (Phase::InEffect, None, false, LaneUsage::default());
+        (self.phase, self.refusal, self.is_logged, self.usage) =
+            (AssignmentPhase::InEffect, None, false, LaneUsage::default());
     }
 
     /// Returns whether the error differs from the last one.
     pub(crate) fn refused(&mut self, error: &str) -> bool {
-        (self.phase, self.usage) = (Phase::StandingBy, LaneUsage::default());
+        (self.phase, self.usage) = (AssignmentPhase::StandingBy, LaneUsage::default());
         self.refusal.replace(error.to_owned()).as_deref() != Some(error)
     }
 
@@ -94,18 +95,20 @@ impl Assignment {
             return AssignmentStep::Join;
         }
         let is_abandoned = *unused_for >= Some(TAKE_BACK_AFTER) && !self.is_paused();
-        let is_trial_due = self.starts.as_ref().is_none_or(Starts::is_trial_due);
+        let is_trial_due = self.starts.as_ref().is_none_or(HandlerStarts::is_trial_due);
         let is_held = lanes.iter().any(LanePosition::is_held);
         let step;
         (self.phase, step) = match self.phase {
-            Phase::New if is_abandoned || (unused_for.is_some() && *changes == 0) => {
-                (Phase::New, AssignmentStep::TakeUnused)
+            AssignmentPhase::New if is_abandoned || (unused_for.is_some() && *changes == 0) => {
+                (AssignmentPhase::New, AssignmentStep::TakeUnused)
             }
-            Phase::New if is_held && may_ask && is_trial_due => (Phase::New, AssignmentStep::AskHolders),
-            Phase::New => (Phase::New, AssignmentStep::StandBy),
-            Phase::TakingBack if is_unfinished => (Phase::TakingBack, AssignmentStep::TakeUnused),
-            _ if is_abandoned => (Phase::TakingBack, AssignmentStep::TakeUnused),
-            _ => (Phase::StandingBy, AssignmentStep::StandBy),
+            AssignmentPhase::New if is_held && may_ask && is_trial_due => {
+                (AssignmentPhase::New, AssignmentStep::AskHolders)
+            }
+            AssignmentPhase::New => (AssignmentPhase::New, AssignmentStep::StandBy),
+            AssignmentPhase::TakingBack if is_unfinished => (AssignmentPhase::TakingBack, AssignmentStep::TakeUnused),
+            _ if is_abandoned => (AssignmentPhase::TakingBack, AssignmentStep::TakeUnused),
+            _ => (AssignmentPhase::StandingBy, AssignmentStep::StandBy),
         };
         step
     }
@@ -115,16 +118,16 @@ impl Assignment {
     }
 
     /// What a drain reports of a destination that stands by.
-    pub(crate) fn standby_reason(&self) -> Drained {
+    pub(crate) fn standby_reason(&self) -> DrainOutcome {
         let holder = self.usage.lanes.iter().find_map(|at| at.holder.clone());
         match &self.refusal {
-            Some(error) => Drained::Failed { error: error.clone() },
-            None if self.is_paused() => Drained::Paused,
-            None => Drained::HeldElsewhere { by: holder.unwrap_or_else(|| "a relay with other lanes".to_owned()) },
+            Some(error) => DrainOutcome::Failed { error: error.clone() },
+            None if self.is_paused() => DrainOutcome::Paused,
+            None => DrainOutcome::HeldElsewhere { by: holder.unwrap_or_else(|| "a relay with other lanes".to_owned()) },
         }
     }
 
-    /// Whether a drain should wait, because no other relay is known to serve the lanes. See [`crate::Settings::final_drain`].
+    /// Whether a drain should wait, because no other relay is known to serve the lanes. See [`crate::DispatcherSettings::final_drain`].
     pub(crate) fn may_become_unused(&self, final_drain: Option<Duration>) -> bool {
         let is_served = |at: &LanePosition| {
             let runs_here = at.holder.as_deref().and_then(HolderInfo::of).is_some_and(|holder| holder.runs_here());

@@ -11,27 +11,27 @@ use crate::lane::filters_of;
 
 /// The destinations of an outbox and the topics that they take. A reload changes it.
 #[derive(Clone, Default)]
-pub struct Coverage {
-    known: Arc<Mutex<Known>>,
+pub struct TopicCoverage {
+    known: Arc<Mutex<CoverageState>>,
     /// Each connection attempt of a replica holds a weak reference.
     connecting: Arc<()>,
 }
 
 #[derive(Default)]
-struct Known {
-    takers: Vec<Taker>,
+struct CoverageState {
+    takers: Vec<DestinationTopics>,
     wanted: Vec<(DestinationFilter, LaneAssignment)>,
     /// The unrouted topics that have already been logged.
     told: Vec<ExcludedEventKind>,
 }
 
-impl Known {
+impl CoverageState {
     fn has_only_replicas(&self) -> bool {
         !self.takers.is_empty() && self.takers.iter().all(|taker| taker.topics.is_internal())
     }
 }
 
-struct Taker {
+struct DestinationTopics {
     name: String,
     topics: TopicFilter,
     /// Whether it executes statements.
@@ -40,7 +40,7 @@ struct Taker {
     asks: bool,
 }
 
-impl Coverage {
+impl TopicCoverage {
     /// Whether a replica is connecting. The outbox shows its previous outage until that has ended.
     pub fn has_connecting_replica(&self) -> bool {
         Arc::weak_count(&self.connecting) > 0
@@ -53,7 +53,7 @@ impl Coverage {
 
     /// Replaces the destinations.
     pub fn set(&self, destinations: &[DestinationConfig]) {
-        let takers = destinations.iter().map(|d| Taker {
+        let takers = destinations.iter().map(|d| DestinationTopics {
             name: d.name.to_string(),
             topics: d.pipeline.topics.clone(),
             statements: d.pipeline.statements_only,
@@ -61,7 +61,7 @@ impl Coverage {
         });
         let routings = filters_of(destinations, false);
         let wanted = routings.iter().map(|own| own.routing.clone()).zip(destinations.iter().map(split_of)).collect();
-        let known = Known { takers: takers.collect(), wanted, told: Vec::new() };
+        let known = CoverageState { takers: takers.collect(), wanted, told: Vec::new() };
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
@@ -82,7 +82,8 @@ impl Coverage {
             return;
         }
         for left in left {
-            let takes = |taker: &Taker| (left.statement || !taker.statements) && taker.topics.matches(&left.topic);
+            let takes =
+                |taker: &DestinationTopics| (left.statement || !taker.statements) && taker.topics.matches(&left.topic);
             if known.takers.iter().any(takes) || known.told.len() >= TOLD_MAX || known.told.contains(&left) {
                 continue;
             }

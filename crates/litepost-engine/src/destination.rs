@@ -7,7 +7,7 @@ use litepost_core::{Lane, LaneAssignment, PipelineConfig};
 use litepost_store::lanes::StartPosition;
 
 use crate::extra::ExtraSettings;
-use crate::pace::Pace;
+use crate::pace::PollingPolicy;
 use crate::sink::SinkFactory;
 
 /// One destination of one file.
@@ -28,7 +28,7 @@ pub struct DestinationConfig {
     /// The lease duration in milliseconds: how long a dead relay keeps its lanes.
     pub lease_ms: i64,
     /// The configured waits that fill a batch, if any.
-    pub pace: Option<Pace>,
+    pub pace: Option<PollingPolicy>,
     /// The most events per second that this relay sends to the destination, over all its lanes; `None` for no limit.
     pub rate_limit: Option<u32>,
     /// A fingerprint of the settings that `factory` was built from; `None` if they are unknown. A reload compares it to find the

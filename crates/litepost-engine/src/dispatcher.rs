@@ -20,21 +20,21 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use self::reassignment::Reassignment;
-use self::registration::{Registration, RegistrationOutcome};
-use self::renames::{Renames, Waiting};
+use self::reassignment::ReassignmentTask;
+use self::registration::{RegistrationOutcome, RegistrationRequest};
+use self::renames::{DeferredRegistration, RenameWatches};
 pub use self::tasks::failed_lanes;
-use self::tasks::{Running, Tasks, unstarted_lanes};
-use crate::assignment::{Assignment, AssignmentStep};
+use self::tasks::{LaneTasks, RunningDestination, unstarted_lanes};
+use crate::assignment::{AssignmentStep, AssignmentTracker};
 use crate::destination::{DestinationConfig, pipeline_of};
-use crate::lane::{LaneTask, LaneTurns, Shared, filters_of, stop_within_ms};
+use crate::lane::{LaneTask, LaneTurns, SharedLaneState, filters_of, stop_within_ms};
 use crate::memory::LaneMemory;
-use crate::meter::Meter;
-use crate::orders::{Order, Orders};
+use crate::meter::LaneMetrics;
+use crate::orders::{DestinationUpdate, DestinationUpdates};
 use crate::outbox::OpenOutbox;
-use crate::pace::Pace;
-use crate::pulse::Pulse;
-use crate::report::{Drained, LaneReport};
+use crate::pace::PollingPolicy;
+use crate::pulse::RelayHeartbeats;
+use crate::report::{DrainOutcome, LaneReport};
 use crate::writer::WriterHandle;
 
 /// The delay between attempts to register a destination that the outbox does not know.
@@ -48,11 +48,11 @@ const FORGOTTEN: &str =
     "it was forgotten; remove it from the configuration, or restart the relay to add it as a new destination";
 
 /// The settings that all lanes of an outbox share.
-pub struct Settings {
+pub struct DispatcherSettings {
     /// The relay's random identity.
     pub owner: String,
     /// The lanes' heartbeats, for the watchdog.
-    pub pulse: Pulse,
+    pub pulse: RelayHeartbeats,
     /// Stops all lanes gracefully.
     pub stop: CancellationToken,
     /// Whether lanes end when they have nothing to deliver.
@@ -75,16 +75,16 @@ pub struct Settings {
 pub struct Dispatcher<'a> {
     open: &'a OpenOutbox,
     destinations: &'a mut Vec<DestinationConfig>,
-    orders: &'a mut Orders,
-    settings: Settings,
-    tasks: Tasks,
+    orders: &'a mut DestinationUpdates,
+    settings: DispatcherSettings,
+    tasks: LaneTasks,
     /// Registered and not started yet.
     ready: Vec<DestinationConfig>,
     /// The destinations that wait for a rename, or for their lane assignment.
-    waiting: Vec<Waiting>,
+    waiting: Vec<DeferredRegistration>,
     /// The destinations that the outbox has had under their present settings.
     known: Vec<DestinationConfig>,
-    renames: Renames,
+    renames: RenameWatches,
     /// The filters of `destinations`, for the lanes.
     configured: watch::Sender<Arc<[ConfiguredDestination]>>,
 }
@@ -95,8 +95,8 @@ impl<'a> Dispatcher<'a> {
     pub async fn register(
         open: &'a OpenOutbox,
         destinations: &'a mut Vec<DestinationConfig>,
-        orders: &'a mut Orders,
-        settings: Settings,
+        orders: &'a mut DestinationUpdates,
+        settings: DispatcherSettings,
     ) -> Result<Self, String> {
         let configured = watch::Sender::new(filters_of(destinations, settings.is_table_file));
         let mut this = Self {
@@ -104,11 +104,11 @@ impl<'a> Dispatcher<'a> {
             destinations,
             orders,
             settings,
-            tasks: Tasks::default(),
+            tasks: LaneTasks::default(),
             ready: Vec::new(),
             waiting: Vec::new(),
             known: Vec::new(),
-            renames: Renames::default(),
+            renames: RenameWatches::default(),
             configured,
         };
         let mut tries = 0;
@@ -152,7 +152,7 @@ impl<'a> Dispatcher<'a> {
         }
     }
 
-    /// Delivers what is pending. Needs [`Settings::until_idle`].
+    /// Delivers what is pending. Needs [`DispatcherSettings::until_idle`].
     pub async fn drain(&mut self) {
         loop {
             let ready = self.finish_changes().await;
@@ -206,7 +206,7 @@ impl<'a> Dispatcher<'a> {
         self.settings.stop.is_cancelled()
     }
 
-    fn apply(&mut self, order: Order) {
+    fn apply(&mut self, order: DestinationUpdate) {
         if order.is_reload {
             self.settings.memory.reload_assignments(&order.destinations);
         }
@@ -230,14 +230,14 @@ impl<'a> Dispatcher<'a> {
             return;
         }
         for destination in ready {
-            let shared = Shared::new(&destination);
+            let shared = SharedLaneState::new(&destination);
             let (stop, count) = (self.settings.stop.child_token(), destination.lanes.max(1));
             for index in 0..count {
                 let lane = self.lane(&destination, Lane { index, count }, shared.clone(), stop.clone());
                 let id = self.tasks.lanes.spawn(lane.run().in_current_span()).id();
                 self.tasks.destination_of.insert(id, Arc::clone(&destination.name));
             }
-            self.tasks.running.push(Running { config: destination, stop, lanes: count });
+            self.tasks.running.push(RunningDestination { config: destination, stop, lanes: count });
         }
         if self.tasks.is_steady() {
             for done in self.orders.waiting.drain(..) {
@@ -286,7 +286,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Makes the renames that the configuration implies, and lists those that must wait.
-    async fn follow_configuration(&mut self, before: &[Waiting]) -> Result<(), String> {
+    async fn follow_configuration(&mut self, before: &[DeferredRegistration]) -> Result<(), String> {
         let wanted = Arc::clone(&self.configured.borrow());
         let missing = || self.destinations.iter().filter(|destination| self.tasks.misses(&destination.name));
         if missing().next().is_none() {
@@ -299,9 +299,9 @@ impl<'a> Dispatcher<'a> {
             let Some(destination) = missing().find(|destination| *destination.name == *rename.to) else { continue };
             self.known.retain(|known| known.name != destination.name);
             if self.tasks.is_active(&rename.from) {
-                self.waiting.push(Waiting {
+                self.waiting.push(DeferredRegistration {
                     destination: destination.clone(),
-                    reason: Drained::Stopped,
+                    reason: DrainOutcome::Stopped,
                     may_expire: true,
                 });
                 continue;
@@ -323,7 +323,7 @@ impl<'a> Dispatcher<'a> {
 
     async fn register_one(&mut self, destination: &DestinationConfig) -> Result<RegistrationOutcome, String> {
         let was_known = self.known.iter().any(|known| known.name == destination.name);
-        let mut registration = Registration {
+        let mut registration = RegistrationRequest {
             destination: destination.clone(),
             assignment: self.assignment(destination),
             configured: Arc::clone(&self.configured.borrow()),
@@ -341,15 +341,16 @@ impl<'a> Dispatcher<'a> {
         Ok(outcome)
     }
 
-    fn assignment(&self, destination: &DestinationConfig) -> Assignment {
+    fn assignment(&self, destination: &DestinationConfig) -> AssignmentTracker {
         self.settings.memory.with_assignment(destination, |assignment| assignment.clone())
     }
 
     fn change_lanes(&mut self, destination: &DestinationConfig, asks_holders: bool) {
-        let (Assignment { usage, starts, .. }, stop) = (self.assignment(destination), self.settings.stop.clone());
-        let lane = || self.lane(destination, Lane::ONLY, Shared::new(destination), stop.child_token());
+        let (AssignmentTracker { usage, starts, .. }, stop) =
+            (self.assignment(destination), self.settings.stop.clone());
+        let lane = || self.lane(destination, Lane::ONLY, SharedLaneState::new(destination), stop.child_token());
         let trial = starts.filter(|_| asks_holders).map(|starts| lane().trial(starts).boxed());
-        let change = Reassignment {
+        let change = ReassignmentTask {
             outbox: Arc::clone(&self.open.outbox),
             destination: destination.clone(),
             memory: self.settings.memory.clone(),
@@ -367,19 +368,25 @@ impl<'a> Dispatcher<'a> {
         let assignment = self.assignment(destination);
         let (reason, may_expire) =
             (assignment.standby_reason(), assignment.may_become_unused(self.settings.final_drain));
-        self.waiting.push(Waiting { destination: destination.clone(), reason, may_expire });
+        self.waiting.push(DeferredRegistration { destination: destination.clone(), reason, may_expire });
     }
 
     /// Logs the error unless it is among those that were `waited` for.
-    fn retry_later(&mut self, destination: &DestinationConfig, error: &str, waited: &[Waiting]) {
-        let reason = Drained::Failed { error: error.to_owned() };
+    fn retry_later(&mut self, destination: &DestinationConfig, error: &str, waited: &[DeferredRegistration]) {
+        let reason = DrainOutcome::Failed { error: error.to_owned() };
         if !waited.iter().any(|old| old.destination.name == destination.name && old.reason == reason) {
             tracing::warn!(destination = %destination.name, error, "cannot register the destination; retrying");
         }
-        self.waiting.push(Waiting { destination: destination.clone(), reason, may_expire: false });
+        self.waiting.push(DeferredRegistration { destination: destination.clone(), reason, may_expire: false });
     }
 
-    fn lane(&self, destination: &DestinationConfig, lane: Lane, shared: Shared, stop: CancellationToken) -> LaneTask {
+    fn lane(
+        &self,
+        destination: &DestinationConfig,
+        lane: Lane,
+        shared: SharedLaneState,
+        stop: CancellationToken,
+    ) -> LaneTask {
         let mut config = pipeline_of(destination, lane, self.settings.max_pending);
         if self.settings.is_brief {
             config.save_idle_ms = 0;
@@ -410,18 +417,18 @@ impl<'a> Dispatcher<'a> {
             until_idle: self.settings.until_idle,
             final_drain: self.settings.final_drain,
             on_copy: self.settings.on_copy,
-            meter: Meter::new(&destination.name, lane),
+            meter: LaneMetrics::new(&destination.name, lane),
             beat: self.settings.pulse.lane(&destination.name),
             turns: LaneTurns::new(&self.settings.memory, destination, lane.index, self.orders.sleeps),
         }
     }
 
     /// A drain does not wait to fill batches. With `max_pending`, a delay between reads would block producers.
-    fn pace_of(&self, destination: &DestinationConfig) -> Option<Pace> {
+    fn pace_of(&self, destination: &DestinationConfig) -> Option<PollingPolicy> {
         let mut pace = destination.pace.filter(|_| !self.settings.until_idle)?;
         if self.orders.is_intermittent() {
             pace.max_wait = pace.max_wait.min(LINGER_MAX);
         }
-        Some(if self.settings.max_pending.is_some() { Pace { rest: Duration::ZERO, ..pace } } else { pace })
+        Some(if self.settings.max_pending.is_some() { PollingPolicy { rest: Duration::ZERO, ..pace } } else { pace })
     }
 }

@@ -10,7 +10,11 @@ use futures_util::future::BoxFuture;
 use litepost_core::Unavailable;
 
 use crate::sink::{Sink, SinkContext, SinkFactory};
-use crate::transform::Transform;
+use crate::transform::EventTransform;
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::SuccessionPolicy as Succession;
 
 /// What a relay does with an outbox that was moved, restored or copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,10 +29,10 @@ pub enum OnCopy {
     New,
 }
 
-/// What the `start` of a sink without a ledger says beyond its position. The released enums `Start` can get no variant.
+/// What the `start` of a sink without a ledger says beyond its position. The released enums `StartPosition` and `StartSetting` can get no variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum Succession {
+pub enum SuccessionPolicy {
     /// `start` is omitted.
     Unspecified,
     /// `start = "continue"`.
@@ -38,7 +42,7 @@ pub enum Succession {
 /// The kind of user's program that a destination runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[doc(hidden)]
-pub enum Program {
+pub enum ProgramKind {
     /// Connecting starts it. A relay where that fails loses its lanes to one where it succeeds.
     Handler,
     /// All events of a batch share one timeout.
@@ -57,16 +61,16 @@ pub struct ExtraSettings {
     pub is_sql_server: bool,
     /// Set if it runs a user's program.
     #[doc(hidden)]
-    pub program: Option<Program>,
+    pub program: Option<ProgramKind>,
     /// The directories that hold a handler's code.
     pub code: Arc<[PathBuf]>,
     /// For a sink without a ledger, a stable hash of its type, `start` and address.
     pub receiver: Option<String>,
     /// `None` if that sink has another `start`.
     #[doc(hidden)]
-    pub succession: Option<Succession>,
+    pub succession: Option<SuccessionPolicy>,
     /// A sink's `where` and `body`.
-    pub transform: Option<Arc<dyn Transform>>,
+    pub transform: Option<Arc<dyn EventTransform>>,
     /// Whether a delivery is one call of a handler, which limits its own time, and defers a batch that fails.
     pub calls_with_batches: bool,
     /// Carries the settings of the whole outbox from the configuration to the relay, which alone knows their type.
@@ -78,16 +82,16 @@ impl ExtraSettings {
     pub fn attach(factory: Arc<dyn SinkFactory>, change: impl FnOnce(&mut Self)) -> Arc<dyn SinkFactory> {
         let mut settings = factory.extra_settings();
         change(&mut settings);
-        Arc::new(Attached { factory, settings })
+        Arc::new(FactoryWithSettings { factory, settings })
     }
 }
 
-struct Attached {
+struct FactoryWithSettings {
     factory: Arc<dyn SinkFactory>,
     settings: ExtraSettings,
 }
 
-impl SinkFactory for Attached {
+impl SinkFactory for FactoryWithSettings {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         self.factory.connect(context)
     }

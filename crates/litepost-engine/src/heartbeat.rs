@@ -10,7 +10,7 @@ use litepost_store::lanes::Lease;
 
 use crate::clock;
 
-struct Held {
+struct HeldLease {
     lease: Lease,
     /// When the lane last requested a renewal.
     asked: Millis,
@@ -20,12 +20,12 @@ struct Held {
 
 /// The leases that this relay holds in one file.
 #[derive(Default)]
-pub(crate) struct Heartbeats(Vec<Held>);
+pub(crate) struct HeldLeases(Vec<HeldLease>);
 
-impl Heartbeats {
+impl HeldLeases {
     pub(crate) fn add(&mut self, lease: &Lease) {
         self.remove(lease);
-        self.0.push(Held { lease: lease.clone(), asked: clock::mono(), renewed: None });
+        self.0.push(HeldLease { lease: lease.clone(), asked: clock::mono(), renewed: None });
     }
 
     pub(crate) fn remove(&mut self, lease: &Lease) {
@@ -45,7 +45,7 @@ impl Heartbeats {
         if held.renewed.is_some_and(is_recent) {
             return Ok(held.renewed);
         }
-        let is_alive = |held: &Held| now.since(held.asked) <= held.lease.lease_ms / 2;
+        let is_alive = |held: &HeldLease| now.since(held.asked) <= held.lease.lease_ms / 2;
         let leases: Vec<&Lease> = self.0.iter().filter(|held| is_alive(held)).map(|held| &held.lease).collect();
         let mut kept = store.renew_all(&leases)?.into_iter();
         self.0.retain_mut(|held| {

@@ -16,7 +16,7 @@ use litepost_store::routing::RemovedSinkReport;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::coverage::Coverage;
+use crate::coverage::TopicCoverage;
 use crate::explain;
 use crate::outbox::LaneConnection;
 use crate::withdrawn::WithdrawnSinks;
@@ -51,7 +51,7 @@ const TURNS_EVERY_MS: i64 = 60_000;
 
 /// The housekeeping state that a turn passes on to the next one.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Unpruned {
+pub struct HousekeepingCarryover {
     /// The events that were settled since the last round.
     pub events: i64,
     /// No round is needed before this time.
@@ -64,7 +64,7 @@ pub struct Housekeeping {
     /// Names the outbox in messages.
     database: String,
     /// Without it, no destination counts as removed.
-    coverage: Option<Coverage>,
+    coverage: Option<TopicCoverage>,
     withdrawn: WithdrawnSinks,
     /// A round is due early once this many events are settled.
     cleanup_every: i64,
@@ -114,13 +114,13 @@ impl Housekeeping {
 
     /// Also maintains removed destinations: those that the outbox has and `coverage` lacks.
     #[must_use]
-    pub fn covering(self, coverage: Coverage, withdrawn: WithdrawnSinks) -> Self {
+    pub fn covering(self, coverage: TopicCoverage, withdrawn: WithdrawnSinks) -> Self {
         Self { coverage: Some(coverage), withdrawn, ..self }
     }
 
     /// Continues from an earlier turn, so that a short turn soon after it does not prune.
     #[must_use]
-    pub fn after(self, earlier: Unpruned) -> Self {
+    pub fn after(self, earlier: HousekeepingCarryover) -> Self {
         let now = clock::mono();
         if now >= earlier.until {
             return self;
@@ -134,7 +134,7 @@ impl Housekeeping {
             && !connection.leaves_housekeeping()
             && let Err(error) = connection.lanes().track_retention(self.keep, clock::wall())
         {
-            self.complain(&error, "cannot record when events are settled");
+            self.log_error(&error, "cannot record when events are settled");
         }
     }
 
@@ -173,7 +173,7 @@ impl Housekeeping {
             return false;
         }
         if let Err(error) = connection.before_housekeeping() {
-            self.complain(&error, "cannot maintain the outbox");
+            self.log_error(&error, "cannot maintain the outbox");
         }
         let now = clock::mono();
         if self.to_skip > 0 {
@@ -199,25 +199,29 @@ impl Housekeeping {
 
     /// Runs the final rounds, so that a relay that only drains now and then still prunes. They are cut short after a stop
     /// request, because the caller is waiting for the relay to exit.
-    pub(crate) fn last_rounds(&mut self, connection: &mut dyn LaneConnection, stop: &CancellationToken) -> Unpruned {
+    pub(crate) fn last_rounds(
+        &mut self,
+        connection: &mut dyn LaneConnection,
+        stop: &CancellationToken,
+    ) -> HousekeepingCarryover {
         let begun = clock::mono();
         let may_defer = self.settled < self.cleanup_every && !stop.is_cancelled();
         if let Some(until) = self.deferred_until.filter(|until| may_defer && begun < *until) {
-            return Unpruned { events: self.settled, until };
+            return HousekeepingCarryover { events: self.settled, until };
         }
         while self.round(connection) {
             if clock::mono().since(begun) < LAST_ROUNDS_MS {
                 continue;
             }
             if stop.is_cancelled() || !self.until_idle {
-                return Unpruned::default();
+                return HousekeepingCarryover::default();
             }
             connection.maintain(true);
             if !self.is_alone() {
                 std::thread::sleep(REST_BEHIND);
             }
         }
-        Unpruned { events: 0, until: begun.plus(TURNS_EVERY_MS) }
+        HousekeepingCarryover { events: 0, until: begun.plus(TURNS_EVERY_MS) }
     }
 
     /// Writes receipts and then prunes, because only events with a receipt are pruned. True if another round should follow.
@@ -245,12 +249,12 @@ impl Housekeeping {
     fn pass_removed(&mut self, store: &mut dyn LaneWrite) -> bool {
         let Some(coverage) = &self.coverage else { return false };
         let removed = store.pass_removed(&coverage.names()).unwrap_or_else(|error| {
-            self.complain(&error, "cannot move the cursor of a removed sink");
+            self.log_error(&error, "cannot move the cursor of a removed sink");
             RemovedSinkReport::default()
         });
         removed.blocking.iter().for_each(|destination| warn_of_removed(&self.database, destination));
         let has_released = self.withdrawn.release_unused(store, &removed.unreleased).unwrap_or_else(|error| {
-            self.complain(&error, "cannot release the lanes of a removed sink");
+            self.log_error(&error, "cannot release the lanes of a removed sink");
             false
         });
         removed.more || has_released
@@ -267,7 +271,7 @@ impl Housekeeping {
                 tended.more
             }
             Err(error) => {
-                self.complain(&error, "cannot maintain set-aside events");
+                self.log_error(&error, "cannot maintain set-aside events");
                 false
             }
         }
@@ -283,7 +287,7 @@ impl Housekeeping {
         let Some(keep_ms) = self.keep.retain_receipts_ms else { return ReceiptWriteReport::default() };
         let budget = PruneBudget { keep: self.keep, batches: PRUNE_BATCHES };
         store.write_receipts_ahead(keep_ms, clock::wall(), RECEIPT_ROWS, budget).unwrap_or_else(|error| {
-            self.complain(&error, "cannot write receipts; pruning is suspended");
+            self.log_error(&error, "cannot write receipts; pruning is suspended");
             ReceiptWriteReport::default()
         })
     }
@@ -301,7 +305,7 @@ impl Housekeeping {
                     std::thread::yield_now();
                 }
                 Err(error) => {
-                    self.complain(&error, "cannot prune delivered events; the database will grow");
+                    self.log_error(&error, "cannot prune delivered events; the database will grow");
                     break;
                 }
             }
@@ -310,7 +314,7 @@ impl Housekeeping {
     }
 
     /// Warns once about a permanent error, which needs an operator. Transient and repeated errors are logged at debug level.
-    fn complain(&mut self, error: &StoreError, what: &str) {
+    fn log_error(&mut self, error: &StoreError, what: &str) {
         let text = explain(error);
         if error.is_transient() || self.trouble == text {
             tracing::debug!(error = text, "{what}");

@@ -6,6 +6,10 @@
 
 use serde::Serialize;
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::InspectionFinding as Finding;
+
 /// The kind of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -25,7 +29,7 @@ pub enum FindingKind {
 
 /// One result of an inspection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Finding {
+pub struct InspectionFinding {
     /// What kind it is.
     pub kind: FindingKind,
     /// What was found, or would be done.
@@ -34,7 +38,7 @@ pub struct Finding {
     pub hint: String,
 }
 
-impl Finding {
+impl InspectionFinding {
     /// `what` exists and is correct.
     pub fn found(what: impl Into<String>) -> Self {
         Self { kind: FindingKind::Found, message: what.into(), hint: String::new() }

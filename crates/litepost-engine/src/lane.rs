@@ -9,13 +9,13 @@ mod dispatch;
 mod distant;
 mod draining;
 mod failures;
+mod initial_state;
 mod lease_session;
 mod notices;
 mod quotation;
 mod recheck;
 mod renewal;
 mod routing;
-mod standing;
 mod starts;
 mod traceback;
 mod turns;
@@ -33,23 +33,23 @@ use litepost_store::routing::ConfiguredDestination;
 use tokio::sync::{Mutex, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::initial_state::InitialLaneState;
 use self::lease_session::LeaseSession;
 pub(crate) use self::notices::LoggedOutage;
-use self::notices::Notices;
+use self::notices::OutageReporter;
 pub use self::routing::filters_of;
-use self::standing::Standing;
-pub(crate) use self::starts::Starts;
+pub(crate) use self::starts::HandlerStarts;
 pub(crate) use self::turns::LaneTurns;
-use crate::coverage::Coverage;
+use crate::coverage::TopicCoverage;
 use crate::destination::DestinationConfig;
-use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
-use crate::meter::Meter;
+use crate::lease::{AcquireOutcome, HeartbeatWatch, LOOK_EVERY, WISH_EVERY};
+use crate::meter::LaneMetrics;
 use crate::outbox::Outbox;
-use crate::pace::Pace;
-use crate::pulse::Beat;
+use crate::pace::PollingPolicy;
+use crate::pulse::LaneHeartbeat;
 use crate::rate::RateLimit;
-use crate::reader::{Identity, ReaderHandle};
-use crate::report::{Drained, LaneReport};
+use crate::reader::{EpochIdentity, ReaderHandle};
+use crate::report::{DrainOutcome, LaneReport};
 use crate::sink::{ExtraContext, LogPeek, SinkContext, SinkFactory};
 use crate::writer::WriterHandle;
 use crate::{clock, slot};
@@ -78,9 +78,9 @@ pub(crate) fn stop_within_ms(deadline: Duration) -> i64 {
 }
 
 /// How one session of a lane ended.
-pub(crate) enum End {
+pub(crate) enum SessionEnd {
     /// Asked to stop, or everything is delivered.
-    Stopped(Drained),
+    Stopped(DrainOutcome),
     /// A handover was requested, by an operator or another relay.
     Wanted,
     /// The outbox names another holder.
@@ -98,16 +98,16 @@ pub(crate) enum End {
 
 /// What the lanes of one destination share.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub(crate) struct SharedLaneState {
     pub(crate) rate: Option<Arc<RateLimit>>,
     /// A lane, and the code of an error that held one of its keys until now.
     pub(crate) repairs: broadcast::Sender<(u32, String)>,
-    starts: Option<Starts>,
+    starts: Option<HandlerStarts>,
 }
 
-impl Shared {
+impl SharedLaneState {
     pub(crate) fn new(destination: &DestinationConfig) -> Self {
-        let starts = Starts::of(destination.factory.extra_settings().program);
+        let starts = HandlerStarts::of(destination.factory.extra_settings().program);
         let rate = destination.rate_limit.map(|per_second| Arc::new(RateLimit::new(per_second)));
         Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT), starts }
     }
@@ -126,22 +126,22 @@ pub(crate) struct LaneTask {
     /// Most events in one transaction of the destination.
     pub(crate) batch_events: usize,
     pub(crate) has_max_pending: bool,
-    pub(crate) pace: Option<Pace>,
-    pub(crate) shared: Shared,
-    /// Receives [`Shared::repairs`], also between two leases.
+    pub(crate) pace: Option<PollingPolicy>,
+    pub(crate) shared: SharedLaneState,
+    /// Receives [`SharedLaneState::repairs`], also between two leases.
     pub(crate) repairs: Mutex<broadcast::Receiver<(u32, String)>>,
     pub(crate) claim: LeaseClaim,
     pub(crate) reader: ReaderHandle,
     pub(crate) writer: WriterHandle,
-    pub(crate) coverage: Coverage,
+    pub(crate) coverage: TopicCoverage,
     /// Shared by the lanes of the destination.
     pub(crate) stop: CancellationToken,
     pub(crate) until_idle: bool,
-    /// See [`crate::Settings::final_drain`].
+    /// See [`crate::DispatcherSettings::final_drain`].
     pub(crate) final_drain: Option<Duration>,
     pub(crate) on_copy: crate::extra::OnCopy,
-    pub(crate) meter: Meter,
-    pub(crate) beat: Beat,
+    pub(crate) meter: LaneMetrics,
+    pub(crate) beat: LaneHeartbeat,
     pub(crate) turns: LaneTurns,
     /// How often the lane has tried to adopt the outbox since it last connected.
     pub(crate) adoptions: AtomicU32,
@@ -151,10 +151,10 @@ impl LaneTask {
     /// Runs until it is stopped or, with `until_idle`, until all pending events are delivered.
     pub(crate) async fn run(self) -> LaneReport {
         let mut report = LaneReport::new(&self.destination, self.lane.index);
-        let mut watch = Watch::default();
+        let mut watch = HeartbeatWatch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
-        let mut notices = Notices::new(Arc::clone(&self.destination), self.lane.index, self.writer.clone());
+        let mut notices = OutageReporter::new(Arc::clone(&self.destination), self.lane.index, self.writer.clone());
         let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {
@@ -170,44 +170,44 @@ impl LaneTask {
             }
             match self.hold_unwinding(&lease, &mut doubt, &mut notices, &mut report).await {
                 // The file was replaced, so its reader and writer have ended.
-                End::Failed(_) if self.outbox.is_replaced() => return report,
-                End::Stopped(drained) => {
+                SessionEnd::Failed(_) if self.outbox.is_replaced() => return report,
+                SessionEnd::Stopped(drained) => {
                     let _ = self.writer.release(lease).await;
                     report.drained = drained;
                     return report;
                 }
-                End::Wanted => {
+                SessionEnd::Wanted => {
                     let _ = self.writer.release(lease).await;
                     continue;
                 }
-                End::Fenced if self.is_still_held(&lease).await => {
+                SessionEnd::Fenced if self.is_still_held(&lease).await => {
                     notices.unavailable(&lease, FENCED_BY_A_COPY);
                     let _ = self.writer.release(lease).await;
                 }
-                End::Behind(error) if self.is_still_held(&lease).await => {
+                SessionEnd::Behind(error) if self.is_still_held(&lease).await => {
                     self.adopt(lease, &error).await;
                     continue;
                 }
-                End::LeaseLost | End::Fenced | End::Behind(_) => {
+                SessionEnd::LeaseLost | SessionEnd::Fenced | SessionEnd::Behind(_) => {
                     self.count_takeover(&mut report, "lease lost: another relay has taken over");
                 }
-                End::Expired(error) => self.count_takeover(&mut report, &expiry_message(error)),
-                End::Elsewhere(error) => {
+                SessionEnd::Expired(error) => self.count_takeover(&mut report, &expiry_message(error)),
+                SessionEnd::Elsewhere(error) => {
                     notices.unavailable(&lease, &error);
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
-                        report.drained = Drained::Unavailable { error };
+                        report.drained = DrainOutcome::Unavailable { error };
                         return report;
                     }
                     if self.pause(LEFT_TO_OTHERS).await {
                         return report;
                     }
                 }
-                End::Failed(error) => {
+                SessionEnd::Failed(error) => {
                     notices.interrupted(&lease, &error);
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
-                        report.drained = Drained::Failed { error };
+                        report.drained = DrainOutcome::Failed { error };
                         return report;
                     }
                 }
@@ -223,16 +223,16 @@ impl LaneTask {
         &self,
         lease: &Lease,
         doubt: &mut bool,
-        notices: &mut Notices,
+        notices: &mut OutageReporter,
         report: &mut LaneReport,
-    ) -> End {
+    ) -> SessionEnd {
         notices.begin();
         let held = AssertUnwindSafe(self.hold(lease, doubt, notices, report)).catch_unwind().await;
         self.beat.within(lease.lease_ms);
         self.turns.leave();
         held.unwrap_or_else(|_| {
             *doubt = true;
-            End::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
+            SessionEnd::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
         })
     }
 
@@ -262,7 +262,7 @@ impl LaneTask {
         }
     }
 
-    async fn take_lease(&self, watch: &mut Watch) -> Result<Lease, Drained> {
+    async fn take_lease(&self, watch: &mut HeartbeatWatch) -> Result<Lease, DrainOutcome> {
         let mut told = false;
         let mut last_error = None;
         loop {
@@ -270,11 +270,11 @@ impl LaneTask {
             let asked = watch.ask(&self.writer, &self.destination, self.lane.index, &self.claim, self.may_ask()).await;
             let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().cloned());
             let pause = match asked {
-                Ok(Asked::Granted(lease)) => return Ok(lease),
-                Ok(Asked::Held { by, .. }) if watch.is_served(self.final_drain) => {
-                    return Err(Drained::HeldElsewhere { by });
+                Ok(AcquireOutcome::Granted(lease)) => return Ok(lease),
+                Ok(AcquireOutcome::Held { by, .. }) if watch.is_served(self.final_drain) => {
+                    return Err(DrainOutcome::HeldElsewhere { by });
                 }
-                Ok(Asked::Held { by, for_at_least, look_after }) => {
+                Ok(AcquireOutcome::Held { by, for_at_least, look_after }) => {
                     if !told {
                         tracing::info!(destination = %self.destination, lane = self.lane.index, holder = %by, "standing by: another relay holds the lane");
                         told = true;
@@ -282,26 +282,26 @@ impl LaneTask {
                     // A one-shot drain waits for a dead holder's lease to expire, but not for a live holder to stop.
                     let patience = Duration::from_millis(u64::try_from(self.claim.lease_ms).unwrap_or(0));
                     if self.until_idle && for_at_least < patience && watch.watched_for() > patience * 2 {
-                        return Err(Drained::HeldElsewhere { by });
+                        return Err(DrainOutcome::HeldElsewhere { by });
                     }
                     look_after
                 }
-                Ok(Asked::Paused) if self.until_idle => return Err(Drained::Paused),
-                Ok(Asked::Paused) => {
+                Ok(AcquireOutcome::Paused) if self.until_idle => return Err(DrainOutcome::Paused),
+                Ok(AcquireOutcome::Paused) => {
                     if !told {
                         tracing::info!(destination = %self.destination, lane = self.lane.index, "paused by an operator");
                         told = true;
                     }
                     LOOK_EVERY
                 }
-                Ok(Asked::Wanted) => WISH_EVERY,
+                Ok(AcquireOutcome::Wanted) => WISH_EVERY,
                 Err(_) if self.is_reassigned().await => {
                     // Ends the destination's other lanes too. The dispatcher then stands by.
                     self.stop.cancel();
-                    return Err(Drained::HeldElsewhere { by: "a relay with other lanes".to_owned() });
+                    return Err(DrainOutcome::HeldElsewhere { by: "a relay with other lanes".to_owned() });
                 }
-                Err(error) if self.until_idle => return Err(Drained::Failed { error }),
-                Err(_) if self.has_lost_name().await => return Err(Drained::Stopped),
+                Err(error) if self.until_idle => return Err(DrainOutcome::Failed { error }),
+                Err(_) if self.has_lost_name().await => return Err(DrainOutcome::Stopped),
                 // A destination that was forgotten fails in the same way until the relay stops.
                 Err(_) if earlier_error == last_error => AGAIN_AFTER,
                 Err(error) => {
@@ -311,7 +311,7 @@ impl LaneTask {
             };
             self.beat.within(i64::try_from(pause.as_millis()).unwrap_or(i64::MAX));
             if self.pause(pause).await {
-                return Err(Drained::Stopped);
+                return Err(DrainOutcome::Stopped);
             }
         }
     }
@@ -335,7 +335,13 @@ impl LaneTask {
         }
     }
 
-    async fn hold(&self, lease: &Lease, doubt: &mut bool, notices: &mut Notices, report: &mut LaneReport) -> End {
+    async fn hold(
+        &self,
+        lease: &Lease,
+        doubt: &mut bool,
+        notices: &mut OutageReporter,
+        report: &mut LaneReport,
+    ) -> SessionEnd {
         let mut taken = clock::mono();
         self.beat.within(lease.lease_ms);
         *doubt |= lease.taken_over;
@@ -345,7 +351,7 @@ impl LaneTask {
                 |error: &str| DeliveryStop::read(error).is_some_and(|stop| self.adopts(stop.reason, lease, None));
             self.load(lease)
                 .await
-                .map_err(|error| if is_adopted(&error) { End::Behind(error) } else { End::Failed(error) })
+                .map_err(|error| if is_adopted(&error) { SessionEnd::Behind(error) } else { SessionEnd::Failed(error) })
         };
         let (mut loaded, identity, standing) = match self.renewing(lease, &mut taken, load.boxed()).await {
             Ok(loaded) => loaded,
@@ -358,7 +364,7 @@ impl LaneTask {
                 (Arc::clone(&self.outbox), Arc::clone(&identity.origin), standing.settled_by_all);
             let checked = tokio::task::spawn_blocking(move || outbox.require_settled(&names, &origin, settled)).await;
             if let Err(error) = checked.unwrap_or_else(|error| Err(error.to_string())) {
-                return End::Elsewhere(error);
+                return SessionEnd::Elsewhere(error);
             }
         }
         if *doubt {
@@ -388,18 +394,24 @@ impl LaneTask {
         // A sink that panics while closing changes nothing about how the lane ended.
         let _ = AssertUnwindSafe(session.close()).catch_unwind().await;
         let blocked = match end {
-            End::Stopped(Drained::Blocked { lines }) => lines,
+            SessionEnd::Stopped(DrainOutcome::Blocked { lines }) => lines,
             _ => session.pipeline.blocked_lines(),
         };
         let pipeline = session.into_pipeline();
         report.add(pipeline.totals(), blocked);
-        if matches!(end, End::Stopped(_)) && !self.until_idle {
+        if matches!(end, SessionEnd::Stopped(_)) && !self.until_idle {
             self.turns.remember(lease, &resumed, pipeline, notices);
         }
         end
     }
 
-    pub(crate) fn context(&self, lease: &Lease, identity: &Identity, standing: &Standing, slot: usize) -> SinkContext {
+    pub(crate) fn context(
+        &self,
+        lease: &Lease,
+        identity: &EpochIdentity,
+        standing: &InitialLaneState,
+        slot: usize,
+    ) -> SinkContext {
         let (reader, heads, writer) = (self.reader.of(identity), self.reader.clone(), self.writer.clone());
         SinkContext {
             destination: Arc::clone(&self.destination),

@@ -19,17 +19,16 @@ pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The polling interval during an operator's command or a handover, both of which are brief.
 pub(crate) const WISH_EVERY: Duration = Duration::from_millis(10);
 
-/// What a standby has seen of a holder's heartbeat.
+/// A standby's observations of the holder's heartbeat.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct HeartbeatWatch {
     seen: Option<(LeaseHeartbeat, LeaseExpiryTimer)>,
     first_seen: Option<Instant>,
     /// The current handover request, and when it was first seen.
     wish: Option<(HandoverRequest, Instant)>,
 }
 
-/// The result of trying to acquire a lane.
-pub(crate) enum Asked {
+pub(crate) enum AcquireOutcome {
     /// This relay holds the lease.
     Granted(Lease),
     /// The process `by` holds the lease. Try again after `look_after`.
@@ -40,7 +39,7 @@ pub(crate) enum Asked {
     Paused,
 }
 
-impl Watch {
+impl HeartbeatWatch {
     /// How long this relay has seen another process hold the lane.
     pub(crate) fn watched_for(&self) -> Duration {
         self.first_seen.map_or(Duration::ZERO, |first| clock::instant().duration_since(first))
@@ -68,7 +67,7 @@ impl Watch {
         lane: u32,
         claim: &LeaseClaim,
         may_ask: impl Future<Output = Result<bool, WriteError>>,
-    ) -> Result<Asked, WriteError> {
+    ) -> Result<AcquireOutcome, WriteError> {
         self.test_write_lock(writer).await?;
         let now = clock::instant();
         let observed = self.seen.as_ref().filter(|(beat, silence)| is_dead(beat, silence, now));
@@ -79,16 +78,16 @@ impl Watch {
         let beat = match acquired? {
             LeaseResponse::Granted(lease) => {
                 *self = Self::default();
-                return Ok(Asked::Granted(lease));
+                return Ok(AcquireOutcome::Granted(lease));
             }
             LeaseResponse::HeldBy(beat) => beat,
             LeaseResponse::WantedBy(wish) => {
                 if self.has_lapsed(&wish, now) {
                     writer.call(move |lanes| lanes.lapse(&wish)).await?;
                 }
-                return Ok(Asked::Wanted);
+                return Ok(AcquireOutcome::Wanted);
             }
-            LeaseResponse::Paused => return Ok(Asked::Paused),
+            LeaseResponse::Paused => return Ok(AcquireOutcome::Paused),
         };
         self.first_seen.get_or_insert(now);
         let silence = match self.seen.take() {
@@ -106,7 +105,7 @@ impl Watch {
         } else {
             LOOK_EVERY
         };
-        Ok(Asked::Held { by, for_at_least: now.duration_since(since), look_after })
+        Ok(AcquireOutcome::Held { by, for_at_least: now.duration_since(since), look_after })
     }
 
     async fn test_write_lock(&mut self, writer: &WriterHandle) -> Result<(), WriteError> {

@@ -50,23 +50,27 @@ mod withdrawn;
 mod writer;
 
 pub use call_gate::CallGate;
-pub use coverage::Coverage;
+pub use coverage::TopicCoverage;
 pub use destination::{DestinationConfig, pipeline_of};
-pub use dispatcher::{Dispatcher, Settings, failed_lanes};
-pub use housekeeping::{Housekeeping, Unpruned};
+pub use dispatcher::{Dispatcher, DispatcherSettings, failed_lanes};
+pub use housekeeping::{Housekeeping, HousekeepingCarryover};
 #[doc(hidden)]
 pub use lane::filters_of;
 pub use memory::{LaneId, LaneMemory};
-pub use orders::{Order, Orders};
-pub use outbox::{Hint, LaneConnection, OpenOutbox, Outbox, Subscription};
-pub use pace::Pace;
-pub use pulse::Pulse;
-pub use reader::{IDLE_POLL, Reader, Recheck};
-pub use report::{Drained, LaneReport, RunReport};
-pub use share::{Share, Shares};
+pub use orders::{DestinationUpdate, DestinationUpdates};
+pub use outbox::{HintSubscription, LaneConnection, OpenOutbox, Outbox, WriteHint};
+pub use pace::PollingPolicy;
+pub use pulse::RelayHeartbeats;
+pub use reader::{IDLE_POLL, ReaderThread, RecheckBackoff};
+pub use report::{DrainOutcome, LaneReport, RunReport};
+pub use share::{BudgetShare, SharedBudget};
 pub use slot::slow_start;
 pub use withdrawn::WithdrawnSinks;
-pub use writer::{Writer, WriterHandle};
+pub use writer::{WriterHandle, WriterThread};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{DrainOutcome as Drained, PollingPolicy as Pace, RelayHeartbeats as Pulse};
 
 /// An error and its hint, as one line.
 #[must_use]

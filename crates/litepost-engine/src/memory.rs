@@ -12,7 +12,7 @@ use litepost_store::lanes::DestinationFilter;
 use litepost_store::{LaneWrite, StoreError};
 use tokio::sync::Notify;
 
-use crate::assignment::Assignment;
+use crate::assignment::AssignmentTracker;
 use crate::call_gate::CallGate;
 use crate::clock;
 use crate::destination::{DestinationConfig, split_of};
@@ -26,7 +26,7 @@ pub type LaneId = (Arc<str>, u32);
 
 /// What a lane that holds its lease is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Activity {
+pub(crate) enum LaneActivity {
     Busy,
     /// It has saved everything that it has read.
     Idle,
@@ -36,24 +36,24 @@ pub(crate) enum Activity {
     Waiting,
 }
 
-/// What a lane knew when its turn ended.
-pub(crate) struct Outage {
+/// A lane's outage at the end of its last turn.
+pub(crate) struct RememberedOutage {
     pub(crate) settings: DestinationConfig,
     /// See [`LaneWrite::last_operation`].
     pub(crate) operation: Option<(i64, Millis)>,
     /// `None` once the pause was ended.
     pub(crate) backoff: Option<PipelineBackoff>,
     pub(crate) logged: Option<LoggedOutage>,
-    pub(crate) times: Times,
+    pub(crate) times: OutageTimes,
     /// The newest event that the lane knew of.
     pub(crate) head: Seq,
     /// When a newer event was noticed that may be sent during the pause.
     pub(crate) woken_at: Option<Millis>,
 }
 
-/// The times of an outage, on the monotonic clock.
+/// Times on the monotonic clock.
 #[derive(Clone, Copy)]
-pub(crate) struct Times {
+pub(crate) struct OutageTimes {
     pub(crate) began: Millis,
     /// The end of the breaker's pause.
     pub(crate) until: Millis,
@@ -61,7 +61,7 @@ pub(crate) struct Times {
     pub(crate) next_turn: Millis,
 }
 
-impl Outage {
+impl RememberedOutage {
     fn due_at(&self) -> Millis {
         self.woken_at.map_or(self.times.next_turn, |at| at.min(self.times.next_turn))
     }
@@ -75,30 +75,30 @@ impl Outage {
 
 /// Shared by the lanes of one file and the task that opens and closes it. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct LaneMemory(Arc<Inner>);
+pub struct LaneMemory(Arc<SharedLaneMemory>);
 
 #[derive(Default)]
-struct Inner {
+struct SharedLaneMemory {
     takes_turns: Arc<AtomicBool>,
-    state: Mutex<State>,
+    state: Mutex<LaneMemoryState>,
     settled: Notify,
     gate: CallGate,
 }
 
 #[derive(Default)]
-struct State {
-    outages: Vec<(LaneId, Outage)>,
-    activities: Vec<(LaneId, Activity)>,
+struct LaneMemoryState {
+    outages: Vec<(LaneId, RememberedOutage)>,
+    activities: Vec<(LaneId, LaneActivity)>,
     may_retry: bool,
     left_out: HashMap<LaneId, usize>,
-    assignments: HashMap<Arc<str>, Assignment>,
+    assignments: HashMap<Arc<str>, AssignmentTracker>,
 }
 
 impl LaneMemory {
     /// It remembers no outage unless `takes_turns` is set.
     #[must_use]
     pub fn new(takes_turns: Arc<AtomicBool>) -> Self {
-        Self(Arc::new(Inner { takes_turns, ..Inner::default() }))
+        Self(Arc::new(SharedLaneMemory { takes_turns, ..SharedLaneMemory::default() }))
     }
 
     /// Holds calls back at the end of a turn.
@@ -121,9 +121,9 @@ impl LaneMemory {
     pub(crate) fn with_assignment<T>(
         &self,
         destination: &DestinationConfig,
-        with: impl FnOnce(&mut Assignment) -> T,
+        with: impl FnOnce(&mut AssignmentTracker) -> T,
     ) -> T {
-        let (mut state, new) = (self.state(), || Assignment::new(destination));
+        let (mut state, new) = (self.state(), || AssignmentTracker::new(destination));
         let known = state.assignments.entry(Arc::clone(&destination.name)).or_insert_with(new);
         if known.split != split_of(destination) {
             *known = new();
@@ -144,7 +144,8 @@ impl LaneMemory {
         store: &dyn LaneWrite,
         mut wanted: Vec<(DestinationFilter, LaneAssignment)>,
     ) -> Result<Vec<(DestinationFilter, LaneAssignment)>, StoreError> {
-        let is_standing_by = |name: &str| self.state().assignments.get(name).is_some_and(Assignment::is_standing_by);
+        let is_standing_by =
+            |name: &str| self.state().assignments.get(name).is_some_and(AssignmentTracker::is_standing_by);
         if !wanted.iter().any(|(routing, _)| is_standing_by(&routing.destination)) {
             return Ok(wanted);
         }
@@ -197,14 +198,15 @@ impl LaneMemory {
     pub fn waiting(&self) -> Vec<LaneId> {
         let (state, now) = (self.state(), clock::mono());
         let closed = state.outages.iter().filter(|(_, outage)| now < outage.due_at()).map(|(lane, _)| lane);
-        let open = state.activities.iter().filter(|(_, activity)| *activity == Activity::Waiting).map(|(lane, _)| lane);
+        let open =
+            state.activities.iter().filter(|(_, activity)| *activity == LaneActivity::Waiting).map(|(lane, _)| lane);
         closed.chain(open).cloned().collect()
     }
 
     /// Whether a lane has yet to learn if its destination is back.
     #[must_use]
     pub fn is_trying(&self) -> bool {
-        self.state().activities.iter().any(|(_, activity)| *activity == Activity::Trying)
+        self.state().activities.iter().any(|(_, activity)| *activity == LaneActivity::Trying)
     }
 
     /// Waits until a lane has become idle, or has begun to wait.
@@ -217,22 +219,22 @@ impl LaneMemory {
     }
 
     /// `None` when the lane gives up its lease.
-    pub(crate) fn set_activity(&self, lane: &LaneId, activity: Option<Activity>) {
+    pub(crate) fn set_activity(&self, lane: &LaneId, activity: Option<LaneActivity>) {
         let mut state = self.state();
         let before = state.activities.iter().position(|(known, _)| known == lane);
         let before = before.map(|at| state.activities.swap_remove(at).1);
         state.activities.extend(activity.map(|activity| (lane.clone(), activity)));
-        if activity != before && matches!(activity, Some(Activity::Idle | Activity::Waiting)) {
+        if activity != before && matches!(activity, Some(LaneActivity::Idle | LaneActivity::Waiting)) {
             self.0.settled.notify_one();
         }
     }
 
-    pub(crate) fn remember(&self, lane: LaneId, outage: Outage) {
+    pub(crate) fn remember(&self, lane: LaneId, outage: RememberedOutage) {
         self.state().outages.push((lane, outage));
     }
 
     /// Takes the lane's outage, with the pause that applies in this turn.
-    pub(crate) fn recall(&self, lane: &LaneId) -> Option<Outage> {
+    pub(crate) fn recall(&self, lane: &LaneId) -> Option<RememberedOutage> {
         let mut state = self.state();
         let at = state.outages.iter().position(|(known, _)| known == lane)?;
         let (_, mut outage) = state.outages.swap_remove(at);
@@ -241,7 +243,7 @@ impl LaneMemory {
         Some(outage)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, LaneMemoryState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

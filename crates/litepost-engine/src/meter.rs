@@ -36,8 +36,7 @@ pub fn describe() {
     describe_histogram!("litepost_fsync_seconds", Unit::Seconds, "Time to sync the WAL before a batch is sent");
 }
 
-/// A lane's counters.
-pub(crate) struct Meter {
+pub(crate) struct LaneMetrics {
     delivered: Counter,
     rejected: Counter,
     unavailable: Counter,
@@ -47,15 +46,14 @@ pub(crate) struct Meter {
     ack: Histogram,
 }
 
-/// A delivery in flight.
-pub(crate) struct Underway {
+pub(crate) struct InFlightDelivery {
     pub(crate) began: Instant,
     pub(crate) created: Vec<Millis>,
     /// Its last event, if that row is well-formed and so can be recognised by its id.
     pub(crate) witness: Option<WitnessEvent>,
 }
 
-impl Meter {
+impl LaneMetrics {
     pub(crate) fn new(destination: &str, lane: Lane) -> Self {
         let destination = destination.to_owned();
         let lane = lane.index.to_string();
@@ -76,9 +74,9 @@ impl Meter {
     }
 
     /// Starts to measure a delivery that is being sent.
-    pub(crate) fn leaves(delivery: &Delivery, now: Instant) -> Underway {
+    pub(crate) fn leaves(delivery: &Delivery, now: Instant) -> InFlightDelivery {
         let sound = delivery.events.last().filter(|event| event.defect.is_none());
-        Underway {
+        InFlightDelivery {
             began: now,
             created: delivery.events.iter().map(|event| event.created_at).collect(),
             witness: sound.map(|event| WitnessEvent { seq: event.seq, id: event.id.clone() }),
@@ -86,7 +84,7 @@ impl Meter {
     }
 
     /// Records a delivery's outcomes. `now` is wall time, like the `created_at` that producers write.
-    pub(crate) fn answered(&self, underway: &Underway, outcomes: &[Outcome], mono: Instant, now: Millis) {
+    pub(crate) fn answered(&self, underway: &InFlightDelivery, outcomes: &[Outcome], mono: Instant, now: Millis) {
         if outcomes.is_empty() {
             return;
         }

@@ -10,7 +10,7 @@ use crate::clock;
 use crate::destination::DestinationConfig;
 
 /// A new set of destinations.
-pub struct Order {
+pub struct DestinationUpdate {
     /// All destinations of the outbox.
     pub destinations: Vec<DestinationConfig>,
     /// False if the relay has only found other files.
@@ -20,9 +20,9 @@ pub struct Order {
 }
 
 /// The configuration changes for one outbox, and the requesters that await an answer.
-pub struct Orders {
+pub struct DestinationUpdates {
     /// `None` if no orders can arrive.
-    pub inbox: Option<mpsc::UnboundedReceiver<Order>>,
+    pub inbox: Option<mpsc::UnboundedReceiver<DestinationUpdate>>,
     /// Answered when the lanes run.
     pub waiting: Vec<oneshot::Sender<()>>,
     /// Set while the outbox is closed whenever it is idle, to make room for others.
@@ -31,9 +31,9 @@ pub struct Orders {
     pub sleeps: bool,
 }
 
-impl Orders {
+impl DestinationUpdates {
     /// The next order. Never returns if none can arrive.
-    pub async fn next(&mut self) -> Order {
+    pub async fn next(&mut self) -> DestinationUpdate {
         let order = match &mut self.inbox {
             Some(inbox) => inbox.recv().await,
             None => None,
@@ -44,7 +44,7 @@ impl Orders {
         }
     }
 
-    /// See [`Orders::intermittent`].
+    /// See [`DestinationUpdates::intermittent`].
     #[must_use]
     pub fn is_intermittent(&self) -> bool {
         self.intermittent.load(Ordering::Relaxed)
@@ -66,7 +66,7 @@ impl Orders {
     }
 
     /// Replaces `destinations` with those of `order`.
-    pub fn apply(&mut self, mut order: Order, destinations: &mut Vec<DestinationConfig>) {
+    pub fn apply(&mut self, mut order: DestinationUpdate, destinations: &mut Vec<DestinationConfig>) {
         // A destination that is not registered yet keeps the start that it was given.
         for destination in order.destinations.iter_mut().filter(|destination| destination.start == StartPosition::Now) {
             let known = destinations.iter().find(|known| known.name == destination.name);

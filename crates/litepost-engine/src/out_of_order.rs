@@ -10,20 +10,20 @@ pub use litepost_store::out_of_order::{AppliedTransaction, LedgerStamp, OutOfOrd
 use litepost_store::{LaneWrite, StoreError};
 
 use crate::sink::SinkContext;
-use crate::verdicts::Unwritten;
+use crate::verdicts::UnwrittenVerdicts;
 
 /// What the outbox must record before a lane's next settlement.
 #[derive(Clone, Debug, Default)]
-pub struct Unrecorded(Arc<Mutex<Pending>>);
+pub struct UnrecordedOutcomes(Arc<Mutex<OutcomesToRecord>>);
 
 #[derive(Clone, Debug, Default)]
-struct Pending {
+struct OutcomesToRecord {
     /// Committed transactions.
     applied: Vec<AppliedTransaction>,
-    left_out: Unwritten,
+    left_out: UnwrittenVerdicts,
 }
 
-impl Unrecorded {
+impl UnrecordedOutcomes {
     /// The unrecorded state of the lane that `context` belongs to.
     #[must_use]
     pub fn of(context: &SinkContext) -> Self {
@@ -35,13 +35,13 @@ impl Unrecorded {
         self.lock().applied.push(applied);
     }
 
-    pub(crate) fn with_verdicts<T>(&self, change: impl FnOnce(&mut Unwritten) -> T) -> T {
+    pub(crate) fn with_verdicts<T>(&self, change: impl FnOnce(&mut UnwrittenVerdicts) -> T) -> T {
         change(&mut self.lock().left_out)
     }
 
     /// Writes the pending transactions and verdicts to the outbox. Only the writer's thread calls this.
     pub(crate) fn record(&self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<(), StoreError> {
-        let Pending { applied, left_out } = self.lock().clone();
+        let OutcomesToRecord { applied, left_out } = self.lock().clone();
         if !applied.is_empty() {
             store.record_out_of_order(lease, &applied)?;
             self.lock().applied.drain(..applied.len());
@@ -54,7 +54,7 @@ impl Unrecorded {
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pending> {
+    fn lock(&self) -> MutexGuard<'_, OutcomesToRecord> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -64,7 +64,7 @@ pub(crate) async fn read(context: &SinkContext) -> Result<OutOfOrderRecord, Unav
     let (Some(writer), Some(lease)) = (&context.log.context.writer, context.log.context.lease.clone()) else {
         return Ok(OutOfOrderRecord::default());
     };
-    let unrecorded = Unrecorded::of(context);
+    let unrecorded = UnrecordedOutcomes::of(context);
     let read = writer.call(move |store| {
         unrecorded.record(store, &lease)?;
         store.out_of_order(&lease.destination)

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use litepost_core::Seq;
 use litepost_store::{LaneWrite, Store, StoreError};
 
-use crate::coverage::Coverage;
-use crate::reader::Reader;
-use crate::writer::Writer;
+use crate::coverage::TopicCoverage;
+use crate::reader::ReaderThread;
+use crate::writer::WriterThread;
 
 /// Called when the outbox may have been written to. It must return quickly.
-pub type Hint = Arc<dyn Fn() + Send + Sync>;
+pub type WriteHint = Arc<dyn Fn() + Send + Sync>;
 
 /// Hints arrive until this is dropped.
-pub type Subscription = Box<dyn Send>;
+pub type HintSubscription = Box<dyn Send>;
 
 /// An outbox while a relay has it open.
 pub trait Outbox: Send + Sync {
@@ -22,7 +22,7 @@ pub trait Outbox: Send + Sync {
     fn store(&self) -> &dyn Store;
 
     /// Subscribes to writes. A hint may come shortly before its commit is visible, or not at all.
-    fn watch(&self, hint: Hint) -> Subscription;
+    fn watch(&self, hint: WriteHint) -> HintSubscription;
 
     /// Whether every new event is followed by a hint once it is visible, so that the reader need not check repeatedly.
     fn hints_are_exact(&self) -> bool {
@@ -84,11 +84,11 @@ pub trait LaneConnection: Any + Send {
 /// An outbox with its two threads. Dropping it waits for them.
 pub struct OpenOutbox {
     /// Reads the log for all lanes.
-    pub reader: Reader,
+    pub reader: ReaderThread,
     /// Writes for all lanes.
-    pub writer: Writer,
+    pub writer: WriterThread,
     /// Which destination takes which topics.
-    pub coverage: Coverage,
+    pub coverage: TopicCoverage,
     /// The outbox itself.
     pub outbox: Arc<dyn Outbox>,
 }

@@ -1,6 +1,6 @@
 //! The waits that a destination's configuration asks for: `flush_interval`, `table_flush_threshold` and `table_max_wait`.
 //!
-//! Invariant: [`Pace::rest`] delays neither a backlog nor an event after a quiet period.
+//! Invariant: [`PollingPolicy::rest`] delays neither a backlog nor an event after a quiet period.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::reader::{ReadError, ReaderHandle};
 
 /// How often a lane reads the log, and how long it waits to fill a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct PollingPolicy {
     /// The least time between two reads, unless there is a backlog. Events that are committed meanwhile share a delivery, and
     /// producers have the file to themselves.
     pub rest: Duration,
@@ -30,9 +30,8 @@ pub struct Pace {
 const BACKLOG_EVENTS: usize = 256;
 const BACKLOG_BYTES: usize = 256 << 10;
 
-/// A lane's last read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Looked {
+pub(crate) struct LastRead {
     at: Instant,
     /// The approximate size of an event, in bytes.
     each: usize,
@@ -40,7 +39,7 @@ pub(crate) struct Looked {
     per_second: u128,
 }
 
-impl Looked {
+impl LastRead {
     pub(crate) fn at(now: Instant, chunk: &LogChunk, before: Option<Self>) -> Self {
         let since = |before: Self| now.saturating_duration_since(before.at).as_micros().max(1);
         let per_second = before.map_or(0, |before| chunk.events().len() as u128 * 1_000_000 / since(before));
@@ -48,7 +47,7 @@ impl Looked {
     }
 
     /// How long to wait before the next read. `behind` is the number of unread events.
-    fn rests(&self, now: Instant, behind: usize, pace: Pace) -> Duration {
+    fn rests(&self, now: Instant, behind: usize, pace: PollingPolicy) -> Duration {
         let busy = self.per_second >= u128::try_from(pace.rest_from).unwrap_or(0);
         if !busy || behind >= BACKLOG_EVENTS || behind.saturating_mul(self.each) >= BACKLOG_BYTES {
             return Duration::ZERO;
@@ -66,8 +65,8 @@ fn company(chunk: &LogChunk, after: Seq) -> usize {
 pub(crate) async fn read(
     reader: &ReaderHandle,
     after: Seq,
-    pace: Option<Pace>,
-    looked: Option<Looked>,
+    pace: Option<PollingPolicy>,
+    looked: Option<LastRead>,
 ) -> Result<Arc<LogChunk>, ReadError> {
     let Some(pace) = pace else { return reader.read(after, false).await };
     if let Some(looked) = looked
@@ -101,18 +100,29 @@ mod tests {
 
     #[test]
     fn a_lane_rests_from_the_given_rate_on() {
-        let pace =
-            Pace { rest: REST, rest_from: 500, interval: Duration::ZERO, threshold: 1, max_wait: Duration::ZERO };
+        let pace = PollingPolicy {
+            rest: REST,
+            rest_from: 500,
+            interval: Duration::ZERO,
+            threshold: 1,
+            max_wait: Duration::ZERO,
+        };
         let now = clock::instant();
-        let rests = |per_second| Looked { at: now, each: 300, per_second }.rests(now, 0, pace);
+        let rests = |per_second| LastRead { at: now, each: 300, per_second }.rests(now, 0, pace);
         assert_eq!([499, 500].map(rests), [Duration::ZERO, REST]);
     }
 
     #[test]
     fn an_event_after_a_quiet_time_and_what_an_outage_has_left_wait_for_nothing() {
-        let pace = Pace { rest: REST, rest_from: 0, interval: Duration::ZERO, threshold: 1, max_wait: Duration::ZERO };
+        let pace = PollingPolicy {
+            rest: REST,
+            rest_from: 0,
+            interval: Duration::ZERO,
+            threshold: 1,
+            max_wait: Duration::ZERO,
+        };
         let now = clock::instant();
-        let looked = Looked { at: now, each: 300, per_second: 0 };
+        let looked = LastRead { at: now, each: 300, per_second: 0 };
         assert_eq!([0, 5].map(|ms| looked.rests(now + Duration::from_millis(ms), 10, pace)), [REST, REST * 3 / 4]);
         assert_eq!(looked.rests(now + REST, 10, pace), Duration::ZERO);
         assert_eq!(looked.rests(now, BACKLOG_EVENTS, pace), Duration::ZERO);

@@ -16,15 +16,15 @@ const GRACE_MS: i64 = 10_000;
 
 /// The heartbeats of all lanes of a relay.
 #[derive(Clone, Debug, Default)]
-pub struct Pulse(Arc<Mutex<Lanes>>);
+pub struct RelayHeartbeats(Arc<Mutex<HeartbeatDeadlines>>);
 
 #[derive(Debug, Default)]
-struct Lanes {
+struct HeartbeatDeadlines {
     next: u64,
     due: HashMap<u64, (Arc<str>, Millis)>,
 }
 
-impl Pulse {
+impl RelayHeartbeats {
     /// The destinations with a lane that has not reported in time.
     #[must_use]
     pub fn silent(&self) -> Vec<Arc<str>> {
@@ -41,26 +41,26 @@ impl Pulse {
     }
 
     /// Registers a lane.
-    pub(crate) fn lane(&self, destination: &Arc<str>) -> Beat {
+    pub(crate) fn lane(&self, destination: &Arc<str>) -> LaneHeartbeat {
         let mut lanes = self.lanes();
         let id = lanes.next;
         lanes.next += 1;
         lanes.due.insert(id, (Arc::clone(destination), clock::mono()));
-        Beat { id, pulse: self.clone() }
+        LaneHeartbeat { id, pulse: self.clone() }
     }
 
-    fn lanes(&self) -> MutexGuard<'_, Lanes> {
+    fn lanes(&self) -> MutexGuard<'_, HeartbeatDeadlines> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// One lane's heartbeat. Dropping it unregisters the lane.
-pub(crate) struct Beat {
+/// Dropping it unregisters the lane.
+pub(crate) struct LaneHeartbeat {
     id: u64,
-    pulse: Pulse,
+    pulse: RelayHeartbeats,
 }
 
-impl Beat {
+impl LaneHeartbeat {
     /// Reports that the lane is alive, and will report again by `due` on the monotonic clock.
     pub(crate) fn until(&self, due: Millis) {
         if let Some((_, known)) = self.pulse.lanes().due.get_mut(&self.id) {
@@ -74,7 +74,7 @@ impl Beat {
     }
 }
 
-impl Drop for Beat {
+impl Drop for LaneHeartbeat {
     fn drop(&mut self) {
         self.pulse.lanes().due.remove(&self.id);
     }
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn only_a_lane_that_breaks_its_word_is_silent() {
-        let pulse = Pulse::default();
+        let pulse = RelayHeartbeats::default();
         assert!(pulse.silent_at(Millis(i64::MAX)).is_empty(), "no lane, no silence");
         let (one, two) = (pulse.lane(&"a.one".into()), pulse.lane(&"a.two".into()));
         one.until(Millis(1_000));

@@ -20,13 +20,13 @@ use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
 
 use self::ahead::ReadAhead;
-use self::handle::Message;
-pub(crate) use self::handle::{Identity, ReadError, ReaderHandle};
-use self::schedule::Schedule;
-pub use self::schedule::{IDLE_POLL, Recheck};
+use self::handle::ReaderRequest;
+pub(crate) use self::handle::{EpochIdentity, ReadError, ReaderHandle};
+use self::schedule::ReadSchedule;
+pub use self::schedule::{IDLE_POLL, RecheckBackoff};
 use crate::log_scope::in_current_span;
-use crate::outbox::{Outbox, Subscription};
-use crate::share::Share;
+use crate::outbox::{HintSubscription, Outbox};
+use crate::share::BudgetShare;
 use crate::{clock, explain, meter};
 
 /// A chunk starts at the minimum and doubles while reads fill it, so that a quiet log is delivered in small steps. Chunks above
@@ -44,19 +44,19 @@ const WISHES_EVERY: Duration = Duration::from_millis(250);
 /// The error for a lane whose log has been replaced.
 const ANOTHER: &str = "the outbox was restored, or its server has changed; reading it again";
 
-/// The reader's thread. Dropping this stops it.
-pub struct Reader {
+/// Reads the log. Dropping this stops the thread.
+pub struct ReaderThread {
     handle: ReaderHandle,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Reader {
+impl ReaderThread {
     /// Starts the thread. With `durable_reads`, events are synced before they are handed out.
     pub fn start(
         log: Box<dyn LogRead>,
         outbox: Arc<dyn Outbox>,
         durable_reads: bool,
-        share: Share,
+        share: BudgetShare,
     ) -> std::io::Result<Self> {
         let (handle, worker) = Self::prepare(log, outbox, durable_reads, share);
         let thread =
@@ -68,12 +68,12 @@ impl Reader {
         log: Box<dyn LogRead>,
         outbox: Arc<dyn Outbox>,
         durable_reads: bool,
-        share: Share,
-    ) -> (ReaderHandle, Worker) {
+        share: BudgetShare,
+    ) -> (ReaderHandle, ReaderWorker) {
         let (messages, inbox) = mpsc::channel();
         let (wishes, seen) = watch::channel(Vec::new());
         let handle = ReaderHandle { messages: messages.clone(), wishes: seen, era: 0 };
-        let worker = Worker {
+        let worker = ReaderWorker {
             log,
             inbox,
             outbox,
@@ -94,7 +94,7 @@ impl Reader {
             wishes,
             wishes_version: None,
             wishes_at: clock::instant() + WISHES_EVERY,
-            schedule: Schedule::new(clock::instant()),
+            schedule: ReadSchedule::new(clock::instant()),
             end: None,
             era: 0,
         };
@@ -106,31 +106,31 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for ReaderThread {
     fn drop(&mut self) {
-        let _ = self.handle.messages.send(Message::Stop);
+        let _ = self.handle.messages.send(ReaderRequest::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-struct Parked {
+struct ParkedRead {
     after: Seq,
     reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>,
 }
 
-struct Worker {
+struct ReaderWorker {
     log: Box<dyn LogRead>,
-    inbox: Receiver<Message>,
+    inbox: Receiver<ReaderRequest>,
     outbox: Arc<dyn Outbox>,
-    /// Carries [`Message::Written`] to `inbox`; `hinted` is set while one is queued.
-    hints: mpsc::Sender<Message>,
+    /// Carries [`ReaderRequest::Written`] to `inbox`; `hinted` is set while one is queued.
+    hints: mpsc::Sender<ReaderRequest>,
     hinted: Arc<AtomicBool>,
-    subscription: Option<Subscription>,
+    subscription: Option<HintSubscription>,
     durable_reads: bool,
-    share: Share,
-    parked: Vec<Parked>,
+    share: BudgetShare,
+    parked: Vec<ParkedRead>,
     /// Recent chunks, for destinations that are a little behind the first one.
     cache: VecDeque<(Arc<LogChunk>, usize)>,
     cache_bytes: usize,
@@ -150,14 +150,14 @@ struct Worker {
     wishes_version: Option<i64>,
     /// When the handover requests are next read, if no lane is parked.
     wishes_at: Instant,
-    schedule: Schedule,
+    schedule: ReadSchedule,
     /// Where the log ended at the last read, unless that read stopped at a limit.
     end: Option<Seq>,
-    /// See [`Identity::era`].
+    /// See [`EpochIdentity::era`].
     era: u64,
 }
 
-impl Worker {
+impl ReaderWorker {
     fn run(mut self) {
         while self.step() {}
     }
@@ -169,22 +169,24 @@ impl Worker {
             return false;
         }
         match message {
-            Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => return false,
-            Ok(Message::Read { era, reply, .. }) if era != self.era => drop(reply.send(Err(ANOTHER.to_owned()))),
-            Ok(Message::Read { after, fresh, reply, .. }) => self.read(after, fresh, reply),
-            Ok(Message::Fetch { seqs, era, reply }) => {
+            Ok(ReaderRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return false,
+            Ok(ReaderRequest::Read { era, reply, .. }) if era != self.era => drop(reply.send(Err(ANOTHER.to_owned()))),
+            Ok(ReaderRequest::Read { after, fresh, reply, .. }) => self.read(after, fresh, reply),
+            Ok(ReaderRequest::Fetch { seqs, era, reply }) => {
                 let fetched = self.fetch(&seqs);
                 let _ = reply.send(if era == self.era { fetched } else { Err(ANOTHER.to_owned()) });
             }
-            Ok(Message::Query(query)) => query(&*self.log),
-            Ok(Message::Head { reply }) => drop(reply.send(self.log.head().map_err(|error| explain(&error)))),
-            Ok(Message::Sync { reply }) => drop(reply.send(self.log.make_durable().map_err(|error| explain(&error)))),
-            Ok(Message::TakeUp { remembered, reply }) => {
+            Ok(ReaderRequest::Query(query)) => query(&*self.log),
+            Ok(ReaderRequest::Head { reply }) => drop(reply.send(self.log.head().map_err(|error| explain(&error)))),
+            Ok(ReaderRequest::Sync { reply }) => {
+                drop(reply.send(self.log.make_durable().map_err(|error| explain(&error))));
+            }
+            Ok(ReaderRequest::TakeUp { remembered, reply }) => {
                 // Requests seen before are out of date for a lane that was just taken.
-                self.check_wishes(self.log.data_version().ok());
+                self.publish_handover_requests(self.log.data_version().ok());
                 let _ = reply.send(self.take_up(remembered).map_err(|error| explain(&error)));
             }
-            Ok(Message::Written) => {
+            Ok(ReaderRequest::Written) => {
                 self.hinted.store(false, Ordering::SeqCst);
                 self.schedule.hinted(clock::instant());
             }
@@ -198,12 +200,12 @@ impl Worker {
         if !self.parked.is_empty() && now >= self.schedule.next_check() {
             self.check();
         } else if self.parked.is_empty() && now >= self.wishes_at {
-            self.check_wishes(self.log.data_version().ok());
+            self.publish_handover_requests(self.log.data_version().ok());
         }
         true
     }
 
-    fn next_message(&mut self) -> Result<Message, RecvTimeoutError> {
+    fn next_message(&mut self) -> Result<ReaderRequest, RecvTimeoutError> {
         let now = clock::instant();
         let until = if self.parked.is_empty() { self.wishes_at } else { self.schedule.next_check() };
         let wait = if self.ahead.is_wanted() { Duration::ZERO } else { until.saturating_duration_since(now) };
@@ -223,7 +225,7 @@ impl Worker {
             (self.version, self.end) = (version, None);
             let era = self.era;
             // If several lanes wait at the same position, the first one's read serves all.
-            for Parked { after, reply } in std::mem::take(&mut self.parked) {
+            for ParkedRead { after, reply } in std::mem::take(&mut self.parked) {
                 if era != self.era {
                     let _ = reply.send(Err(ANOTHER.to_owned()));
                 } else if !reply.is_closed() {
@@ -233,9 +235,9 @@ impl Worker {
             self.schedule.found_commit(began, clock::instant());
         }
         if self.outbox.hints_are_exact() {
-            self.schedule = Schedule::idle(clock::instant());
+            self.schedule = ReadSchedule::idle(clock::instant());
         }
-        self.check_wishes(version);
+        self.publish_handover_requests(version);
     }
 
     /// A subscription makes every write slower, so it is dropped while the reader has no use for hints.
@@ -246,7 +248,7 @@ impl Worker {
             let (hints, hinted) = (self.hints.clone(), Arc::clone(&self.hinted));
             self.subscription = Some(self.outbox.watch(Arc::new(move || {
                 if !hinted.swap(true, Ordering::SeqCst) {
-                    let _ = hints.send(Message::Written);
+                    let _ = hints.send(ReaderRequest::Written);
                 }
             })));
             // A commit may be in progress whose writes came before the subscription.
@@ -255,7 +257,7 @@ impl Worker {
     }
 
     /// Publishes the handover requests for lanes. `version` was read first, so a later commit is noticed next time.
-    fn check_wishes(&mut self, version: Option<i64>) {
+    fn publish_handover_requests(&mut self, version: Option<i64>) {
         self.wishes_at = clock::instant() + WISHES_EVERY;
         if version.is_some() && version == self.wishes_version {
             return;
@@ -273,13 +275,13 @@ impl Worker {
         self.shared |= after < self.foremost;
         if !fresh && self.end == Some(after) {
             // The lane has caught up: it waits for the next check, which reads for all such lanes at once.
-            self.park(Parked { after, reply });
+            self.park(ParkedRead { after, reply });
         } else {
             self.answer(after, fresh, reply);
         }
     }
 
-    fn park(&mut self, request: Parked) {
+    fn park(&mut self, request: ParkedRead) {
         if self.subscription.is_none() {
             self.schedule.hinted(clock::instant());
         }
@@ -290,7 +292,7 @@ impl Worker {
     fn answer(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>>) {
         if !fresh && let Some(chunk) = self.cached(after) {
             self.ahead.asked(after);
-            match self.log.recognise().map_err(|error| self.explained(&error)) {
+            match self.log.recognise().map_err(|error| self.handle_read_error(&error)) {
                 Ok(()) => self.hand_out(chunk, reply),
                 Err(error) => drop(reply.send(Err(error))),
             }
@@ -298,12 +300,12 @@ impl Worker {
         }
         match self.read_log(after) {
             Ok(Some(chunk)) => self.hand_out(chunk, reply),
-            Ok(None) => self.park(Parked { after, reply }),
+            Ok(None) => self.park(ParkedRead { after, reply }),
             Err(error) => drop(reply.send(Err(error))),
         }
     }
 
-    fn take_up(&mut self, remembered: bool) -> Result<(Identity, Seq), StoreError> {
+    fn take_up(&mut self, remembered: bool) -> Result<(EpochIdentity, Seq), StoreError> {
         if remembered || self.durable_reads {
             self.log.make_durable()?;
         }
@@ -313,7 +315,7 @@ impl Worker {
         }
         // The log may have been restored in place.
         self.end = None;
-        let identity = Identity { origin: self.log.origin()?.into(), epoch: self.log.epoch()?, era: self.era };
+        let identity = EpochIdentity { origin: self.log.origin()?.into(), epoch: self.log.epoch()?, era: self.era };
         Ok((identity, self.log.head()?))
     }
 
@@ -363,7 +365,7 @@ impl Worker {
     fn read_log(&mut self, after: Seq) -> Result<Option<Arc<LogChunk>>, ReadError> {
         self.end = None;
         let read = self.log.read_stored_after(after, self.chunk_events, self.share.chunk_bytes());
-        let chunk = read.map_err(|error| self.explained(&error))?;
+        let chunk = read.map_err(|error| self.handle_read_error(&error))?;
         let count = chunk.events().len();
         if count == 0 {
             return Ok(None);
@@ -421,7 +423,7 @@ impl Worker {
                 break;
             }
         }
-        self.log.recognise().map_err(|error| self.explained(&error))?;
+        self.log.recognise().map_err(|error| self.handle_read_error(&error))?;
         if self.durable_reads
             && let Some(last) = found.iter().map(|event| event.seq).max()
         {
@@ -432,7 +434,7 @@ impl Worker {
 
     /// The error message for a lane. If the log was replaced, this also discards all state from the old log and fails the parked
     /// requests, so that each lane restarts from its stored state.
-    fn explained(&mut self, error: &StoreError) -> ReadError {
+    fn handle_read_error(&mut self, error: &StoreError) -> ReadError {
         if matches!(error, StoreError::Restored { .. } | StoreError::ServerChanged) {
             self.era += 1;
             self.forget();

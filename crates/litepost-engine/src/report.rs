@@ -8,7 +8,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Drained {
+pub enum DrainOutcome {
     /// Every event that was due is delivered or dead-lettered.
     Everything,
     /// The lane was stopped before it had finished.
@@ -53,7 +53,7 @@ pub struct LaneReport {
     pub lane: u32,
     /// How it ended.
     #[serde(flatten)]
-    pub drained: Drained,
+    pub drained: DrainOutcome,
     /// Confirmed by the destination in this run.
     pub delivered: i64,
     /// Moved to the dead letters in this run, whatever the reason.
@@ -69,7 +69,7 @@ impl LaneReport {
         Self {
             destination: destination.to_owned(),
             lane,
-            drained: Drained::Stopped,
+            drained: DrainOutcome::Stopped,
             delivered: 0,
             dead: 0,
             blocked_lines: 0,
@@ -105,7 +105,7 @@ impl RunReport {
     /// Whether every lane delivered everything that was due.
     #[must_use]
     pub fn drained_everything(&self) -> bool {
-        self.lanes.iter().all(|lane| lane.drained == Drained::Everything)
+        self.lanes.iter().all(|lane| lane.drained == DrainOutcome::Everything)
     }
 
     /// Events confirmed in this run.

@@ -9,14 +9,14 @@ use litepost_core::{OrderingGroup, Seq};
 
 /// Which events of a lane are settled. A blocked key or paused topic leaves only its own events unsettled.
 #[derive(Clone, Debug)]
-pub struct Saved {
+pub struct SettledEvents {
     by_all_lanes: Seq,
     cursor: Seq,
     /// The first unsettled position, by [`OrderingGroup::hash`].
     blocked: HashMap<u64, Seq>,
 }
 
-impl Saved {
+impl SettledEvents {
     /// `state` must include the scheduled events that are due.
     #[must_use]
     pub fn new(state: &LaneState, by_all_lanes: Seq) -> Self {

@@ -15,30 +15,30 @@ const PAGES_KIB: (usize, usize) = (256, 2_000);
 
 /// Counts the files that share the budget.
 #[derive(Debug, Default)]
-pub struct Shares(AtomicUsize);
+pub struct SharedBudget(AtomicUsize);
 
 /// One file's share. Dropping it increases the others.
 #[derive(Clone, Debug)]
-pub struct Share(Arc<Counted>);
+pub struct BudgetShare(Arc<ShareRegistration>);
 
 #[derive(Debug)]
-struct Counted(Arc<Shares>);
+struct ShareRegistration(Arc<SharedBudget>);
 
-impl Shares {
+impl SharedBudget {
     /// Adds a file, and returns its share.
-    pub fn one_more(self: &Arc<Self>) -> Share {
+    pub fn one_more(self: &Arc<Self>) -> BudgetShare {
         self.0.fetch_add(1, Ordering::Relaxed);
-        Share(Arc::new(Counted(Arc::clone(self))))
+        BudgetShare(Arc::new(ShareRegistration(Arc::clone(self))))
     }
 }
 
-impl Drop for Counted {
+impl Drop for ShareRegistration {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Share {
+impl BudgetShare {
     /// The size limit of the file's chunk cache.
     pub(crate) fn cache_bytes(&self) -> usize {
         (CACHES_BYTES / self.files()).clamp(CACHE_BYTES.0, CACHE_BYTES.1)
@@ -65,10 +65,10 @@ mod tests {
 
     #[test]
     fn many_files_keep_together_what_few_may_keep_and_more_room_comes_back() {
-        let all = Arc::new(Shares::default());
+        let all = Arc::new(SharedBudget::default());
         let first = all.one_more();
         assert_eq!((first.cache_bytes(), first.chunk_bytes(), first.pages_kib()), (8 << 20, 4 << 20, 2_000));
-        let others: Vec<Share> = (1..200).map(|_| all.one_more()).collect();
+        let others: Vec<BudgetShare> = (1..200).map(|_| all.one_more()).collect();
         assert!(first.cache_bytes() * 200 <= 72 << 20, "{}", first.cache_bytes());
         assert_eq!(first.pages_kib(), 256);
         drop(others);

@@ -17,13 +17,19 @@ use litepost_store::lineage::OutboxLineage;
 
 pub(crate) use self::peek::ExtraContext;
 pub use self::peek::LogPeek;
-pub(crate) use self::peek::Passed;
+pub(crate) use self::peek::PassedPositions;
 #[doc(hidden)]
-pub use self::peek::Sharing;
+pub use self::peek::ResourceSharing;
 use crate::clock;
 use crate::extra::ExtraSettings;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::recovery::Ledger;
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::DeliveryPreview as Preview;
+#[doc(no_inline)]
+pub use self::LedgerSelector as LedgerOf;
 
 /// Events to deliver, and what a destination may need to know about them.
 #[derive(Debug)]
@@ -94,7 +100,7 @@ pub trait Sink: Send {
         false
     }
 
-    /// Called before each delivery to a [`PerEvent`] destination, with the number of the event's attempt, from 1. It may wait for
+    /// Called before each delivery to a [`PerEventSettings`] destination, with the number of the event's attempt, from 1. It may wait for
     /// the destination's own limits, outside the deadline. If no delivery follows, the sink is dropped.
     #[doc(hidden)]
     fn prepare_call(&mut self, _attempt: u32) -> BoxFuture<'_, ()> {
@@ -115,7 +121,7 @@ pub trait Sink: Send {
 /// defer it.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PerEvent {
+pub struct PerEventSettings {
     /// Connections per unit of `concurrency`.
     pub parallel: usize,
     /// Whether the sink ends a call that exceeds the deadline. The relay then sets none.
@@ -125,7 +131,7 @@ pub struct PerEvent {
 /// A request or a message, for people to read.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Preview {
+pub struct DeliveryPreview {
     /// Where it goes, if that can depend on the event: a method and a URL, or a broker's topic.
     pub target: Option<String>,
     /// Names and values.
@@ -149,7 +155,7 @@ pub trait SinkFactory: Send + Sync {
     /// Reports, without changing the destination, what a relay would create or change, what is missing, and which guarantees are
     /// weaker than usual. Fails if the destination is unreachable. The default connects and closes the connection, which suits
     /// destinations where connecting has no side effects.
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             if let Some(inner) = self.wrapped_factory() {
                 return inner.inspect(context).await;
@@ -159,7 +165,7 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
-    /// Gracefully closes the resources that its sinks share, after the last sink was closed. See [`Sharing`].
+    /// Gracefully closes the resources that its sinks share, after the last sink was closed. See [`ResourceSharing`].
     #[doc(hidden)]
     fn close_shared(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
@@ -200,8 +206,8 @@ pub trait SinkFactory: Send + Sync {
 
     /// What the destination would get for an event of the outbox `origin`. Connects nowhere and writes nothing.
     #[doc(hidden)]
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
-        let payload = || Ok(Preview { body: event.payload.bytes().to_vec(), ..Preview::default() });
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
+        let payload = || Ok(DeliveryPreview { body: event.payload.bytes().to_vec(), ..DeliveryPreview::default() });
         self.wrapped_factory().map_or_else(payload, |inner| inner.preview(event, origin))
     }
 
@@ -239,7 +245,7 @@ pub trait SinkFactory: Send + Sync {
 
     /// Set if events are dispatched one by one.
     #[doc(hidden)]
-    fn per_event(&self) -> Option<PerEvent> {
+    fn per_event(&self) -> Option<PerEventSettings> {
         self.wrapped_factory().and_then(|inner| inner.per_event())
     }
 
@@ -267,7 +273,7 @@ pub trait SinkFactory: Send + Sync {
 
     /// Reads the destination's ledger for an outbox, without changing anything: one row per lane, or none if nothing is recorded.
     /// `Ok(None)` if the destination keeps no ledger.
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
         Box::pin(async move {
             let Some(inner) = self.wrapped_factory() else { return Ok(None) };
             inner.ledger(who).await
@@ -279,7 +285,7 @@ pub trait SinkFactory: Send + Sync {
     #[doc(hidden)]
     fn whole_ledger<'a>(
         &'a self,
-        who: &'a LedgerOf,
+        who: &'a LedgerSelector,
         with_events: bool,
     ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
@@ -290,7 +296,7 @@ pub trait SinkFactory: Send + Sync {
 
     /// Moves the ledger rows of `from`, in all epochs, to the destination name `to`, in one transaction. Does nothing
     /// if there are none. A destination that answers [`SinkFactory::ledger`] must implement it.
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
         Box::pin(async move {
             let Some(inner) = self.wrapped_factory() else { return Ok(()) };
             inner.rename_ledger(from, to).await
@@ -300,7 +306,7 @@ pub trait SinkFactory: Send + Sync {
 
 /// The events that a destination may have applied before the outbox was adopted, although its ledger cannot prove it.
 #[doc(hidden)]
-pub trait Uncertain: Send + Sync {
+pub trait PossiblyAppliedEvents: Send + Sync {
     /// The highest position that one of them can have.
     fn last(&self) -> Seq;
 
@@ -316,7 +322,7 @@ pub trait Uncertain: Send + Sync {
 
 /// Selects the ledger rows of one outbox, epoch and destination.
 #[derive(Clone, Debug)]
-pub struct LedgerOf {
+pub struct LedgerSelector {
     /// Random id of the outbox file.
     pub origin: String,
     /// The outbox's epoch, which increases when it is restored or adopted.
@@ -387,8 +393,8 @@ impl SinkContext {
     /// Names the lane's destination and epoch in a ledger.
     #[doc(hidden)]
     #[must_use]
-    pub fn ledger_of(&self) -> LedgerOf {
-        LedgerOf { origin: self.origin.to_string(), epoch: self.epoch, destination: self.destination.to_string() }
+    pub fn ledger_of(&self) -> LedgerSelector {
+        LedgerSelector { origin: self.origin.to_string(), epoch: self.epoch, destination: self.destination.to_string() }
     }
 
     /// The name for state that the destination keeps: [`SinkContext::destination`] as it was before any rename.
@@ -407,7 +413,7 @@ impl SinkContext {
     /// Set if the outbox is a file of a pattern, or takes turns with others.
     #[doc(hidden)]
     #[must_use]
-    pub fn sharing(&self) -> Option<Sharing> {
+    pub fn sharing(&self) -> Option<ResourceSharing> {
         self.log.context.sharing
     }
 
@@ -441,13 +447,13 @@ impl SinkContext {
     /// What a connection has last given to [`SinkContext::set_uncertain`].
     #[doc(hidden)]
     #[must_use]
-    pub fn uncertain(&self) -> Option<Arc<dyn Uncertain>> {
+    pub fn uncertain(&self) -> Option<Arc<dyn PossiblyAppliedEvents>> {
         self.log.context.uncertain.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Reports the result of comparing a ledger's earlier epochs with the log.
     #[doc(hidden)]
-    pub fn set_uncertain(&self, uncertain: Option<Arc<dyn Uncertain>>) {
+    pub fn set_uncertain(&self, uncertain: Option<Arc<dyn PossiblyAppliedEvents>>) {
         *self.log.context.uncertain.lock().unwrap_or_else(PoisonError::into_inner) = uncertain;
     }
 

@@ -17,10 +17,10 @@ use litepost_store::loss::LossReport;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::extra::Program;
+use crate::extra::ProgramKind;
 use crate::reader::ReaderHandle;
 use crate::running::CallGuard;
-use crate::saved::Saved;
+use crate::saved::SettledEvents;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 use crate::trace;
 use crate::writer::WriterHandle;
@@ -29,12 +29,12 @@ use crate::writer::WriterHandle;
 const PANICKED: &str = "the destination's driver panicked; this is a bug, see the relay's standard error";
 
 /// A slot's sink between deliveries.
-pub(crate) type Connection = Option<Box<dyn Sink>>;
+pub(crate) type SlotConnection = Option<Box<dyn Sink>>;
 
 /// The outcomes of a delivery, and the sink if it can be used again.
-pub(crate) struct Answer {
+pub(crate) struct DeliveryResult {
     pub(crate) slot: usize,
-    pub(crate) connection: Connection,
+    pub(crate) connection: SlotConnection,
     pub(crate) id: DeliveryId,
     pub(crate) outcomes: Vec<Outcome>,
     /// The highest position that the destination has confirmed, if it stores positions itself.
@@ -42,7 +42,7 @@ pub(crate) struct Answer {
 }
 
 /// A delivery to a destination that answers per event, or to a handler that takes batches.
-pub(crate) struct Call {
+pub(crate) struct SinkCall {
     /// See [`litepost_store::Store::id`].
     pub(crate) outbox: Arc<str>,
     pub(crate) attempt: u32,
@@ -52,7 +52,7 @@ pub(crate) struct Call {
     pub(crate) stopping: CancellationToken,
 }
 
-impl Call {
+impl SinkCall {
     /// Whether the call is withdrawn, because the lane began to stop or an event expired while it waited for a limit or a connection.
     fn is_withdrawn(&self, events: &[EventRef]) -> bool {
         self.stopping.is_cancelled()
@@ -61,10 +61,10 @@ impl Call {
 }
 
 /// The result of connecting and asking the destination what it has applied.
-pub(crate) struct Opened {
-    pub(crate) connection: Connection,
+pub(crate) struct OpenedSink {
+    pub(crate) connection: SlotConnection,
     pub(crate) applied: Result<Option<AppliedEvents>, Unavailable>,
-    /// See [`Answer::reached`].
+    /// See [`DeliveryResult::reached`].
     pub(crate) reached: Option<Seq>,
 }
 
@@ -91,21 +91,21 @@ pub(crate) fn saved(
     lease: &Lease,
     writer: &WriterHandle,
     reader: ReaderHandle,
-) -> impl Fn() -> BoxFuture<'static, Option<Saved>> + use<> {
+) -> impl Fn() -> BoxFuture<'static, Option<SettledEvents>> + use<> {
     let (destination, lane, writer) = (Arc::clone(&lease.destination), lease.lane, writer.clone());
     move || {
         let (destination, writer, reader) = (Arc::clone(&destination), writer.clone(), reader.clone());
         Box::pin(async move {
             let loaded = writer.load(&destination, lane, Pipeline::horizon_at(clock::wall())).await.ok()?;
             reader.sync().await.ok()?;
-            Some(Saved::new(&loaded.state, loaded.row.settled_by_all))
+            Some(SettledEvents::new(&loaded.state, loaded.row.settled_by_all))
         })
     }
 }
 
 /// Connects, unless connected.
 pub(crate) async fn connect(
-    connection: Connection,
+    connection: SlotConnection,
     factory: &dyn SinkFactory,
     context: &SinkContext,
     deadline: Duration,
@@ -139,12 +139,12 @@ pub fn slow_start(timeout: Duration) -> Unavailable {
 }
 
 /// Connects, and asks the destination what it has applied.
-pub(crate) async fn open(factory: Arc<dyn SinkFactory>, context: SinkContext, deadline: Duration) -> Opened {
+pub(crate) async fn open(factory: Arc<dyn SinkFactory>, context: SinkContext, deadline: Duration) -> OpenedSink {
     match connect(None, factory.as_ref(), &context, deadline).await {
-        Ok(sink) => Opened { applied: Ok(sink.applied()), reached: sink.confirmed(), connection: Some(sink) },
+        Ok(sink) => OpenedSink { applied: Ok(sink.applied()), reached: sink.confirmed(), connection: Some(sink) },
         Err(mut trouble) => {
             trouble.shorten();
-            Opened { applied: Err(trouble), reached: None, connection: None }
+            OpenedSink { applied: Err(trouble), reached: None, connection: None }
         }
     }
 }
@@ -154,13 +154,13 @@ pub(crate) async fn open_for_delivery(
     factory: Arc<dyn SinkFactory>,
     context: SinkContext,
     deadline: Duration,
-) -> Opened {
+) -> OpenedSink {
     let mut opened = open(Arc::clone(&factory), context.clone(), deadline).await;
     if let Ok(Some(applied)) = &mut opened.applied {
         let late = || Err(Unavailable::new(UnavailableKind::Timeout, format!("no answer within {deadline:?}")));
         match tokio::time::timeout(deadline, factory.inherited(&context)).await.unwrap_or_else(|_| late()) {
             Ok(inherited) => applied.one_by_one.extend(inherited),
-            Err(trouble) => return Opened { applied: Err(trouble), reached: None, connection: None },
+            Err(trouble) => return OpenedSink { applied: Err(trouble), reached: None, connection: None },
         }
     }
     opened
@@ -168,13 +168,13 @@ pub(crate) async fn open_for_delivery(
 
 /// Sends a delivery within its trace spans, connecting first if necessary.
 pub(crate) async fn deliver(
-    connection: Connection,
+    connection: SlotConnection,
     factory: &dyn SinkFactory,
     context: &SinkContext,
     delivery: Delivery,
     deadline: Duration,
-    call: Option<&Call>,
-) -> Answer {
+    call: Option<&SinkCall>,
+) -> DeliveryResult {
     let spans = trace::leaves(&context.destination, &delivery.events);
     let mut answer = attempt(connection, factory, context, delivery, deadline, call).await;
     answer.outcomes.iter_mut().for_each(Outcome::shorten);
@@ -183,27 +183,38 @@ pub(crate) async fn deliver(
 }
 
 async fn attempt(
-    connection: Connection,
+    connection: SlotConnection,
     factory: &dyn SinkFactory,
     context: &SinkContext,
     delivery: Delivery,
     deadline: Duration,
-    call: Option<&Call>,
-) -> Answer {
+    call: Option<&SinkCall>,
+) -> DeliveryResult {
     let Delivery { id, slot, order, events, upcoming } = delivery;
     let all = |trouble: Unavailable, count: usize| vec![Outcome::Unavailable(trouble); count];
     let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
     let is_new = connection.is_none();
     let is_withdrawn = || call.is_some_and(|call| call.is_withdrawn(&events));
-    let withdrawn =
-        |connection| Answer { slot, connection, id, outcomes: vec![Outcome::Deferred; events.len()], reached: None };
+    let withdrawn = |connection| DeliveryResult {
+        slot,
+        connection,
+        id,
+        outcomes: vec![Outcome::Deferred; events.len()],
+        reached: None,
+    };
     if is_withdrawn() {
         return withdrawn(connection);
     }
     let mut sink = match connect(connection, factory, context, deadline).await {
         Ok(sink) => sink,
         Err(trouble) => {
-            return Answer { slot, connection: None, id, outcomes: all(trouble.unsent(), events.len()), reached: None };
+            return DeliveryResult {
+                slot,
+                connection: None,
+                id,
+                outcomes: all(trouble.unsent(), events.len()),
+                reached: None,
+            };
         }
     };
     if let Some(call) = call {
@@ -216,7 +227,13 @@ async fn attempt(
     let batch = Batch { order, events, upcoming, begin_until: Some(clock::instant() + deadline / 2) };
     if failpoint::hit(Failpoint::DeliverBefore) {
         let trouble = Unavailable::new(UnavailableKind::Connect, Failpoint::DeliverBefore.name());
-        return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
+        return DeliveryResult {
+            slot,
+            connection: None,
+            id,
+            outcomes: all(trouble, batch.events.len()),
+            reached: None,
+        };
     }
     let delivering = AssertUnwindSafe(async {
         let _listed =
@@ -228,7 +245,13 @@ async fn attempt(
     let delivered = if limits_time { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
     if failpoint::hit(Failpoint::DeliverAfter) {
         let trouble = Unavailable::new(UnavailableKind::Timeout, Failpoint::DeliverAfter.name());
-        return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
+        return DeliveryResult {
+            slot,
+            connection: None,
+            id,
+            outcomes: all(trouble, batch.events.len()),
+            reached: None,
+        };
     }
     if let Ok(outcomes) = delivered {
         let Ok(outcomes) = outcomes else {
@@ -238,20 +261,26 @@ async fn attempt(
             } else {
                 all(Unavailable::new(UnavailableKind::Server, PANICKED), batch.events.len())
             };
-            return Answer { slot, connection: None, id, outcomes, reached: None };
+            return DeliveryResult { slot, connection: None, id, outcomes, reached: None };
         };
         let failed = outcomes.len() != batch.events.len()
             || (outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)))
                 && !factory.survives_outages());
         let reached = sink.confirmed();
-        return Answer { slot, connection: (!failed).then_some(sink), id, outcomes, reached };
+        return DeliveryResult { slot, connection: (!failed).then_some(sink), id, outcomes, reached };
     }
     let count = batch.events.len();
-    Answer { slot, connection: None, id, outcomes: all(timed_out(factory, deadline, count), count), reached: None }
+    DeliveryResult {
+        slot,
+        connection: None,
+        id,
+        outcomes: all(timed_out(factory, deadline, count), count),
+        reached: None,
+    }
 }
 
 fn timed_out(factory: &dyn SinkFactory, deadline: Duration, events: usize) -> Unavailable {
-    let remedy = (events > 1 && factory.extra_settings().program == Some(Program::Exec)).then(|| {
+    let remedy = (events > 1 && factory.extra_settings().program == Some(ProgramKind::Exec)).then(|| {
         format!(
             " for a batch of {events} events; all are sent again. Set batch_size = 1 if the program handles them one by one"
         )

@@ -50,24 +50,23 @@ pub fn traceparent(context: &SpanContext) -> String {
     format!("00-{}-{}-{flags:02x}", context.trace_id(), context.span_id())
 }
 
-/// The one header that is of interest here.
 #[derive(Deserialize)]
-struct Headers<'a> {
+struct TraceHeaders<'a> {
     #[serde(borrow)]
     traceparent: Option<Cow<'a, str>>,
 }
 
 fn parent(event: &Event) -> Option<SpanContext> {
     let headers = event.headers.as_deref().filter(|headers| headers.contains("traceparent"))?;
-    remote(serde_json::from_str::<Headers<'_>>(headers).ok()?.traceparent?.trim())
+    remote(serde_json::from_str::<TraceHeaders<'_>>(headers).ok()?.traceparent?.trim())
 }
 
 /// The spans of a delivery in flight, each with the index of its event.
-pub(crate) struct Spans(Vec<(usize, BoxedSpan)>);
+pub(crate) struct DeliverySpans(Vec<(usize, BoxedSpan)>);
 
 /// Starts the spans of a delivery.
-pub(crate) fn leaves(destination: &str, events: &[EventRef]) -> Spans {
-    let Some(tracer) = TRACER.get() else { return Spans(Vec::new()) };
+pub(crate) fn leaves(destination: &str, events: &[EventRef]) -> DeliverySpans {
+    let Some(tracer) = TRACER.get() else { return DeliverySpans(Vec::new()) };
     let span = |(place, event): (usize, &EventRef)| {
         let context = Context::new().with_remote_span_context(parent(event)?);
         let count = i64::try_from(events.len()).unwrap_or(i64::MAX);
@@ -84,10 +83,10 @@ pub(crate) fn leaves(destination: &str, events: &[EventRef]) -> Spans {
         ]);
         Some((place, builder.start_with_context(tracer, &context)))
     };
-    Spans(events.iter().enumerate().filter_map(span).collect())
+    DeliverySpans(events.iter().enumerate().filter_map(span).collect())
 }
 
-impl Spans {
+impl DeliverySpans {
     /// Ends the spans with their events' outcomes.
     pub(crate) fn end(self, outcomes: &[Outcome]) {
         for (place, mut span) in self.0 {

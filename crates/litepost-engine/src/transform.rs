@@ -13,7 +13,7 @@ use litepost_core::{
 };
 
 use crate::clock;
-use crate::verdicts::Inherited;
+use crate::verdicts::InheritedVerdicts;
 
 /// Up to this size, a delivery is screened in less time than it takes to hand it to another thread.
 const INLINE_BYTES_MAX: usize = 16 << 10;
@@ -21,7 +21,7 @@ const INLINE_BYTES_MAX: usize = 16 << 10;
 const SCREEN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Decides what a destination gets for an event.
-pub trait Transform: Debug + Send + Sync {
+pub trait EventTransform: Debug + Send + Sync {
     /// The event to send; `None` if it is left out.
     fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection>;
 
@@ -31,9 +31,9 @@ pub trait Transform: Debug + Send + Sync {
 
 /// A transform, with the settings of its lane.
 #[derive(Clone)]
-pub(crate) struct Screen {
-    /// `None` if the expressions were removed, and only [`Repeats`] remain to be applied.
-    transform: Option<Arc<dyn Transform>>,
+pub(crate) struct LaneTransform {
+    /// `None` if the expressions were removed, and only [`RepeatedEvents`] remain to be applied.
+    transform: Option<Arc<dyn EventTransform>>,
     ordering: Ordering,
     /// A watermark must not pass an event before its rejection is saved, whatever its key.
     pub(crate) has_watermark: bool,
@@ -41,12 +41,12 @@ pub(crate) struct Screen {
     /// Up to here, an earlier holder of the lane may have sent events under other expressions.
     inherited_head: Seq,
     /// `None` if no earlier holder has left an event out.
-    pub(crate) inherited: Option<Arc<Inherited>>,
+    pub(crate) inherited: Option<Arc<InheritedVerdicts>>,
 }
 
 /// The events of a delivery that an earlier holder of the lane has dealt with, perhaps under other expressions.
 #[derive(Default)]
-pub(crate) struct Repeats {
+pub(crate) struct RepeatedEvents {
     /// The destination would skip these, so they are not rejected.
     pub(crate) skipped: BTreeSet<Seq>,
     /// These stay left out, because the destination may have later ones.
@@ -54,7 +54,7 @@ pub(crate) struct Repeats {
 }
 
 /// An event that was taken out of a delivery. [`Outcome::Delivered`] means that it is left out, unless `has_arrived` is set.
-struct Withheld {
+struct WithheldEvent {
     index: usize,
     seq: Seq,
     group: u64,
@@ -64,14 +64,14 @@ struct Withheld {
 
 /// The events that were taken out of a delivery, in its order.
 #[derive(Default)]
-pub(crate) struct Screened(Vec<Withheld>);
+pub(crate) struct WithheldEvents(Vec<WithheldEvent>);
 
-impl Screen {
+impl LaneTransform {
     pub(crate) fn new(
-        transform: Option<Arc<dyn Transform>>,
+        transform: Option<Arc<dyn EventTransform>>,
         config: &PipelineConfig,
         inherited_head: Seq,
-        inherited: Option<Inherited>,
+        inherited: Option<InheritedVerdicts>,
     ) -> Self {
         let PipelineConfig { ordering, watermark: has_watermark, batch_bytes, .. } = *config;
         Self { transform, ordering, has_watermark, batch_bytes, inherited_head, inherited: inherited.map(Arc::new) }
@@ -91,7 +91,7 @@ impl Screen {
     }
 
     /// Replaces the delivery's events with those to send, which may be none.
-    pub(crate) async fn apply(&self, delivery: &mut Delivery, repeats: Repeats) -> Screened {
+    pub(crate) async fn apply(&self, delivery: &mut Delivery, repeats: RepeatedEvents) -> WithheldEvents {
         let is_small = delivery.events.iter().map(|event| event.weight()).sum::<usize>() <= INLINE_BYTES_MAX;
         let (sent, screened) = if is_small && !self.transform.as_ref().is_some_and(|transform| transform.may_block()) {
             self.split(&delivery.events, &repeats)
@@ -99,14 +99,14 @@ impl Screen {
             let (screen, events) = (self.clone(), delivery.events.clone());
             tokio::task::spawn_blocking(move || screen.split(&events, &repeats)).await.unwrap_or_else(|_| {
                 let trouble = Unavailable::new(UnavailableKind::Server, "evaluating `where` or `body` was aborted");
-                (Vec::new(), Screened::all(&delivery.events, &Outcome::Unavailable(trouble.unsent())))
+                (Vec::new(), WithheldEvents::all(&delivery.events, &Outcome::Unavailable(trouble.unsent())))
             })
         };
         (delivery.events, delivery.upcoming) = (sent, Arc::default());
         screened
     }
 
-    fn evaluate(&self, event: &EventRef, repeats: &Repeats) -> Result<Option<EventRef>, Rejection> {
+    fn evaluate(&self, event: &EventRef, repeats: &RepeatedEvents) -> Result<Option<EventRef>, Rejection> {
         match &self.transform {
             _ if repeats.left_out.contains(&event.seq) => Ok(None),
             Some(transform) => transform.apply(event),
@@ -114,7 +114,7 @@ impl Screen {
         }
     }
 
-    fn split(&self, events: &[EventRef], repeats: &Repeats) -> (Vec<EventRef>, Screened) {
+    fn split(&self, events: &[EventRef], repeats: &RepeatedEvents) -> (Vec<EventRef>, WithheldEvents) {
         let (mut sent, mut withheld, mut stopped) = (Vec::with_capacity(events.len()), Vec::new(), HashSet::new());
         let (until, mut bytes) = (clock::instant() + SCREEN_WITHIN, 0);
         for (index, event) in events.iter().enumerate() {
@@ -139,15 +139,15 @@ impl Screen {
                 }
             };
             outcome.shorten();
-            withheld.push(Withheld { index, seq: event.seq, group, outcome, has_arrived });
+            withheld.push(WithheldEvent { index, seq: event.seq, group, outcome, has_arrived });
         }
-        (sent, Screened(withheld))
+        (sent, WithheldEvents(withheld))
     }
 }
 
-impl Screened {
+impl WithheldEvents {
     fn all(events: &[EventRef], outcome: &Outcome) -> Self {
-        let withhold = |(index, event): (usize, &EventRef)| Withheld {
+        let withhold = |(index, event): (usize, &EventRef)| WithheldEvent {
             index,
             seq: event.seq,
             group: 0,
@@ -175,7 +175,7 @@ impl Screened {
             return (of_sent, Vec::new());
         }
         let (mut all, mut unsent, mut of_sent) = (Vec::new(), Vec::new(), of_sent.into_iter());
-        for Withheld { index, seq, outcome, has_arrived, .. } in self.0 {
+        for WithheldEvent { index, seq, outcome, has_arrived, .. } in self.0 {
             all.extend(of_sent.by_ref().take(index - all.len()));
             all.push(outcome);
             unsent.extend((!has_arrived).then_some(seq));

@@ -17,15 +17,14 @@ use crate::writer::{WriteError, WriterHandle};
 const RANGE_POSITIONS: i64 = 2_048;
 const CACHED_RANGES_MAX: usize = 16;
 
-/// The verdicts that are not yet in the record.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unwritten {
+pub(crate) struct UnwrittenVerdicts {
     is_left_out: BTreeMap<Seq, bool>,
     /// The groups with a left-out event here. Each has a count, which shows whether another was added during a write.
     groups: HashMap<u64, u64>,
 }
 
-impl Unwritten {
+impl UnwrittenVerdicts {
     /// Replaces any earlier verdicts on `events`.
     pub(crate) fn add(&mut self, events: impl IntoIterator<Item = Seq>, is_left_out: bool) {
         self.is_left_out.extend(events.into_iter().map(|seq| (seq, is_left_out)));
@@ -53,7 +52,7 @@ impl Unwritten {
 }
 
 /// The record as earlier holders of the lane have left it.
-pub(crate) struct Inherited {
+pub(crate) struct InheritedVerdicts {
     writer: WriterHandle,
     state_name: Arc<str>,
     /// Ahead of a watermark, a verdict can be withdrawn, so each delivery reads the record again.
@@ -61,7 +60,7 @@ pub(crate) struct Inherited {
     ranges: Mutex<HashMap<i64, Vec<Seq>>>,
 }
 
-impl Inherited {
+impl InheritedVerdicts {
     pub(crate) fn new(writer: WriterHandle, state_name: Arc<str>, has_watermark: bool) -> Self {
         Self { writer, state_name, has_watermark, ranges: Mutex::default() }
     }

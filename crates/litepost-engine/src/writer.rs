@@ -18,10 +18,10 @@ use litepost_store::{LaneWrite, LoadedLane, StoreError};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::heartbeat::Heartbeats;
-use crate::housekeeping::{Housekeeping, Unpruned};
+use crate::heartbeat::HeldLeases;
+use crate::housekeeping::{Housekeeping, HousekeepingCarryover};
 use crate::log_scope::in_current_span;
-use crate::out_of_order::Unrecorded;
+use crate::out_of_order::UnrecordedOutcomes;
 use crate::outbox::{LaneConnection, Outbox};
 use crate::{clock, explain};
 
@@ -35,30 +35,30 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 /// Why a request failed, as a message.
 pub(crate) type WriteError = String;
 
-type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+type WriterReply<T> = oneshot::Sender<Result<T, WriteError>>;
 
-type Call = Box<dyn FnOnce(&mut Worker) + Send>;
+type WriterCall = Box<dyn FnOnce(&mut WriterWorker) + Send>;
 
-enum Message {
-    Settle(Box<Pending>),
-    Call(Call),
+enum WriterRequest {
+    Settle(Box<PendingSettlement>),
+    Call(WriterCall),
     Stop,
 }
 
-struct Pending {
+struct PendingSettlement {
     lease: Lease,
     /// Written before the settlement.
-    unrecorded: Unrecorded,
+    unrecorded: UnrecordedOutcomes,
     settlement: Settlement,
-    reply: Reply<SettlementOutcome>,
+    reply: WriterReply<SettlementOutcome>,
 }
 
 /// Sends requests to the writer. Cheap to clone.
 #[derive(Clone)]
 pub struct WriterHandle {
-    messages: mpsc::Sender<Message>,
+    messages: mpsc::Sender<WriterRequest>,
     /// Served ahead of `messages`, so that no lease expires behind the requests of other lanes.
-    renewals: mpsc::Sender<Call>,
+    renewals: mpsc::Sender<WriterCall>,
 }
 
 impl WriterHandle {
@@ -89,10 +89,11 @@ impl WriterHandle {
     pub(crate) async fn settle(
         &self,
         lease: Lease,
-        unrecorded: Unrecorded,
+        unrecorded: UnrecordedOutcomes,
         settlement: Settlement,
     ) -> Result<SettlementOutcome, WriteError> {
-        self.ask(|reply| Message::Settle(Box::new(Pending { lease, unrecorded, settlement, reply }))).await
+        self.ask(|reply| WriterRequest::Settle(Box::new(PendingSettlement { lease, unrecorded, settlement, reply })))
+            .await
     }
 
     pub(crate) async fn acquire(
@@ -128,7 +129,7 @@ impl WriterHandle {
                     drop(reply.send(Ok(worker.heartbeats.renew(worker.connection.lanes(), &lease))));
                 }));
                 // Only wakes the writer.
-                Message::Call(Box::new(|_| {}))
+                WriterRequest::Call(Box::new(|_| {}))
             });
             match renewed.await? {
                 Err(StoreError::Busy { .. }) => tokio::time::sleep(RETRY_EVERY).await,
@@ -196,21 +197,21 @@ impl WriterHandle {
         self.send(move |worker| worker.connection.record_base(table, base));
     }
 
-    fn send(&self, call: impl FnOnce(&mut Worker) + Send + 'static) {
-        let _ = self.messages.send(Message::Call(Box::new(call)));
+    fn send(&self, call: impl FnOnce(&mut WriterWorker) + Send + 'static) {
+        let _ = self.messages.send(WriterRequest::Call(Box::new(call)));
     }
 
     async fn run<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&mut Worker) -> Result<T, StoreError> + Send + 'static,
+        call: impl FnOnce(&mut WriterWorker) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, WriteError> {
         self.ask(|reply| {
-            Message::Call(Box::new(move |worker| drop(reply.send(call(worker).map_err(|error| explain(&error))))))
+            WriterRequest::Call(Box::new(move |worker| drop(reply.send(call(worker).map_err(|error| explain(&error))))))
         })
         .await
     }
 
-    async fn ask<T>(&self, message: impl FnOnce(Reply<T>) -> Message) -> Result<T, WriteError> {
+    async fn ask<T>(&self, message: impl FnOnce(WriterReply<T>) -> WriterRequest) -> Result<T, WriteError> {
         let (reply, answer) = oneshot::channel();
         let gone = || "the writer has stopped".to_owned();
         self.messages.send(message(reply)).map_err(|_| gone())?;
@@ -219,15 +220,15 @@ impl WriterHandle {
 }
 
 /// What the thread returns, unless the outbox was replaced.
-type Finished = Option<(Box<dyn LaneConnection>, Unpruned)>;
+type WriterThreadResult = Option<(Box<dyn LaneConnection>, HousekeepingCarryover)>;
 
-/// The writer's thread. Dropping it waits for the last rounds of pruning.
-pub struct Writer {
+/// Writes the delivery state. Dropping it waits for the last rounds of pruning.
+pub struct WriterThread {
     handle: WriterHandle,
-    thread: Option<JoinHandle<Finished>>,
+    thread: Option<JoinHandle<WriterThreadResult>>,
 }
 
-impl Writer {
+impl WriterThread {
     /// Starts the thread. Once `give_up` is cancelled, settlements that cannot be written are not retried.
     pub fn start(
         connection: Box<dyn LaneConnection>,
@@ -237,7 +238,8 @@ impl Writer {
     ) -> std::io::Result<Self> {
         let (messages, inbox) = mpsc::channel();
         let (renewals, urgent) = mpsc::channel();
-        let worker = Worker { connection, inbox, urgent, house, give_up, outbox, heartbeats: Heartbeats::default() };
+        let worker =
+            WriterWorker { connection, inbox, urgent, house, give_up, outbox, heartbeats: HeldLeases::default() };
         let thread =
             std::thread::Builder::new().name("litepost-write".into()).spawn(in_current_span(move || worker.run()))?;
         Ok(Self { handle: WriterHandle { messages, renewals }, thread: Some(thread) })
@@ -250,36 +252,36 @@ impl Writer {
     }
 
     /// Ends the thread, and returns its connection as the type that it was started with. `None` if the outbox was replaced. Blocks.
-    pub fn finish<C: LaneConnection>(mut self) -> Option<(Box<C>, Unpruned)> {
+    pub fn finish<C: LaneConnection>(mut self) -> Option<(Box<C>, HousekeepingCarryover)> {
         let (connection, unpruned) = self.stop()?;
         let connection: Box<dyn Any> = connection;
         Some((connection.downcast().ok()?, unpruned))
     }
 
-    fn stop(&mut self) -> Finished {
-        let _ = self.handle.messages.send(Message::Stop);
+    fn stop(&mut self) -> WriterThreadResult {
+        let _ = self.handle.messages.send(WriterRequest::Stop);
         self.thread.take()?.join().ok()?
     }
 }
 
-impl Drop for Writer {
+impl Drop for WriterThread {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
-struct Worker {
+struct WriterWorker {
     connection: Box<dyn LaneConnection>,
-    inbox: Receiver<Message>,
-    urgent: Receiver<Call>,
+    inbox: Receiver<WriterRequest>,
+    urgent: Receiver<WriterCall>,
     house: Housekeeping,
     give_up: CancellationToken,
     outbox: Arc<dyn Outbox>,
-    heartbeats: Heartbeats,
+    heartbeats: HeldLeases,
 }
 
-impl Worker {
-    fn run(mut self) -> Finished {
+impl WriterWorker {
+    fn run(mut self) -> WriterThreadResult {
         self.house.start(&mut *self.connection);
         let mut maintain_at = clock::mono().plus(MAINTAIN_AFTER_MS);
         loop {
@@ -295,8 +297,8 @@ impl Worker {
             }
             self.renew();
             match message {
-                Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => break,
-                Ok(Message::Settle(pending)) => {
+                Ok(WriterRequest::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(WriterRequest::Settle(pending)) => {
                     maintain_at = maintain_at.min(clock::mono().plus(MAINTAIN_AFTER_MS));
                     if self.settle(*pending) {
                         break;
@@ -306,7 +308,7 @@ impl Worker {
                         maintain_at = clock::mono();
                     }
                 }
-                Ok(Message::Call(call)) => call(&mut self),
+                Ok(WriterRequest::Call(call)) => call(&mut self),
                 Err(RecvTimeoutError::Timeout) => {}
             }
         }
@@ -317,19 +319,19 @@ impl Worker {
 
     /// Serves the renewals that are waiting now.
     fn renew(&mut self) {
-        let renewals: Vec<Call> = self.urgent.try_iter().collect();
+        let renewals: Vec<WriterCall> = self.urgent.try_iter().collect();
         for renewal in renewals {
             renewal(self);
         }
     }
 
     /// Commits this settlement together with those queued directly after it. True if the writer must stop.
-    fn settle(&mut self, first: Pending) -> bool {
+    fn settle(&mut self, first: PendingSettlement) -> bool {
         let mut batch = vec![first];
         let mut next = None;
         while let Ok(message) = self.inbox.try_recv() {
             match message {
-                Message::Settle(pending) => batch.push(*pending),
+                WriterRequest::Settle(pending) => batch.push(*pending),
                 other => {
                     next = Some(other);
                     break;
@@ -338,17 +340,17 @@ impl Worker {
         }
         self.commit(batch);
         match next {
-            Some(Message::Stop) => true,
-            Some(Message::Call(call)) => {
+            Some(WriterRequest::Stop) => true,
+            Some(WriterRequest::Call(call)) => {
                 self.renew();
                 call(self);
                 false
             }
-            Some(Message::Settle(_)) | None => false,
+            Some(WriterRequest::Settle(_)) | None => false,
         }
     }
 
-    fn commit(&mut self, batch: Vec<Pending>) {
+    fn commit(&mut self, batch: Vec<PendingSettlement>) {
         let mut told = false;
         loop {
             let items: Vec<_> = batch.iter().map(|p| (&p.lease, &p.settlement)).collect();

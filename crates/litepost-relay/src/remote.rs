@@ -6,7 +6,7 @@
 use litepost::operate::DestinationLoss;
 use litepost::{LedgerProblem, StoreError, VerifyProblem};
 use litepost_core::{Seq, Unavailable};
-use litepost_engine::recovery::{self, Conflict, Ledger, Outbox, decide};
+use litepost_engine::recovery::{self, Ledger, LedgerConflict, OutboxEvidence, decide};
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::lineage::{self, OutboxLineage};
@@ -14,7 +14,7 @@ use litepost_store::out_of_order::OutOfOrderRecord;
 use litepost_store::snapshot::OutboxIdentity;
 
 use crate::config::{Destination, OutboxFile};
-use crate::sink::LedgerOf;
+use crate::sink::LedgerSelector;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<VerifyProblem>, StoreError> {
@@ -45,12 +45,12 @@ fn conflicts(
     ledger: &Ledger,
     snapshot: &dyn Snapshot,
     destination: &Destination,
-) -> Result<Vec<Conflict>, StoreError> {
+) -> Result<Vec<LedgerConflict>, StoreError> {
     let mut conflicts = decide(&before.outbox(), ledger, None).conflicts();
-    conflicts.retain(Conflict::is_loss);
+    conflicts.retain(LedgerConflict::is_loss);
     // A watermark that is behind says all there is to say about the retries.
     if conflicts.len() > 1 {
-        conflicts.retain(|conflict| !matches!(conflict, Conflict::LostRetries { .. }));
+        conflicts.retain(|conflict| !matches!(conflict, LedgerConflict::LostRetries { .. }));
     }
     let after = Known::read(snapshot, destination)?;
     let log = recovery::read_log(snapshot, &after.outbox(), ledger)?;
@@ -88,7 +88,7 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
 
 /// What the outbox knows about a destination at one moment.
 struct Known {
-    who: LedgerOf,
+    who: LedgerSelector,
     lineage: OutboxLineage,
     history: LaneHistory,
     record: OutOfOrderRecord,
@@ -102,7 +102,7 @@ impl Known {
         let lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == name);
         let settled = lanes.map(|lane| Ok((lineage::settled(snapshot, &lane)?, lane.lane)));
         Ok(Self {
-            who: LedgerOf { origin, epoch, destination: name.to_owned() },
+            who: LedgerSelector { origin, epoch, destination: name.to_owned() },
             lineage: OutboxLineage::read(snapshot.stored(), name)?,
             history: LaneHistory::read(snapshot, name)?,
             record: OutOfOrderRecord::read(snapshot.stored(), name)?,
@@ -110,9 +110,9 @@ impl Known {
         })
     }
 
-    fn outbox(&self) -> Outbox<'_> {
-        let outbox = Outbox::of_destination(self.who.epoch, &self.lineage, &self.history, self.slowest);
-        Outbox { out_of_order: Some(&self.record), ..outbox }
+    fn outbox(&self) -> OutboxEvidence<'_> {
+        let outbox = OutboxEvidence::of_destination(self.who.epoch, &self.lineage, &self.history, self.slowest);
+        OutboxEvidence { out_of_order: Some(&self.record), ..outbox }
     }
 
     async fn ask(&self, destination: &Destination, with_events: bool) -> Result<Option<Ledger>, Unavailable> {

@@ -4,8 +4,14 @@ use std::sync::Arc;
 
 pub use litepost_connect::settings::{SinkConfigError, SinkSettings};
 #[doc(hidden)]
-pub use litepost_engine::sink::Preview;
-pub use litepost_engine::sink::{Batch, LedgerOf, LedgerRow, LogPeek, Sink, SinkContext, SinkFactory};
+pub use litepost_engine::sink::DeliveryPreview;
+pub use litepost_engine::sink::{Batch, LedgerRow, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::DeliveryPreview as Preview;
+#[doc(no_inline)]
+pub use self::LedgerSelector as LedgerOf;
 
 /// What a sink type tells about itself: one entry in the registry, from which configuration, `litepost sinks`, docs
 /// and the conformance tests follow.

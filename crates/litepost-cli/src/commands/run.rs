@@ -25,7 +25,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::{ChainBreakKind, DrainLock};
 use litepost_relay::config::{Config, Outbox, Purpose};
-use litepost_relay::relay::{Drained, LaneDetails, LaneReport, Relay, RelayConfig, RunReport};
+use litepost_relay::relay::{DrainOutcome, LaneDetails, LaneReport, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
 use litepost_store::lanes::HolderInfo;
 
@@ -362,7 +362,8 @@ fn told(done: &RunReport, details: &[LaneDetails], command: &Run) -> Result<(), 
         // Not on stdout, which may belong to a destination of type `stdout`.
         // The counts of a final drain would omit what was delivered before it.
         let lanes = done.lanes.iter().zip(details);
-        for (lane, details) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != Drained::Everything) {
+        for (lane, details) in lanes.filter(|(lane, _)| !command.supervised || lane.drained != DrainOutcome::Everything)
+        {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
             let file = details.file.as_ref().map(|file| format!("{}: ", output::harmless(&file.to_string_lossy())));
             report::say(&(file.unwrap_or_default() + &crate::hints::complete(&line(lane, details.left_out, is_split))));
@@ -376,24 +377,24 @@ fn line(lane: &LaneReport, left_out: usize, is_split: bool) -> String {
     let left_out = if left_out > 0 { format!(", {left_out} left out") } else { String::new() };
     let delivered = format!("{name}: {} delivered, {} dead{left_out}", lane.delivered, lane.dead);
     match &lane.drained {
-        Drained::Everything => delivered,
-        Drained::Blocked { lines } => format!(
+        DrainOutcome::Everything => delivered,
+        DrainOutcome::Blocked { lines } => format!(
             "{delivered}; {} blocked or held; see `litepost blocked`",
             output::agreeing(lines, "key is", "keys are")
         ),
-        Drained::Unavailable { error } => {
+        DrainOutcome::Unavailable { error } => {
             let state = if litepost_core::DeliveryStop::read(error).is_some() { "stopped" } else { "unavailable" };
             format!("{delivered}; {state}: {}", output::harmless(error))
         }
-        Drained::Stalled { expected, found } => format!(
+        DrainOutcome::Stalled { expected, found } => format!(
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"
         ),
-        Drained::Paused => format!("{delivered}; paused by an operator"),
-        Drained::HeldElsewhere { by } => {
+        DrainOutcome::Paused => format!("{delivered}; paused by an operator"),
+        DrainOutcome::HeldElsewhere { by } => {
             let place = HolderInfo::of(by).map(|holder| format!("process {} on {}", holder.pid, holder.host));
             format!("{delivered}; another relay has the lane: {}", output::harmless(place.as_ref().unwrap_or(by)))
         }
-        Drained::Failed { error } => format!("{delivered}; failed: {}", output::harmless(error)),
+        DrainOutcome::Failed { error } => format!("{delivered}; failed: {}", output::harmless(error)),
         _ => format!("{delivered}; stopped before everything was delivered"),
     }
 }

@@ -9,7 +9,7 @@ use litepost_store::operations::{AuditAttribution, LaneChangeReport, Operator};
 use litepost_store::routing::LanePosition;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::Assignment;
+use crate::assignment::AssignmentTracker;
 use crate::destination::{DestinationConfig, split_of};
 use crate::explain;
 use crate::lane_usage::LaneUsage;
@@ -23,7 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const LOG_TARGET: &str = "litepost_engine::dispatcher::tasks";
 
 #[derive(Clone)]
-pub(super) struct Reassignment {
+pub(super) struct ReassignmentTask {
     pub(super) outbox: Arc<dyn Outbox>,
     pub(super) destination: DestinationConfig,
     pub(super) memory: LaneMemory,
@@ -32,7 +32,7 @@ pub(super) struct Reassignment {
     pub(super) unused_lanes: Option<Vec<LanePosition>>,
 }
 
-impl Reassignment {
+impl ReassignmentTask {
     /// Makes the change if the handler's `trial` start succeeds, and records the result. Returns the error of a temporary failure.
     pub(super) async fn run(self, trial: Option<BoxFuture<'static, bool>>) -> Option<String> {
         if let Some(trial) = trial {
@@ -51,7 +51,7 @@ impl Reassignment {
         };
         match changed.await.unwrap_or_else(panicked) {
             Ok(LaneChangeReport { from, to, reordered, .. }) => {
-                self.memory.with_assignment(&self.destination, Assignment::applied);
+                self.memory.with_assignment(&self.destination, AssignmentTracker::applied);
                 // Otherwise another relay has made the change, or an interrupted one was undone.
                 if from != to || reordered {
                     let split = split_of(&self.destination);

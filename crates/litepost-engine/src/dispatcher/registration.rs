@@ -5,13 +5,13 @@ use std::sync::Arc;
 use litepost_store::routing::ConfiguredDestination;
 use litepost_store::{LaneWrite, StoreError};
 
-use crate::assignment::{Assignment, AssignmentStep, is_served_with_other_filter};
+use crate::assignment::{AssignmentStep, AssignmentTracker, is_served_with_other_filter};
 use crate::destination::DestinationConfig;
 use crate::explain;
 
-pub(super) struct Registration {
+pub(super) struct RegistrationRequest {
     pub(super) destination: DestinationConfig,
-    pub(super) assignment: Assignment,
+    pub(super) assignment: AssignmentTracker,
     pub(super) configured: Arc<[ConfiguredDestination]>,
     pub(super) is_drain: bool,
     /// Whether the outbox has had the destination since it was opened.
@@ -27,7 +27,7 @@ pub(super) enum RegistrationOutcome {
     Refused(String),
 }
 
-impl Registration {
+impl RegistrationRequest {
     /// Blocks.
     pub(super) fn attempt(&mut self, store: &mut dyn LaneWrite) -> Result<RegistrationOutcome, StoreError> {
         let DestinationConfig { name, factory, start, .. } = &self.destination;

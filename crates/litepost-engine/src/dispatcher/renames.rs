@@ -12,25 +12,25 @@ use litepost_store::lanes::{HolderInfo, LeaseClaim, holder_is_gone};
 use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_store::routing::{ConfiguredDestination, OlderEvents, SinkRename, older_events};
 
-use super::Settings;
+use super::DispatcherSettings;
 use crate::destination::DestinationConfig;
 use crate::explain;
-use crate::lease::{Asked, Watch};
+use crate::lease::{AcquireOutcome, HeartbeatWatch};
 use crate::outbox::OpenOutbox;
-use crate::report::Drained;
+use crate::report::DrainOutcome;
 
 /// A destination that cannot be registered yet.
-pub(super) struct Waiting {
+pub(super) struct DeferredRegistration {
     pub(super) destination: DestinationConfig,
-    pub(super) reason: Drained,
+    pub(super) reason: DrainOutcome,
     /// Whether a drain should wait, because another relay's lease may still expire.
     pub(super) may_expire: bool,
 }
 
-impl Waiting {
+impl DeferredRegistration {
     pub(super) fn log(&self, from: &str) {
         let to = &self.destination.name;
-        if let Drained::Failed { error } = &self.reason {
+        if let DrainOutcome::Failed { error } = &self.reason {
             tracing::warn!(%from, %to, %error, "cannot rename the destination; retrying");
         } else {
             tracing::info!(%from, %to, "standing by: another relay serves the destination under another name");
@@ -40,21 +40,22 @@ impl Waiting {
 
 /// The heartbeats of the old names' lanes.
 #[derive(Default)]
-pub(super) struct Renames(HashMap<(String, u32), Watch>);
+pub(super) struct RenameWatches(HashMap<(String, u32), HeartbeatWatch>);
 
-impl Renames {
+impl RenameWatches {
     /// Makes the rename. `None` if the destination can be registered.
     pub(super) async fn follow(
         &mut self,
-        (open, settings): (&OpenOutbox, &Settings),
+        (open, settings): (&OpenOutbox, &DispatcherSettings),
         destination: &DestinationConfig,
         (rename, wanted): (&SinkRename, Arc<[ConfiguredDestination]>),
-    ) -> Option<Waiting> {
-        let waiting = |reason, may_expire| Some(Waiting { destination: destination.clone(), reason, may_expire });
+    ) -> Option<DeferredRegistration> {
+        let waiting =
+            |reason, may_expire| Some(DeferredRegistration { destination: destination.clone(), reason, may_expire });
         match self.holder((open, settings), destination, &rename.from).await {
             Ok(None) => {}
-            Ok(Some((by, may_expire))) => return waiting(Drained::HeldElsewhere { by }, may_expire),
-            Err(error) => return waiting(Drained::Failed { error }, false),
+            Ok(Some((by, may_expire))) => return waiting(DrainOutcome::HeldElsewhere { by }, may_expire),
+            Err(error) => return waiting(DrainOutcome::Failed { error }, false),
         }
         let (outbox, asked) = (Arc::clone(&open.outbox), rename.clone());
         let renamed = tokio::task::spawn_blocking(move || {
@@ -66,13 +67,13 @@ impl Renames {
             Ok(Ok(true)) => tracing::info!(%from, %to, "renamed the destination: it has the same receiver and filter"),
             // Another relay was faster.
             Ok(Ok(false)) => {}
-            Ok(Err(StoreError::LaneHeld { by, .. })) => return waiting(Drained::HeldElsewhere { by }, false),
+            Ok(Err(StoreError::LaneHeld { by, .. })) => return waiting(DrainOutcome::HeldElsewhere { by }, false),
             // As a new sink, it still skips what its receiver has settled.
             Ok(Err(error @ StoreError::Refused { .. })) => {
                 tracing::warn!(%from, %to, %error, "cannot rename the destination; the new one takes its topics over");
             }
-            Ok(Err(error)) => return waiting(Drained::Failed { error: explain(&error) }, false),
-            Err(error) => return waiting(Drained::Failed { error: error.to_string() }, false),
+            Ok(Err(error)) => return waiting(DrainOutcome::Failed { error: explain(&error) }, false),
+            Err(error) => return waiting(DrainOutcome::Failed { error: error.to_string() }, false),
         }
         self.0.retain(|(name, _), _| name != from);
         None
@@ -81,7 +82,7 @@ impl Renames {
     /// Ends the expired leases of `from`. Returns a holder that remains, and whether all such leases may still expire.
     async fn holder(
         &mut self,
-        (open, settings): (&OpenOutbox, &Settings),
+        (open, settings): (&OpenOutbox, &DispatcherSettings),
         destination: &DestinationConfig,
         from: &str,
     ) -> Result<Option<(String, bool)>, String> {
@@ -98,12 +99,14 @@ impl Renames {
             }
             let watch = self.0.entry((at.destination, at.lane)).or_default();
             match watch.ask(&writer, from, at.lane, &claim, async { Ok(false) }).await? {
-                Asked::Granted(lease) => drop(writer.release(lease).await?),
-                Asked::Held { by, .. } if watch.has_seen_renewal() || watch.is_served(settings.final_drain) => {
+                AcquireOutcome::Granted(lease) => drop(writer.release(lease).await?),
+                AcquireOutcome::Held { by, .. }
+                    if watch.has_seen_renewal() || watch.is_served(settings.final_drain) =>
+                {
                     return Ok(Some((by, false)));
                 }
-                Asked::Held { by, .. } => found = Some((by, true)),
-                Asked::Wanted | Asked::Paused => {}
+                AcquireOutcome::Held { by, .. } => found = Some((by, true)),
+                AcquireOutcome::Wanted | AcquireOutcome::Paused => {}
             }
         }
         Ok(found)

@@ -11,39 +11,37 @@ use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::reassignment::Reassignment;
+use super::reassignment::ReassignmentTask;
 use crate::destination::DestinationConfig;
-use crate::report::{Drained, LaneReport};
+use crate::report::{DrainOutcome, LaneReport};
 
-/// The lanes that run.
 #[derive(Default)]
-pub(crate) struct Tasks {
+pub(crate) struct LaneTasks {
     pub(crate) lanes: JoinSet<LaneReport>,
     pub(crate) destination_of: HashMap<Id, Arc<str>>,
-    pub(crate) running: Vec<Running>,
+    pub(crate) running: Vec<RunningDestination>,
     /// The destinations that could not be registered. They are not retried until the next reload.
     pub(crate) failed: Vec<Arc<str>>,
     /// The destinations that the outbox lacks and that could not be registered, with the error. They are retried until that succeeds.
     pub(crate) unknown: Vec<(DestinationConfig, String)>,
     pub(crate) reports: Vec<LaneReport>,
-    splitting: JoinSet<Reassigned>,
+    splitting: JoinSet<ReassignmentResult>,
     /// The names of the destinations in `splitting`.
     split_now: Vec<Arc<str>>,
     /// The last reassignment error that was logged.
     told: String,
 }
 
-/// A destination whose lanes run.
-pub(crate) struct Running {
+pub(crate) struct RunningDestination {
     pub(crate) config: DestinationConfig,
     pub(crate) stop: CancellationToken,
     pub(crate) lanes: u32,
 }
 
 /// The destination of a reassignment that has ended, and the error of a temporary failure.
-type Reassigned = (DestinationConfig, Option<String>);
+type ReassignmentResult = (DestinationConfig, Option<String>);
 
-impl Tasks {
+impl LaneTasks {
     pub(crate) async fn all_ended(&mut self) {
         while let Some(done) = self.lanes.join_next_with_id().await {
             self.ended(done);
@@ -108,7 +106,7 @@ impl Tasks {
     }
 
     /// Starts to change a registered destination's lane count, ordering or priority topics.
-    pub(super) fn change_lanes(&mut self, change: Reassignment, trial: Option<BoxFuture<'static, bool>>) {
+    pub(super) fn change_lanes(&mut self, change: ReassignmentTask, trial: Option<BoxFuture<'static, bool>>) {
         self.split_now.push(Arc::clone(&change.destination.name));
         self.splitting.spawn(async move { (change.destination.clone(), change.run(trial).await) }.in_current_span());
     }
@@ -123,7 +121,7 @@ impl Tasks {
     }
 
     /// Handles the result of a reassignment. A temporary failure is retried, unless this was the `last_try`.
-    fn was_split(&mut self, done: Result<Reassigned, JoinError>, last_try: bool) {
+    fn was_split(&mut self, done: Result<ReassignmentResult, JoinError>, last_try: bool) {
         let Ok((destination, error)) = done else { return };
         self.split_now.retain(|known| *known != destination.name);
         match error {
@@ -156,10 +154,10 @@ impl Tasks {
 /// Reports `error` for every lane of a destination.
 #[must_use]
 pub fn failed_lanes(destination: &DestinationConfig, error: &str) -> Vec<LaneReport> {
-    unstarted_lanes(destination, &Drained::Failed { error: error.to_owned() })
+    unstarted_lanes(destination, &DrainOutcome::Failed { error: error.to_owned() })
 }
 
-pub(crate) fn unstarted_lanes(destination: &DestinationConfig, reason: &Drained) -> Vec<LaneReport> {
+pub(crate) fn unstarted_lanes(destination: &DestinationConfig, reason: &DrainOutcome) -> Vec<LaneReport> {
     let report = |lane| LaneReport { drained: reason.clone(), ..LaneReport::new(&destination.name, lane) };
     (0..destination.lanes.max(1)).map(report).collect()
 }

@@ -26,7 +26,7 @@ const PAUSE_FACTOR: u32 = 100;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Events that were read again, and the positions of those among them that are cancelled.
-pub(super) type Fetched = (Vec<EventRef>, Vec<Seq>);
+pub(super) type FetchedEvents = (Vec<EventRef>, Vec<Seq>);
 
 /// Reads events of blocked keys, and claims the scheduled ones.
 pub(super) async fn fetch(
@@ -34,7 +34,7 @@ pub(super) async fn fetch(
     writer: WriterHandle,
     destination: Arc<str>,
     seqs: Vec<Seq>,
-) -> Result<Fetched, ReadError> {
+) -> Result<FetchedEvents, ReadError> {
     let events = reader.fetch(seqs).await?;
     let scheduled: Arc<[Seq]> =
         events.iter().filter(|event| event.deliver_after.is_some()).map(|event| event.seq).collect();
@@ -55,7 +55,7 @@ pub(super) async fn fetch(
 }
 
 /// Some cancelled events, and where and when to continue.
-struct Page {
+struct CancellationPage {
     seqs: Vec<Seq>,
     /// [`Seq::ZERO`] after the last page.
     next: Seq,
@@ -63,19 +63,19 @@ struct Page {
 }
 
 /// Polls the list of cancelled events, a page at a time.
-pub(super) struct Poller {
+pub(super) struct CancellationPoller {
     reader: ReaderHandle,
-    reading: BoxFuture<'static, Page>,
+    reading: BoxFuture<'static, CancellationPage>,
 }
 
-impl Poller {
+impl CancellationPoller {
     pub(super) fn new(reader: ReaderHandle) -> Self {
         Self { reading: read_later(reader.clone(), Seq::ZERO, POLL_EVERY).boxed(), reader }
     }
 
     /// Waits for the next page. Cancel safe.
     pub(super) async fn next_page(&mut self) -> Vec<Seq> {
-        let Page { seqs, next, pause } = (&mut self.reading).await;
+        let CancellationPage { seqs, next, pause } = (&mut self.reading).await;
         self.reading = read_later(self.reader.clone(), next, pause).boxed();
         seqs
     }
@@ -99,12 +99,12 @@ pub(super) fn has_blocked(pipeline: &Pipeline) -> bool {
     pipeline.blocked_lines() > 0 || pipeline.has_distant()
 }
 
-async fn read_later(reader: ReaderHandle, after: Seq, pause: Duration) -> Page {
+async fn read_later(reader: ReaderHandle, after: Seq, pause: Duration) -> CancellationPage {
     tokio::time::sleep(pause).await;
     read(&reader, after).await
 }
 
-async fn read(reader: &ReaderHandle, after: Seq) -> Page {
+async fn read(reader: &ReaderHandle, after: Seq) -> CancellationPage {
     let page = reader.query(move |log| {
         let began = clock::instant();
         Ok((log.cancelled_after(after, PAGE)?, clock::instant().duration_since(began)))
@@ -115,5 +115,5 @@ async fn read(reader: &ReaderHandle, after: Seq) -> Page {
     });
     let next = seqs.get(usize::from(PAGE) - 1).copied().unwrap_or(Seq::ZERO);
     let shortest = if next == Seq::ZERO { POLL_EVERY } else { Duration::ZERO };
-    Page { seqs, next, pause: took.saturating_mul(PAUSE_FACTOR).clamp(shortest, PAUSE_MAX) }
+    CancellationPage { seqs, next, pause: took.saturating_mul(PAUSE_FACTOR).clamp(shortest, PAUSE_MAX) }
 }

@@ -9,34 +9,34 @@ use futures_util::future::BoxFuture;
 use litepost_core::pipeline::Delivery;
 use litepost_core::{Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
 
-use super::{LaneTask, Standing};
+use super::{InitialLaneState, LaneTask};
 use crate::rate::RateLimit;
-use crate::reader::{Identity, ReadError, ReaderHandle};
-use crate::sink::{PerEvent, SinkContext, SinkFactory};
-use crate::slot::{self, Answer, Call, Connection, Opened};
-use crate::transform::{Repeats, Screen, Screened};
-use crate::verdicts::Inherited;
+use crate::reader::{EpochIdentity, ReadError, ReaderHandle};
+use crate::sink::{PerEventSettings, SinkContext, SinkFactory};
+use crate::slot::{self, DeliveryResult, OpenedSink, SinkCall, SlotConnection};
+use crate::transform::{LaneTransform, RepeatedEvents, WithheldEvents};
+use crate::verdicts::InheritedVerdicts;
 use crate::writer::WriterHandle;
 
 /// Marks a destination whose deliveries are single calls, which can be withdrawn until they begin.
 #[derive(Clone)]
-pub(super) struct Calls {
+pub(super) struct CallSettings {
     pub(super) outbox: Arc<str>,
-    /// See [`PerEvent::limits_time`].
+    /// See [`PerEventSettings::limits_time`].
     pub(super) limits_time: bool,
 }
 
 /// Tells the pipeline how the destination takes events. Returns the number of connections.
-pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Option<Calls>) {
+pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Option<CallSettings>) {
     let (mut connections, mut calls) = (task.config.concurrency.max(1), None);
     let outbox = task.outbox.store().id().into();
-    if let Some(PerEvent { parallel, limits_time }) = task.factory.per_event() {
+    if let Some(PerEventSettings { parallel, limits_time }) = task.factory.per_event() {
         connections *= parallel.min(task.batch_events).max(1);
         pipeline.dispatch_per_event(connections);
-        calls = Some(Calls { outbox, limits_time });
+        calls = Some(CallSettings { outbox, limits_time });
     } else if task.factory.extra_settings().calls_with_batches {
         pipeline.bisect_failed_batches(i64::try_from(task.deadline.as_millis()).unwrap_or(i64::MAX));
-        calls = Some(Calls { outbox, limits_time: true });
+        calls = Some(CallSettings { outbox, limits_time: true });
     }
     if task.factory.orders_lanes() {
         pipeline.allow_deferring();
@@ -48,20 +48,26 @@ pub(super) fn configure(task: &LaneTask, pipeline: &mut Pipeline) -> (usize, Opt
     (connections, calls)
 }
 
-/// The lane's [`Screen`], if its sink has or once had a `where` or `body`.
-pub(super) fn screen(task: &LaneTask, standing: &Standing) -> Option<Screen> {
+/// The lane's [`LaneTransform`], if its sink has or once had a `where` or `body`.
+pub(super) fn screen(task: &LaneTask, standing: &InitialLaneState) -> Option<LaneTransform> {
     let transform = task.factory.extra_settings().transform;
     let inherited = standing
         .has_left_out
-        .then(|| Inherited::new(task.writer.clone(), Arc::clone(&standing.state_name), task.config.watermark));
-    (transform.is_some() || inherited.is_some()).then(|| Screen::new(transform, &task.config, standing.head, inherited))
+        .then(|| InheritedVerdicts::new(task.writer.clone(), Arc::clone(&standing.state_name), task.config.watermark));
+    (transform.is_some() || inherited.is_some())
+        .then(|| LaneTransform::new(transform, &task.config, standing.head, inherited))
 }
 
 /// Yields a new connection, and the end of the log after it was made.
-pub(super) type Opening = BoxFuture<'static, (Opened, Result<Seq, ReadError>)>;
+pub(super) type ConnectFuture = BoxFuture<'static, (OpenedSink, Result<Seq, ReadError>)>;
 
 /// Connects, and asks the destination what it has applied. `is_fresh` means that the settled positions in `context` are current.
-pub(super) fn open(task: &LaneTask, identity: &Identity, mut context: SinkContext, is_fresh: bool) -> Opening {
+pub(super) fn open(
+    task: &LaneTask,
+    identity: &EpochIdentity,
+    mut context: SinkContext,
+    is_fresh: bool,
+) -> ConnectFuture {
     let (factory, deadline) = (Arc::clone(&task.factory), task.deadline);
     let (reader, writer) = (task.reader.of(identity), task.writer.clone());
     let connecting = factory.is_long_running().then(|| task.coverage.connecting_replica());
@@ -76,21 +82,21 @@ pub(super) fn open(task: &LaneTask, identity: &Identity, mut context: SinkContex
 }
 
 /// Everything that a delivery needs, so that it borrows nothing from its lane.
-pub(super) struct Dispatch {
-    pub(super) connection: Connection,
+pub(super) struct DeliveryTask {
+    pub(super) connection: SlotConnection,
     pub(super) factory: Arc<dyn SinkFactory>,
     pub(super) context: Arc<SinkContext>,
     pub(super) deadline: Duration,
     /// Set if a new connection must first learn what is settled.
     pub(super) outbox: Option<Box<(WriterHandle, ReaderHandle)>>,
-    pub(super) screen: Option<Screen>,
+    pub(super) screen: Option<LaneTransform>,
     pub(super) rate: Option<Arc<RateLimit>>,
-    pub(super) call: Option<Call>,
+    pub(super) call: Option<SinkCall>,
 }
 
-impl Dispatch {
+impl DeliveryTask {
     /// The answer has the outcomes of the events that were sent. Rare steps are boxed, which keeps the future of each event small.
-    pub(super) async fn run(mut self, mut delivery: Delivery) -> (Answer, Screened) {
+    pub(super) async fn run(mut self, mut delivery: Delivery) -> (DeliveryResult, WithheldEvents) {
         let screened = match self.screen.take().filter(|screen| screen.affects(&delivery)) {
             Some(screen) => {
                 let (slot, id, count) = (delivery.slot, delivery.id, delivery.events.len());
@@ -99,18 +105,21 @@ impl Dispatch {
                     Err(mut trouble) => {
                         trouble.shorten();
                         let outcomes = vec![Outcome::Unavailable(trouble.unsent()); count];
-                        return (Answer { slot, connection: None, id, outcomes, reached: None }, Screened::default());
+                        return (
+                            DeliveryResult { slot, connection: None, id, outcomes, reached: None },
+                            WithheldEvents::default(),
+                        );
                     }
                 }
             }
-            None => Screened::default(),
+            None => WithheldEvents::default(),
         };
         let (count, connection, call) = (delivery.events.len(), self.connection, self.call.as_ref());
         if count == 0 {
             // A long run of such deliveries must let the lane save its progress and renew its lease.
             tokio::task::coop::consume_budget().await;
             let Delivery { slot, id, .. } = delivery;
-            return (Answer { slot, connection, id, outcomes: Vec::new(), reached: None }, screened);
+            return (DeliveryResult { slot, connection, id, outcomes: Vec::new(), reached: None }, screened);
         }
         match (self.rate, call) {
             (Some(rate), Some(call)) => _ = call.stopping.run_until_cancelled(rate.pass(count)).boxed().await,
@@ -124,7 +133,7 @@ impl Dispatch {
     }
 
     /// Screens the delivery, and records the left-out events that it would pass. See [`crate::verdicts`].
-    async fn apply(&mut self, screen: &Screen, delivery: &mut Delivery) -> Result<Screened, Unavailable> {
+    async fn apply(&mut self, screen: &LaneTransform, delivery: &mut Delivery) -> Result<WithheldEvents, Unavailable> {
         let repeats = self.repeats(screen, delivery).await?;
         let screened = screen.apply(delivery, repeats).await;
         let (extra, sent) = (&self.context.log.context, &delivery.events);
@@ -144,9 +153,9 @@ impl Dispatch {
         Ok(screened)
     }
 
-    async fn repeats(&mut self, screen: &Screen, delivery: &Delivery) -> Result<Repeats, Unavailable> {
+    async fn repeats(&mut self, screen: &LaneTransform, delivery: &Delivery) -> Result<RepeatedEvents, Unavailable> {
         if !screen.may_have_repeats(delivery) {
-            return Ok(Repeats::default());
+            return Ok(RepeatedEvents::default());
         }
         let left_out = match &screen.inherited {
             Some(inherited) => inherited.left_out(&delivery.events).await.map_err(|error| no_record(&error))?,
@@ -155,11 +164,15 @@ impl Dispatch {
         if screen.has_watermark {
             return self.ask_destination(delivery, &left_out).boxed().await;
         }
-        Ok(Repeats { left_out, ..Repeats::default() })
+        Ok(RepeatedEvents { left_out, ..RepeatedEvents::default() })
     }
 
     /// A destination with a watermark knows which events it has, and which of the `recorded` ones it has passed.
-    async fn ask_destination(&mut self, delivery: &Delivery, recorded: &BTreeSet<Seq>) -> Result<Repeats, Unavailable> {
+    async fn ask_destination(
+        &mut self,
+        delivery: &Delivery,
+        recorded: &BTreeSet<Seq>,
+    ) -> Result<RepeatedEvents, Unavailable> {
         if let Some((writer, reader)) = self.outbox.take().as_deref() {
             slot::look_up_settled(Arc::make_mut(&mut self.context), writer, reader).await;
         }
@@ -167,7 +180,10 @@ impl Dispatch {
         let sink = self.connection.insert(sink);
         let recorded: Vec<_> = delivery.events.iter().filter(|event| recorded.contains(&event.seq)).cloned().collect();
         let left_out = sink.has_passed(&recorded, delivery.order).await.into_iter().collect();
-        Ok(Repeats { left_out, skipped: sink.skips(&delivery.events, delivery.order).await.into_iter().collect() })
+        Ok(RepeatedEvents {
+            left_out,
+            skipped: sink.skips(&delivery.events, delivery.order).await.into_iter().collect(),
+        })
     }
 }
 

@@ -3,7 +3,7 @@
 use litepost_core::pipeline::LaneHealth;
 use litepost_core::{Millis, Seq};
 
-use crate::report::Drained;
+use crate::report::DrainOutcome;
 
 /// An unavailable destination gets this many tries.
 const TRIES: u32 = 3;
@@ -21,25 +21,27 @@ pub(super) fn result(
     blocked_lines: usize,
     has_caught_up: bool,
     mask: impl Fn(&str) -> String,
-) -> Drained {
+) -> DrainOutcome {
     match health {
-        LaneHealth::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
-        LaneHealth::Open { error, .. } | LaneHealth::HalfOpen { error } => Drained::Unavailable { error: mask(error) },
-        LaneHealth::Closed if blocked_lines > 0 => Drained::Blocked { lines: blocked_lines },
-        LaneHealth::Closed if has_caught_up => Drained::Everything,
-        LaneHealth::Closed => Drained::Stopped,
+        LaneHealth::Stalled { expected, found } => DrainOutcome::Stalled { expected: *expected, found: *found },
+        LaneHealth::Open { error, .. } | LaneHealth::HalfOpen { error } => {
+            DrainOutcome::Unavailable { error: mask(error) }
+        }
+        LaneHealth::Closed if blocked_lines > 0 => DrainOutcome::Blocked { lines: blocked_lines },
+        LaneHealth::Closed if has_caught_up => DrainOutcome::Everything,
+        LaneHealth::Closed => DrainOutcome::Stopped,
     }
 }
 
 /// Counts consecutive pauses of the circuit breaker. Deliveries that fail during one pause count once.
 #[derive(Default)]
-pub(super) struct Outages {
+pub(super) struct OutageCounter {
     pub(super) in_a_row: u32,
     /// The end of the pause that was counted last.
     counted_pause: Option<Millis>,
 }
 
-impl Outages {
+impl OutageCounter {
     pub(super) fn count(&mut self, health: &LaneHealth) {
         match *health {
             LaneHealth::Open { until, .. } => {

@@ -13,7 +13,7 @@ use litepost_store::lanes::{Lease, SettlementOutcome};
 use super::quotation::PayloadWords;
 use super::traceback;
 use crate::clock;
-use crate::out_of_order::Unrecorded;
+use crate::out_of_order::UnrecordedOutcomes;
 use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
 
@@ -22,7 +22,7 @@ const LINES_MAX: u32 = 32;
 const INTERVAL_MS: i64 = 30_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum FailureKind {
     Rejected,
     /// The destination lacks something, such as a table.
     Missing,
@@ -32,8 +32,8 @@ enum Kind {
 }
 
 /// A failure that is about to be saved.
-pub(super) struct Failure {
-    kind: Kind,
+pub(super) struct EventFailure {
+    kind: FailureKind,
     pub(super) seq: Seq,
     attempts: u32,
     error: Option<String>,
@@ -44,12 +44,12 @@ pub(super) struct Failure {
 
 /// The failures of one kind in the current interval.
 #[derive(Default)]
-struct Tally {
+struct FailureCounts {
     logged: u32,
     omitted: u64,
 }
 
-impl Tally {
+impl FailureCounts {
     fn admits(&mut self, lines_max: u32) -> bool {
         let is_logged = self.logged < lines_max;
         self.logged += u32::from(is_logged);
@@ -64,13 +64,13 @@ pub(super) struct FailureLog {
     /// The blocked keys whose rejection was reported.
     reported: HashSet<OrderingGroup>,
     interval_ends: Millis,
-    rejections: Tally,
-    dead_letters: Tally,
+    rejections: FailureCounts,
+    dead_letters: FailureCounts,
 }
 
 impl FailureLog {
     pub(super) fn new(destination: Arc<str>, lanes: u32) -> Self {
-        let (rejections, dead_letters) = (Tally::default(), Tally::default());
+        let (rejections, dead_letters) = (FailureCounts::default(), FailureCounts::default());
         let lines_max = LINES_MAX.div_ceil(lanes.max(1)).max(4);
         Self {
             destination,
@@ -88,7 +88,7 @@ impl FailureLog {
         writer: WriterHandle,
         reader: ReaderHandle,
         lease: Lease,
-        unrecorded: Unrecorded,
+        unrecorded: UnrecordedOutcomes,
         settlement: Settlement,
     ) -> BoxFuture<'static, Result<SettlementOutcome, WriteError>> {
         let (failures, destination) = (self.select(&settlement), Arc::clone(&lease.destination));
@@ -110,7 +110,7 @@ impl FailureLog {
     }
 
     /// The failures in `settlement` that are logged individually.
-    fn select(&mut self, settlement: &Settlement) -> Vec<Failure> {
+    fn select(&mut self, settlement: &Settlement) -> Vec<EventFailure> {
         for line in &settlement.released {
             self.reported.remove(line);
         }
@@ -127,11 +127,11 @@ impl FailureLog {
             let is_rejected = row.state == BlockedState::Backoff && row.error.is_some();
             if is_rejected && self.reported.insert(line.clone()) && self.rejections.admits(self.lines_max) {
                 let kind = match (row.attempts, row.error_code.as_deref()) {
-                    (1.., _) | (0, Some("unavailable" | "too_large_for_timeout")) => Kind::Rejected,
-                    (0, Some(Rejection::CONNECT_FAILED)) => Kind::Outage,
-                    (0, _) => Kind::Missing,
+                    (1.., _) | (0, Some("unavailable" | "too_large_for_timeout")) => FailureKind::Rejected,
+                    (0, Some(Rejection::CONNECT_FAILED)) => FailureKind::Outage,
+                    (0, _) => FailureKind::Missing,
                 };
-                failures.push(Failure {
+                failures.push(EventFailure {
                     kind,
                     seq: row.first,
                     attempts: row.attempts,
@@ -142,8 +142,8 @@ impl FailureLog {
             }
         }
         for letter in settlement.dead.iter().filter(|_| self.dead_letters.admits(self.lines_max)) {
-            let (kind, error) = (Kind::Dead(letter.reason), letter.error.clone());
-            failures.push(Failure {
+            let (kind, error) = (FailureKind::Dead(letter.reason), letter.error.clone());
+            failures.push(EventFailure {
                 kind,
                 seq: letter.seq,
                 attempts: letter.attempts,
@@ -172,7 +172,7 @@ impl FailureLog {
     }
 }
 
-impl Failure {
+impl EventFailure {
     /// Adds the failed event's details. If the event could not be read, the error cannot be masked and is omitted.
     pub(super) fn about(self, event: Option<&Event>) -> Self {
         let words = event.map(|event| PayloadWords::of(event.payload.bytes()));
@@ -190,10 +190,10 @@ impl Failure {
         let (seq, attempts, error) = (self.seq.0, self.attempts, self.error.as_deref());
         let traceback = self.traceback.as_deref();
         match self.kind {
-            Kind::Rejected => {
+            FailureKind::Rejected => {
                 tracing::warn!(destination, event_id, seq, topic, error, traceback, "event rejected; retrying");
             }
-            Kind::Outage => tracing::warn!(
+            FailureKind::Outage => tracing::warn!(
                 destination,
                 event_id,
                 seq,
@@ -202,7 +202,7 @@ impl Failure {
                 traceback,
                 "the handler cannot connect; retrying for three days without counting attempts"
             ),
-            Kind::Missing => tracing::warn!(
+            FailureKind::Missing => tracing::warn!(
                 destination,
                 event_id,
                 seq,
@@ -210,10 +210,10 @@ impl Failure {
                 error,
                 "an event requires something that is missing at the destination; retrying until it exists"
             ),
-            Kind::Dead(DeadReason::Expired) => {
+            FailureKind::Dead(DeadReason::Expired) => {
                 tracing::warn!(destination, event_id, seq, topic, error, "event expired and became a dead letter");
             }
-            Kind::Dead(reason) => {
+            FailureKind::Dead(reason) => {
                 let reason = reason.as_str();
                 tracing::error!(
                     destination,

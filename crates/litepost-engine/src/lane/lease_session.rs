@@ -18,59 +18,59 @@ use litepost_store::lanes::{Lease, SettlementOutcome};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::cancellations::{self, Fetched, Poller};
-use super::dispatch::{self, Calls, Dispatch};
-use super::draining::Outages;
+use super::cancellations::{self, CancellationPoller, FetchedEvents};
+use super::dispatch::{self, CallSettings, DeliveryTask};
+use super::draining::OutageCounter;
 use super::failures::FailureLog;
-use super::notices::Notices;
-use super::recheck::Recheck;
-use super::renewal::Renewal;
-use super::starts::Report;
-use super::{End, LaneTask, Standing, draining, pending};
-use crate::meter::{Meter, Underway};
-use crate::pace::{self, Looked};
-use crate::reader::{Identity, ReadError};
-use crate::report::Drained;
+use super::notices::OutageReporter;
+use super::recheck::LedgerRecheck;
+use super::renewal::LeaseRenewal;
+use super::starts::StartFailureFlag;
+use super::{InitialLaneState, LaneTask, SessionEnd, draining, pending};
+use crate::meter::{InFlightDelivery, LaneMetrics};
+use crate::pace::{self, LastRead};
+use crate::reader::{EpochIdentity, ReadError};
+use crate::report::DrainOutcome;
 use crate::sink::SinkContext;
-use crate::slot::{self, Answer, Call, Connection, Opened};
-use crate::transform::{Screen, Screened};
+use crate::slot::{self, DeliveryResult, OpenedSink, SinkCall, SlotConnection};
+use crate::transform::{LaneTransform, WithheldEvents};
 use crate::writer::WriteError;
 use crate::{clock, rng};
 
 /// How long a stop waits for a long-running delivery, which resumes later.
 const ABANDON_WITHIN_MS: i64 = 1_000;
 
-type Reading = BoxFuture<'static, Result<Arc<LogChunk>, ReadError>>;
-type Fetching = BoxFuture<'static, Result<Fetched, ReadError>>;
-type Settling = BoxFuture<'static, (SettlementId, Result<SettlementOutcome, WriteError>)>;
+type ReadFuture = BoxFuture<'static, Result<Arc<LogChunk>, ReadError>>;
+type FetchFuture = BoxFuture<'static, Result<FetchedEvents, ReadError>>;
+type SettleFuture = BoxFuture<'static, (SettlementId, Result<SettlementOutcome, WriteError>)>;
 
 /// The state of a lane during one lease.
 pub(crate) struct LeaseSession<'a> {
     task: &'a LaneTask,
     lease: &'a Lease,
-    identity: Identity,
+    identity: EpochIdentity,
     pub(crate) pipeline: Pipeline,
     /// The stored state when the session began. A new connection reloads the settled positions.
-    standing: Standing,
+    standing: InitialLaneState,
     /// Whether `standing` is current, so that the first connection need not reload it.
     fresh: bool,
-    slots: Vec<Connection>,
+    slots: Vec<SlotConnection>,
     /// The context that each slot used last.
     contexts: Vec<Option<Arc<SinkContext>>>,
-    calls: Option<Calls>,
-    screen: Option<Screen>,
-    reading: Option<Reading>,
-    looked: Option<Looked>,
-    fetching: Option<Fetching>,
-    cancellations: Poller,
-    settling: Option<Settling>,
-    opening: Option<dispatch::Opening>,
-    deliveries: FuturesUnordered<BoxFuture<'static, (Answer, Screened)>>,
-    underway: HashMap<DeliveryId, Underway>,
+    calls: Option<CallSettings>,
+    screen: Option<LaneTransform>,
+    reading: Option<ReadFuture>,
+    looked: Option<LastRead>,
+    fetching: Option<FetchFuture>,
+    cancellations: CancellationPoller,
+    settling: Option<SettleFuture>,
+    opening: Option<dispatch::ConnectFuture>,
+    deliveries: FuturesUnordered<BoxFuture<'static, (DeliveryResult, WithheldEvents)>>,
+    underway: HashMap<DeliveryId, InFlightDelivery>,
     /// The last event of the delivery that was answered last, since the last settlement.
     witness: Option<WitnessEvent>,
-    renewal: Renewal,
-    recheck: Recheck,
+    renewal: LeaseRenewal,
+    recheck: LedgerRecheck,
     stop_at: Option<Millis>,
     /// Withdraws the calls that have not begun.
     stopping: CancellationToken,
@@ -81,10 +81,10 @@ pub(crate) struct LeaseSession<'a> {
     wanted: bool,
     /// Whether a drain has found nothing more to do. Events that are read while it stops are for the next one.
     has_caught_up: bool,
-    notices: &'a mut Notices,
+    notices: &'a mut OutageReporter,
     failures: FailureLog,
-    outages: Outages,
-    start_report: Report,
+    outages: OutageCounter,
+    start_report: StartFailureFlag,
     /// The destination's message, if it has refused the fencing token.
     fence: Option<String>,
     /// The error of a stop that the relay ends by adopting the outbox.
@@ -95,18 +95,18 @@ impl<'a> LeaseSession<'a> {
     pub(crate) fn new(
         task: &'a LaneTask,
         lease: &'a Lease,
-        identity: Identity,
+        identity: EpochIdentity,
         mut pipeline: Pipeline,
-        standing: Standing,
+        standing: InitialLaneState,
         taken: Millis,
-        notices: &'a mut Notices,
+        notices: &'a mut OutageReporter,
     ) -> Self {
         let (slots, calls) = dispatch::configure(task, &mut pipeline);
         Self {
             task,
             lease,
-            recheck: Recheck::new(&task.factory, &task.context(lease, &identity, &standing, 0)),
-            cancellations: Poller::new(task.reader.of(&identity)),
+            recheck: LedgerRecheck::new(&task.factory, &task.context(lease, &identity, &standing, 0)),
+            cancellations: CancellationPoller::new(task.reader.of(&identity)),
             screen: dispatch::screen(task, &standing),
             identity,
             pipeline,
@@ -123,7 +123,7 @@ impl<'a> LeaseSession<'a> {
             deliveries: FuturesUnordered::new(),
             underway: HashMap::new(),
             witness: None,
-            renewal: Renewal::new(task, lease.clone(), taken),
+            renewal: LeaseRenewal::new(task, lease.clone(), taken),
             stop_at: None,
             stopping: CancellationToken::new(),
             call_gate: task.turns.enter(),
@@ -132,19 +132,19 @@ impl<'a> LeaseSession<'a> {
             has_caught_up: false,
             notices,
             failures: FailureLog::new(Arc::clone(&task.destination), task.lane.count),
-            outages: Outages::default(),
-            start_report: Report::default(),
+            outages: OutageCounter::default(),
+            start_report: StartFailureFlag::default(),
             fence: None,
             behind: None,
         }
     }
 
-    pub(crate) async fn drive(&mut self) -> End {
+    pub(crate) async fn drive(&mut self) -> SessionEnd {
         let end = self.run().await;
-        self.behind.take().map(End::Behind).or(self.failure.take().map(End::Failed)).unwrap_or(end)
+        self.behind.take().map(SessionEnd::Behind).or(self.failure.take().map(SessionEnd::Failed)).unwrap_or(end)
     }
 
-    async fn run(&mut self) -> End {
+    async fn run(&mut self) -> SessionEnd {
         loop {
             if let Err(error) = self.task.load_scheduled(&mut self.pipeline).await {
                 self.fail(error);
@@ -155,16 +155,17 @@ impl<'a> LeaseSession<'a> {
             let until = loop {
                 match self.pipeline.poll(clock::now()) {
                     PipelineAction::Wait { until } => break until,
-                    PipelineAction::Finished(FinishReason::Shutdown) if self.wanted => return End::Wanted,
+                    PipelineAction::Finished(FinishReason::Shutdown) if self.wanted => return SessionEnd::Wanted,
                     PipelineAction::Finished(FinishReason::Shutdown) => {
                         let blocked = self.task.count_blocked(&self.pipeline).await;
-                        return blocked.map_or_else(End::Failed, |lines| End::Stopped(self.drained(lines)));
+                        return blocked
+                            .map_or_else(SessionEnd::Failed, |lines| SessionEnd::Stopped(self.drained(lines)));
                     }
                     PipelineAction::Finished(FinishReason::LeaseLost) => {
                         return match self.fence.take() {
-                            Some(error) if self.task.factory.is_exclusive() => End::Elsewhere(error),
-                            Some(_) => End::Fenced,
-                            None => End::LeaseLost,
+                            Some(error) if self.task.factory.is_exclusive() => SessionEnd::Elsewhere(error),
+                            Some(_) => SessionEnd::Fenced,
+                            None => SessionEnd::LeaseLost,
                         };
                     }
                     action => self.start(action),
@@ -245,7 +246,7 @@ impl<'a> LeaseSession<'a> {
     }
 
     fn deliver(&mut self, delivery: Delivery) {
-        self.underway.insert(delivery.id, Meter::leaves(&delivery, clock::instant()));
+        self.underway.insert(delivery.id, LaneMetrics::leaves(&delivery, clock::instant()));
         if self.task.config.watermark {
             self.standing.share_passed(&mut self.pipeline);
         }
@@ -255,7 +256,7 @@ impl<'a> LeaseSession<'a> {
         let (context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
         let outbox = (connection.is_none() && slot::asks_what_is_settled(&*factory))
             .then(|| Box::new((self.task.writer.clone(), self.task.reader.of(&self.identity))));
-        let call = self.calls.clone().map(|Calls { outbox, limits_time }| Call {
+        let call = self.calls.clone().map(|CallSettings { outbox, limits_time }| SinkCall {
             outbox,
             attempt: self.pipeline.attempt_of(&delivery),
             retries: self.pipeline.retries_in(&delivery),
@@ -263,7 +264,7 @@ impl<'a> LeaseSession<'a> {
             stopping: self.stopping.clone(),
         });
         let (screen, rate) = (self.screen.clone(), self.task.shared.rate.clone());
-        let dispatch = Dispatch { connection, factory, context, deadline, outbox, screen, rate, call };
+        let dispatch = DeliveryTask { connection, factory, context, deadline, outbox, screen, rate, call };
         self.deliveries.push(dispatch.run(delivery).boxed());
     }
 
@@ -274,7 +275,7 @@ impl<'a> LeaseSession<'a> {
     }
 
     /// Waits for the next I/O result, stop request or timer, and passes it to the pipeline.
-    async fn wait(&mut self, until: Option<Millis>) -> Result<(), End> {
+    async fn wait(&mut self, until: Option<Millis>) -> Result<(), SessionEnd> {
         let now = clock::mono();
         if self.failures.next_timer().is_some_and(|at| at <= now) {
             self.failures.summarise();
@@ -292,14 +293,14 @@ impl<'a> LeaseSession<'a> {
                     Ok(SettlementOutcome::Committed) => self.pipeline.settled(id),
                     Ok(SettlementOutcome::LeaseLost) => self.pipeline.lease_lost(),
                     // Reload the lane, because writing the settlement again would count it twice.
-                    Ok(SettlementOutcome::Unsynced) => return Err(End::Failed("cannot sync delivery progress to disk".to_owned())),
-                    Err(error) => return Err(End::Failed(error)),
+                    Ok(SettlementOutcome::Unsynced) => return Err(SessionEnd::Failed("cannot sync delivery progress to disk".to_owned())),
+                    Err(error) => return Err(SessionEnd::Failed(error)),
                 }
             }
             held = self.renewal.answer() => match held {
                 Ok(true) => {}
                 Ok(false) => self.pipeline.lease_lost(),
-                Err(error) if self.renewal.is_in_doubt(clock::mono()) => return Err(End::Expired(Some(error))),
+                Err(error) if self.renewal.is_in_doubt(clock::mono()) => return Err(SessionEnd::Expired(Some(error))),
                 Err(error) => tracing::warn!(destination = %self.task.destination, %error, "cannot renew the lease"),
             },
             () = self.task.stop.cancelled(), if !stopping || self.wanted => {
@@ -320,7 +321,7 @@ impl<'a> LeaseSession<'a> {
             }
             (opened, head) = pending(&mut self.opening) => {
                 self.opening = None;
-                self.opened(opened, head.map_err(End::Failed)?);
+                self.opened(opened, head.map_err(SessionEnd::Failed)?);
             }
             repair = async { repairs.lock().await.recv().await } => {
                 if let Some((_, error_code)) = repair.ok().filter(|(lane, _)| *lane != self.task.lane.index) {
@@ -349,12 +350,12 @@ impl<'a> LeaseSession<'a> {
             Ok(chunk) => chunk,
             Err(error) => return self.fail(error),
         };
-        self.looked = Some(Looked::at(clock::instant(), &chunk, self.looked));
+        self.looked = Some(LastRead::at(clock::instant(), &chunk, self.looked));
         self.pipeline.chunk(&chunk, clock::now());
         self.task.coverage.warn_of_unrouted(self.pipeline.left_to_others());
     }
 
-    fn fetched(&mut self, rows: Result<Fetched, ReadError>) {
+    fn fetched(&mut self, rows: Result<FetchedEvents, ReadError>) {
         match rows {
             Ok((events, cancelled)) => {
                 self.pipeline.fetched(events, clock::now());
@@ -364,7 +365,7 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
-    fn answered(&mut self, (answer, screened): (Answer, Screened)) {
+    fn answered(&mut self, (answer, screened): (DeliveryResult, WithheldEvents)) {
         let was_sent = !answer.outcomes.is_empty() || self.screen.is_none();
         if let Some(mut underway) = self.underway.remove(&answer.id) {
             screened.keep_sent(&mut underway.created);
@@ -395,7 +396,7 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
-    fn opened(&mut self, opened: Opened, head: Seq) {
+    fn opened(&mut self, opened: OpenedSink, head: Seq) {
         let applied = opened.applied.and_then(|applied| super::adoption::require_within_log(applied, head));
         self.note_fence(applied.as_ref().err());
         if self.fence.is_some() && self.task.adopts_when_fenced(self.lease, &self.standing.lineage) {
@@ -417,15 +418,15 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
-    fn check_clock(&mut self) -> Result<(), End> {
+    fn check_clock(&mut self) -> Result<(), SessionEnd> {
         let now = clock::mono();
         let is_in_doubt = self.renewal.is_in_doubt(now);
         if is_in_doubt && !self.may_wait_for_renewal() {
-            return Err(End::Expired(None));
+            return Err(SessionEnd::Expired(None));
         }
         if self.stop_at.is_some_and(|at| now >= at) {
             tracing::warn!(destination = %self.task.destination, "in-flight deliveries did not finish in time and will be sent again");
-            return Err(if self.wanted { End::Wanted } else { End::Stopped(Drained::Stopped) });
+            return Err(if self.wanted { SessionEnd::Wanted } else { SessionEnd::Stopped(DrainOutcome::Stopped) });
         }
         self.pipeline.suspend(is_in_doubt || !self.task.turns.may_start_calls());
         self.renewal.request_if_due(now);
@@ -473,14 +474,14 @@ impl<'a> LeaseSession<'a> {
         Ok(self.has_caught_up)
     }
 
-    fn drained(&self, lines: usize) -> Drained {
+    fn drained(&self, lines: usize) -> DrainOutcome {
         let has_caught_up = self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle);
         draining::result(self.pipeline.health(), lines, has_caught_up, |error| self.notices.masked(error))
     }
 
     /// Whether something may have been delivered that is not settled, now that the session has come to its `end`.
-    pub(crate) fn may_have_delivered(&self, end: &End) -> bool {
-        !self.underway.is_empty() || !matches!(end, End::Stopped(_) | End::Wanted)
+    pub(crate) fn may_have_delivered(&self, end: &SessionEnd) -> bool {
+        !self.underway.is_empty() || !matches!(end, SessionEnd::Stopped(_) | SessionEnd::Wanted)
     }
 
     pub(crate) fn into_pipeline(self) -> Pipeline {

@@ -25,7 +25,7 @@ const QUIET_MS: i64 = 5_000;
 const SHORT_PAUSE_MS: i64 = 4_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
+enum OutageCause {
     Destination,
     /// The destination's records contradict the outbox.
     Conflict,
@@ -36,13 +36,13 @@ enum Cause {
 
 /// What was last logged of an outage.
 pub(crate) struct LoggedOutage {
-    cause: Cause,
+    cause: OutageCause,
     began: Millis,
     logged_at: Millis,
     logged_error: String,
 }
 
-pub(crate) struct Notices {
+pub(crate) struct OutageReporter {
     destination: Arc<str>,
     lane: u32,
     writer: WriterHandle,
@@ -61,7 +61,7 @@ pub(crate) struct Notices {
     is_resumed: bool,
 }
 
-impl Notices {
+impl OutageReporter {
     pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle) -> Self {
         Self {
             destination,
@@ -143,7 +143,7 @@ impl Notices {
             LaneHealth::HalfOpen { error } => self.unavailable(lease, error),
             LaneHealth::Stalled { expected, found } => {
                 let error = format!("event {expected} is missing from the log; the next event is {found}");
-                self.failing(lease, Cause::Gap, &error);
+                self.failing(lease, OutageCause::Gap, &error);
             }
         }
     }
@@ -159,13 +159,13 @@ impl Notices {
     }
 
     pub(super) fn unavailable(&mut self, lease: &Lease, error: &str) {
-        self.failing(lease, Cause::Destination, error);
+        self.failing(lease, OutageCause::Destination, error);
     }
 
     /// Reports that the lane has failed because of the outbox, and is being released.
     pub(super) fn interrupted(&mut self, lease: &Lease, error: &str) {
         self.failed = None;
-        self.failing(lease, Cause::Outbox, error);
+        self.failing(lease, OutageCause::Outbox, error);
     }
 
     fn working(&mut self, lease: &Lease) {
@@ -176,8 +176,11 @@ impl Notices {
                 return;
             }
             let (destination, after) = (&self.destination, age(now.since(outage.began)));
-            let message =
-                if outage.cause == Cause::Destination { "destination available again" } else { "delivery resumed" };
+            let message = if outage.cause == OutageCause::Destination {
+                "destination available again"
+            } else {
+                "delivery resumed"
+            };
             tracing::info!(%destination, lane = self.lane, after, "{message}");
             self.outage = None;
         }
@@ -194,14 +197,14 @@ impl Notices {
         }
     }
 
-    fn failing(&mut self, lease: &Lease, cause: Cause, error: &str) {
+    fn failing(&mut self, lease: &Lease, cause: OutageCause, error: &str) {
         // Probing an unavailable destination is not worth a write each time.
         if !matches!(&self.stored, Some(Err(stored)) if stored == error) {
             self.stored = Some(Err(error.to_owned()));
-            let state = if cause == Cause::Gap { BreakerState::Stalled } else { BreakerState::Open };
+            let state = if cause == OutageCause::Gap { BreakerState::Stalled } else { BreakerState::Open };
             self.writer.health(lease.clone(), state, Some(error.to_owned()));
         }
-        let cause = if DeliveryStop::read(error).is_some() { Cause::Conflict } else { cause };
+        let cause = if DeliveryStop::read(error).is_some() { OutageCause::Conflict } else { cause };
         let now = clock::mono();
         let is_due = |outage: &LoggedOutage| {
             let interval = if outage.logged_error == error { REMIND_EVERY_MS } else { CHANGE_EVERY_MS };
@@ -216,13 +219,13 @@ impl Notices {
         let (destination, lane, event) = (&self.destination, self.lane, self.failed.as_deref());
         let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
         let message = match cause {
-            Cause::Destination => {
+            OutageCause::Destination => {
                 let error = self.masked(litepost_core::split_traceback(error).0);
                 return tracing::warn!(%destination, lane, event_id, error, since, "destination unavailable; retrying");
             }
-            Cause::Conflict => "delivery stopped: an operator must decide",
-            Cause::Gap => "delivery stopped: events are missing",
-            Cause::Outbox => "delivery stopped; retrying",
+            OutageCause::Conflict => "delivery stopped: an operator must decide",
+            OutageCause::Gap => "delivery stopped: events are missing",
+            OutageCause::Outbox => "delivery stopped; retrying",
         };
         tracing::error!(%destination, lane, error, since, "{message}");
     }

@@ -20,7 +20,7 @@ const LANES_PER_INTERVAL: u32 = 8;
 const BACKOFF: i64 = 8;
 const SERVER_EVERY_MS_MAX: u32 = 3_600_000;
 
-pub(super) struct Recheck {
+pub(super) struct LedgerRecheck {
     factory: Arc<dyn SinkFactory>,
     context: SinkContext,
     every_ms: i64,
@@ -30,7 +30,7 @@ pub(super) struct Recheck {
     request: Option<BoxFuture<'static, Option<String>>>,
 }
 
-impl Recheck {
+impl LedgerRecheck {
     pub(super) fn new(factory: &Arc<dyn SinkFactory>, context: &SinkContext) -> Self {
         Self {
             factory: Arc::clone(factory),

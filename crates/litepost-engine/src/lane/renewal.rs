@@ -9,7 +9,7 @@ use super::LaneTask;
 use crate::clock;
 use crate::writer::{WriteError, WriterHandle};
 
-pub(super) struct Renewal {
+pub(super) struct LeaseRenewal {
     writer: WriterHandle,
     lease: Lease,
     request: Option<BoxFuture<'static, Result<Option<Millis>, WriteError>>>,
@@ -20,7 +20,7 @@ pub(super) struct Renewal {
     is_aligned: bool,
 }
 
-impl Renewal {
+impl LeaseRenewal {
     pub(super) fn new(task: &LaneTask, lease: Lease, renewed_at: Millis) -> Self {
         let (writer, is_aligned) = (task.writer.clone(), !task.outbox.is_local());
         let mut renewal =

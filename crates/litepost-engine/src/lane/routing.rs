@@ -13,11 +13,11 @@ use litepost_core::{AppliedEvents, LaneAssignment};
 use litepost_store::lanes::{DestinationFilter, Lease, LeaseClaim};
 use litepost_store::routing::{ConfiguredDestination, DestinationProfile, FilterChangeOutcome};
 
-use super::{End, LaneTask};
+use super::{LaneTask, SessionEnd};
 use crate::destination::DestinationConfig;
-use crate::extra::Succession;
-use crate::lease::{Asked, Watch};
-use crate::report::Drained;
+use crate::extra::SuccessionPolicy;
+use crate::lease::{AcquireOutcome, HeartbeatWatch};
+use crate::report::DrainOutcome;
 use crate::writer::WriteError;
 use crate::{clock, slot};
 
@@ -34,7 +34,7 @@ pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Ar
         ConfiguredDestination {
             routing: DestinationFilter { destination: name.to_string(), topics, headers, statements_only },
             start: *start,
-            continues: extra.succession == Some(Succession::Continue),
+            continues: extra.succession == Some(SuccessionPolicy::Continue),
             is_table_file,
             profile: DestinationProfile { receiver: extra.receiver, holds: pipeline.on_dead == OnDead::Hold },
         }
@@ -44,16 +44,16 @@ pub fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Ar
 
 impl LaneTask {
     /// Returns once the lane may deliver under its configured filter.
-    pub(crate) async fn set_routing(&self, lease: &Lease) -> Result<(), End> {
+    pub(crate) async fn set_routing(&self, lease: &Lease) -> Result<(), SessionEnd> {
         let (began, mut ledger_is_read, mut watches) = (clock::instant(), false, HashMap::new());
         loop {
             let (held, all) = (lease.clone(), Arc::clone(&self.configured.borrow()));
             // A reload cancels a lane before it publishes another filter for it.
             if self.stop.is_cancelled() {
-                return Err(End::Stopped(Drained::Stopped));
+                return Err(SessionEnd::Stopped(DrainOutcome::Stopped));
             }
             let routed = self.writer.call(move |store| store.set_routing(&held, &all, ledger_is_read, clock::wall()));
-            match routed.await.map_err(End::Failed)? {
+            match routed.await.map_err(SessionEnd::Failed)? {
                 FilterChangeOutcome::Applied(0) => return Ok(()),
                 FilterChangeOutcome::Applied(events) => {
                     tracing::info!(destination = %self.destination, lane = self.lane.index, events, "queued older events for the changed filters");
@@ -64,22 +64,23 @@ impl LaneTask {
                         self.writer
                             .call(move |store| store.record_applied(&held, &applied))
                             .await
-                            .map_err(End::Failed)?;
+                            .map_err(SessionEnd::Failed)?;
                     }
                     ledger_is_read = true;
                 }
                 FilterChangeOutcome::Waiting { reason, patience, removed } => {
                     self.beat.within(lease.lease_ms);
-                    let may_expire = self.end_expired_leases(removed, &mut watches).await.map_err(End::Failed)?;
+                    let may_expire =
+                        self.end_expired_leases(removed, &mut watches).await.map_err(SessionEnd::Failed)?;
                     if !may_expire && clock::instant() >= began + patience {
-                        return Err(End::Elsewhere(reason));
+                        return Err(SessionEnd::Elsewhere(reason));
                     }
                     tokio::select! {
-                        () = self.handover_requested() => return Err(End::Wanted),
+                        () = self.handover_requested() => return Err(SessionEnd::Wanted),
                         _ = self.pause(ASK_EVERY) => {}
                     }
                 }
-                FilterChangeOutcome::LeaseLost => return Err(End::LeaseLost),
+                FilterChangeOutcome::LeaseLost => return Err(SessionEnd::LeaseLost),
             }
         }
     }
@@ -107,7 +108,7 @@ impl LaneTask {
     async fn end_expired_leases(
         &self,
         removed: Option<String>,
-        watches: &mut HashMap<(String, u32), Watch>,
+        watches: &mut HashMap<(String, u32), HeartbeatWatch>,
     ) -> Result<bool, WriteError> {
         let Some(destination) = removed else { return Ok(false) };
         // A relay is granted its own lanes at once, and this one may still be stopping them.
@@ -120,33 +121,36 @@ impl LaneTask {
         for at in positions.iter().filter(|at| at.destination == destination && at.holder.is_some()) {
             let watch = watches.entry((destination.clone(), at.lane)).or_default();
             match watch.ask(&self.writer, &destination, at.lane, &claim, async { Ok(false) }).await? {
-                Asked::Granted(lease) => {
+                AcquireOutcome::Granted(lease) => {
                     tracing::warn!(%destination, lane = at.lane, "ended the expired lease of a removed destination");
                     let held = lease.clone();
                     self.writer.call(move |store| store.set_routing(&held, &[], false, clock::wall())).await?;
                     self.writer.release(lease).await?;
                 }
-                Asked::Held { .. } => may_expire &= !watch.has_seen_renewal(),
-                Asked::Wanted | Asked::Paused => may_expire = false,
+                AcquireOutcome::Held { .. } => may_expire &= !watch.has_seen_renewal(),
+                AcquireOutcome::Wanted | AcquireOutcome::Paused => may_expire = false,
             }
         }
         Ok(may_expire)
     }
 
     /// Asks the destination what it has applied. Connecting also fences the lane's earlier holders.
-    async fn applied(&self, lease: &Lease) -> Result<Option<AppliedEvents>, End> {
-        let (_, identity, standing) = self.load(lease).await.map_err(End::Failed)?;
+    async fn applied(&self, lease: &Lease) -> Result<Option<AppliedEvents>, SessionEnd> {
+        let (_, identity, standing) = self.load(lease).await.map_err(SessionEnd::Failed)?;
         let context = self.context(lease, &identity, &standing, 0);
         self.beat.within(i64::try_from(self.deadline.as_millis() * 2).unwrap_or(i64::MAX));
-        let slot::Opened { connection, applied, .. } = tokio::select! {
-            () = self.stop.cancelled() => return Err(End::Stopped(Drained::Stopped)),
+        let slot::OpenedSink { connection, applied, .. } = tokio::select! {
+            () = self.stop.cancelled() => return Err(SessionEnd::Stopped(DrainOutcome::Stopped)),
             opened = slot::open(Arc::clone(&self.factory), context, self.deadline) => opened,
         };
         if let Some(mut sink) = connection {
             let _ = tokio::time::timeout(self.deadline, AssertUnwindSafe(sink.close()).catch_unwind()).await;
         }
         applied.map_err(|why| {
-            End::Elsewhere(format!("{}; the changed filter applies once the destination can be used", why.message))
+            SessionEnd::Elsewhere(format!(
+                "{}; the changed filter applies once the destination can be used",
+                why.message
+            ))
         })
     }
 }

@@ -11,7 +11,7 @@ use litepost_store::lease::{cannot_start, holder_that_cannot_start, may_request}
 use litepost_store::routing::has_other_filter;
 
 use super::LaneTask;
-use crate::extra::Program;
+use crate::extra::ProgramKind;
 use crate::sink::{ExtraContext, LogPeek, SinkContext};
 use crate::writer::WriteError;
 use crate::{clock, rng, slot};
@@ -21,12 +21,12 @@ const TRIAL_VALID_MS: i64 = 10_000;
 /// Between two log lines with the same error.
 const REMIND_EVERY_MS: i64 = 300_000;
 
-/// What a relay knows about starting one destination's handler.
+/// A relay's attempts to start one destination's handler.
 #[derive(Clone, Default)]
-pub(crate) struct Starts(Arc<Mutex<State>>);
+pub(crate) struct HandlerStarts(Arc<Mutex<HandlerStartState>>);
 
 #[derive(Default)]
-struct State {
+struct HandlerStartState {
     /// The end of the last successful trial.
     started_at: Option<Millis>,
     is_trying: bool,
@@ -37,10 +37,10 @@ struct State {
     logged: Option<(Millis, String)>,
 }
 
-impl Starts {
+impl HandlerStarts {
     /// `None` unless the destination is a handler.
-    pub(crate) fn of(program: Option<Program>) -> Option<Self> {
-        (program == Some(Program::Handler)).then(Self::default)
+    pub(crate) fn of(program: Option<ProgramKind>) -> Option<Self> {
+        (program == Some(ProgramKind::Handler)).then(Self::default)
     }
 
     /// Whether the backoff after a failed start is over.
@@ -48,12 +48,12 @@ impl Starts {
         self.state().next_trial.is_none_or(|at| clock::mono() >= at)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HandlerStartState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl HandlerStartState {
     fn fail(&mut self, policy: litepost_core::BreakerPolicy) {
         self.failures = self.failures.saturating_add(1);
         self.started_at = None;
@@ -71,15 +71,15 @@ impl State {
 
 /// Whether the row of a lease says that the handler cannot start; `None` after a failed write.
 #[derive(Clone)]
-pub(super) struct Report(Arc<Mutex<Option<bool>>>);
+pub(super) struct StartFailureFlag(Arc<Mutex<Option<bool>>>);
 
-impl Default for Report {
+impl Default for StartFailureFlag {
     fn default() -> Self {
         Self(Arc::new(Mutex::new(Some(false))))
     }
 }
 
-impl Report {
+impl StartFailureFlag {
     fn replace(&self, value: Option<bool>) -> Option<bool> {
         std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), value)
     }
@@ -118,7 +118,7 @@ impl LaneTask {
     }
 
     /// Starts the handler once, and yields whether that succeeded.
-    pub(crate) fn trial(&self, starts: Starts) -> impl Future<Output = bool> + use<> {
+    pub(crate) fn trial(&self, starts: HandlerStarts) -> impl Future<Output = bool> + use<> {
         let (factory, policy) = (Arc::clone(&self.factory), self.config.breaker);
         let context = SinkContext {
             destination: Arc::clone(&self.destination),
@@ -161,7 +161,7 @@ impl LaneTask {
     }
 
     /// Records in the lease whether these outcomes show that the handler cannot start, or that it runs.
-    pub(super) fn report_start(&self, lease: &Lease, report: &Report, outcomes: &[Outcome]) {
+    pub(super) fn report_start(&self, lease: &Lease, report: &StartFailureFlag, outcomes: &[Outcome]) {
         let Some(starts) = &self.shared.starts else { return };
         let Some(outcome) = outcomes.iter().find(|outcome| **outcome != Outcome::Deferred) else { return };
         let has_failed = matches!(

@@ -8,12 +8,12 @@ use litepost_core::{DeliveryStop, Millis, Pipeline, Seq};
 use litepost_store::lanes::Lease;
 use tokio::sync::watch;
 
-use super::Standing;
-use super::notices::Notices;
+use super::InitialLaneState;
+use super::notices::OutageReporter;
 use crate::clock;
 use crate::destination::DestinationConfig;
-use crate::memory::{Activity, LaneId, LaneMemory, Outage, Times};
-use crate::sink::Sharing;
+use crate::memory::{LaneActivity, LaneId, LaneMemory, OutageTimes, RememberedOutage};
+use crate::sink::ResourceSharing;
 
 /// Opening a file costs more than a request. So the interval between turns is at least the age of the outage, up to this limit.
 const TURNS_APART_MS: i64 = 10_000;
@@ -27,10 +27,10 @@ pub(crate) struct LaneTurns {
 }
 
 /// The lane's state at the start of a lease.
-pub(super) struct Resumed {
+pub(super) struct ResumedLaneState {
     operation: Option<(i64, Millis)>,
     head: Seq,
-    outage: Option<Times>,
+    outage: Option<OutageTimes>,
 }
 
 impl LaneTurns {
@@ -49,19 +49,24 @@ impl LaneTurns {
         self.is_tenant || self.memory.takes_turns()
     }
 
-    pub(super) fn sharing(&self, standing: &Standing) -> Option<Sharing> {
+    pub(super) fn sharing(&self, standing: &InitialLaneState) -> Option<ResourceSharing> {
         let operated_at = standing.operation.map(|(_, at)| at);
-        self.shares().then_some(Sharing { sleeps: self.sleeps, operated_at, is_trial: false })
+        self.shares().then_some(ResourceSharing { sleeps: self.sleeps, operated_at, is_trial: false })
     }
 
-    pub(super) fn trial_sharing(&self) -> Option<Sharing> {
-        self.shares().then_some(Sharing { sleeps: self.sleeps, operated_at: None, is_trial: true })
+    pub(super) fn trial_sharing(&self) -> Option<ResourceSharing> {
+        self.shares().then_some(ResourceSharing { sleeps: self.sleeps, operated_at: None, is_trial: true })
     }
 
     /// Continues the last turn's backoff, unless the settings have changed, a command has run, or another relay has ended the outage.
-    pub(super) fn resume(&self, standing: &Standing, pipeline: &mut Pipeline, notices: &mut Notices) -> Resumed {
-        let mut resumed = Resumed { operation: standing.operation, head: standing.head, outage: None };
-        if let Some(Outage { settings, operation, backoff: Some(backoff), logged, times, .. }) =
+    pub(super) fn resume(
+        &self,
+        standing: &InitialLaneState,
+        pipeline: &mut Pipeline,
+        notices: &mut OutageReporter,
+    ) -> ResumedLaneState {
+        let mut resumed = ResumedLaneState { operation: standing.operation, head: standing.head, outage: None };
+        if let Some(RememberedOutage { settings, operation, backoff: Some(backoff), logged, times, .. }) =
             self.memory.recall(&self.lane)
             && settings.is_same(&self.settings)
             && operation == standing.operation
@@ -99,17 +104,17 @@ impl LaneTurns {
     }
 
     /// `is_busy`: a request or a write is in progress. `has_read`: the log is read to its known end, or as far as the window allows.
-    pub(super) fn report(&self, pipeline: &Pipeline, notices: &Notices, is_busy: bool, has_read: bool) {
+    pub(super) fn report(&self, pipeline: &Pipeline, notices: &OutageReporter, is_busy: bool, has_read: bool) {
         if !self.memory.takes_turns() {
             return;
         }
         let activity = match pipeline.health() {
-            LaneHealth::Closed if has_read && pipeline.is_idle() => Activity::Idle,
+            LaneHealth::Closed if has_read && pipeline.is_idle() => LaneActivity::Idle,
             LaneHealth::Open { .. } if !is_busy && (has_read || pipeline.is_pausing(clock::mono())) => {
-                Activity::Waiting
+                LaneActivity::Waiting
             }
-            _ if is_busy && !notices.has_answer() => Activity::Trying,
-            _ => Activity::Busy,
+            _ if is_busy && !notices.has_answer() => LaneActivity::Trying,
+            _ => LaneActivity::Busy,
         };
         self.memory.set_activity(&self.lane, Some(activity));
     }
@@ -130,7 +135,13 @@ impl LaneTurns {
     }
 
     /// Keeps the backoff of a lane that has stopped gracefully. A stop that needs an operator has none.
-    pub(super) fn remember(&self, lease: &Lease, resumed: &Resumed, pipeline: Pipeline, notices: &mut Notices) {
+    pub(super) fn remember(
+        &self,
+        lease: &Lease,
+        resumed: &ResumedLaneState,
+        pipeline: Pipeline,
+        notices: &mut OutageReporter,
+    ) {
         if !self.memory.takes_turns() {
             return;
         }
@@ -145,8 +156,8 @@ impl LaneTurns {
         let earlier = resumed.outage.filter(|_| pipeline.totals().delivered == 0);
         let Some(backoff) = pipeline.into_backoff() else { return };
         let (began, until) = (earlier.map_or(now, |times| times.began), backoff.until().unwrap_or(now));
-        let times = Times { began, until, next_turn: until.max(now.plus(now.since(began).min(TURNS_APART_MS))) };
-        let outage = Outage {
+        let times = OutageTimes { began, until, next_turn: until.max(now.plus(now.since(began).min(TURNS_APART_MS))) };
+        let outage = RememberedOutage {
             settings: self.settings.clone(),
             operation: resumed.operation,
             backoff: Some(backoff),

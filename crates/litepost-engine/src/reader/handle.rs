@@ -13,27 +13,27 @@ use tokio::sync::{oneshot, watch};
 use crate::explain;
 
 /// A read that sends its own answer.
-type Query = Box<dyn FnOnce(&dyn LogRead) + Send>;
+type ReaderQuery = Box<dyn FnOnce(&dyn LogRead) + Send>;
 
 /// Why a read failed, as a message.
 pub(crate) type ReadError = String;
 
 /// Identifies an outbox and its epoch. An operator can start a new epoch at any time.
 #[derive(Clone, Debug)]
-pub(crate) struct Identity {
+pub(crate) struct EpochIdentity {
     pub(crate) origin: Arc<str>,
     pub(crate) epoch: i64,
     /// How often this reader has found its log replaced, by a restore or a change of server.
     pub(crate) era: u64,
 }
 
-pub(super) enum Message {
+pub(super) enum ReaderRequest {
     Read { after: Seq, fresh: bool, era: u64, reply: oneshot::Sender<Result<Arc<LogChunk>, ReadError>> },
     Fetch { seqs: Vec<Seq>, era: u64, reply: oneshot::Sender<Result<Vec<EventRef>, ReadError>> },
-    Query(Query),
+    Query(ReaderQuery),
     Head { reply: oneshot::Sender<Result<Seq, ReadError>> },
     Sync { reply: oneshot::Sender<Result<(), ReadError>> },
-    TakeUp { remembered: bool, reply: oneshot::Sender<Result<(Identity, Seq), ReadError>> },
+    TakeUp { remembered: bool, reply: oneshot::Sender<Result<(EpochIdentity, Seq), ReadError>> },
     Written,
     Stop,
 }
@@ -41,27 +41,27 @@ pub(super) enum Message {
 /// Sends requests to the reader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ReaderHandle {
-    pub(super) messages: mpsc::Sender<Message>,
+    pub(super) messages: mpsc::Sender<ReaderRequest>,
     pub(super) wishes: watch::Receiver<Vec<HandoverRequest>>,
     pub(super) era: u64,
 }
 
 impl ReaderHandle {
     /// A handle for the log with this identity. Its `read` and `fetch` fail once that log is replaced.
-    pub(crate) fn of(&self, identity: &Identity) -> Self {
+    pub(crate) fn of(&self, identity: &EpochIdentity) -> Self {
         Self { era: identity.era, ..self.clone() }
     }
 
     /// The events after `after`, as soon as there are any. `fresh` bypasses the cache, for a lane that waits to fill a batch.
     pub(crate) async fn read(&self, after: Seq, fresh: bool) -> Result<Arc<LogChunk>, ReadError> {
         let era = self.era;
-        self.ask(|reply| Message::Read { after, fresh, era, reply }).await
+        self.ask(|reply| ReaderRequest::Read { after, fresh, era, reply }).await
     }
 
     /// These rows, or the first few of them when they are large.
     pub(crate) async fn fetch(&self, seqs: Vec<Seq>) -> Result<Vec<EventRef>, ReadError> {
         let era = self.era;
-        self.ask(|reply| Message::Fetch { seqs, era, reply }).await
+        self.ask(|reply| ReaderRequest::Fetch { seqs, era, reply }).await
     }
 
     /// Reads on the reader's connection, which never waits for the write lock.
@@ -69,13 +69,15 @@ impl ReaderHandle {
         &self,
         read: impl FnOnce(&dyn LogRead) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        self.ask(|reply| Message::Query(Box::new(|log| drop(reply.send(read(log).map_err(|error| explain(&error)))))))
-            .await
+        self.ask(|reply| {
+            ReaderRequest::Query(Box::new(|log| drop(reply.send(read(log).map_err(|error| explain(&error))))))
+        })
+        .await
     }
 
     /// The newest position.
     pub(crate) async fn head(&self) -> Result<Seq, ReadError> {
-        self.ask(|reply| Message::Head { reply }).await
+        self.ask(|reply| ReaderRequest::Head { reply }).await
     }
 
     /// Waits for a handover request for the lane.
@@ -90,18 +92,18 @@ impl ReaderHandle {
 
     /// The outbox's identity and newest position, for a lane that was just acquired. First syncs the outbox, if the destination
     /// stores the lane's state (`remembered`) or `durable_reads` is on.
-    pub(crate) async fn take_up(&self, remembered: bool) -> Result<(Identity, Seq), ReadError> {
-        self.ask(|reply| Message::TakeUp { remembered, reply }).await
+    pub(crate) async fn take_up(&self, remembered: bool) -> Result<(EpochIdentity, Seq), ReadError> {
+        self.ask(|reply| ReaderRequest::TakeUp { remembered, reply }).await
     }
 
     /// Syncs the outbox's commits, so that they survive a power failure.
     pub(crate) async fn sync(&self) -> Result<(), ReadError> {
-        self.ask(|reply| Message::Sync { reply }).await
+        self.ask(|reply| ReaderRequest::Sync { reply }).await
     }
 
     async fn ask<T>(
         &self,
-        message: impl FnOnce(oneshot::Sender<Result<T, ReadError>>) -> Message,
+        message: impl FnOnce(oneshot::Sender<Result<T, ReadError>>) -> ReaderRequest,
     ) -> Result<T, ReadError> {
         let (reply, answer) = oneshot::channel();
         let gone = || "the reader has stopped".to_owned();

@@ -21,9 +21,9 @@ const QUIET_AFTER: Duration = Duration::from_millis(20);
 
 /// The growing pauses between checks after a hint, which can precede its commit by as long as a sync takes.
 #[derive(Clone, Copy, Debug)]
-pub struct Recheck(Duration);
+pub struct RecheckBackoff(Duration);
 
-impl Recheck {
+impl RecheckBackoff {
     /// Directly after a hint.
     pub const SOON: Self = Self(Duration::from_micros(40));
     /// After a commit was found: the hint may have been about the next one.
@@ -44,17 +44,17 @@ impl Recheck {
     }
 }
 
-pub(super) struct Schedule {
+pub(super) struct ReadSchedule {
     next_check: Instant,
     /// The end of the batching delay.
     delayed_until: Instant,
-    recheck: Recheck,
+    recheck: RecheckBackoff,
     busy_commits: u32,
 }
 
-impl Schedule {
+impl ReadSchedule {
     pub(super) fn new(now: Instant) -> Self {
-        Self { next_check: now, delayed_until: now, recheck: Recheck::IDLE, busy_commits: 0 }
+        Self { next_check: now, delayed_until: now, recheck: RecheckBackoff::IDLE, busy_commits: 0 }
     }
 
     /// Nothing is due before the next hint or the idle poll.
@@ -73,7 +73,7 @@ impl Schedule {
 
     pub(super) fn hinted(&mut self, now: Instant) {
         self.next_check = self.delayed_until.max(now);
-        self.recheck = Recheck::SOON;
+        self.recheck = RecheckBackoff::SOON;
     }
 
     /// A check that ran from `began` to `now` found a commit.
@@ -82,7 +82,7 @@ impl Schedule {
         self.busy_commits = if is_close { self.busy_commits.saturating_add(1) } else { 0 };
         self.delayed_until = now + ((now - began) * DELAY_FACTOR).clamp(DELAY_MIN, DELAY_MAX);
         self.next_check = self.delayed_until;
-        self.recheck = Recheck::LATER;
+        self.recheck = RecheckBackoff::LATER;
     }
 
     /// True if the outbox is idle.
@@ -106,7 +106,7 @@ mod tests {
     fn the_delay_follows_the_cost_of_a_read_and_no_hint_shortens_it() {
         for (took, delay) in [(50, 1_500), (800, 4_800), (60_000, 10_000)] {
             let start = clock::instant();
-            let (mut schedule, read) = (Schedule::new(start), start + us(took));
+            let (mut schedule, read) = (ReadSchedule::new(start), start + us(took));
             schedule.found_commit(start, read);
             schedule.hinted(read);
             assert_eq!(schedule.next_check(), read + us(delay));
@@ -120,7 +120,7 @@ mod tests {
     fn frequent_commits_are_polled_for_until_they_stop() {
         let polls_after = |gap| {
             let mut now = clock::instant();
-            let mut schedule = Schedule::new(now);
+            let mut schedule = ReadSchedule::new(now);
             for _ in 0..BUSY_COMMITS {
                 now += gap;
                 schedule.found_commit(now, now);
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn checks_after_a_hint_thin_out_to_the_idle_poll() {
         let now = clock::instant();
-        let mut schedule = Schedule::new(now);
+        let mut schedule = ReadSchedule::new(now);
         schedule.hinted(now);
         let pause = || (!schedule.found_nothing(now)).then(|| schedule.next_check() - now);
         assert_eq!(std::iter::from_fn(pause).collect::<Vec<_>>(), (0..12).map(|n| us(40 << n)).collect::<Vec<_>>());

@@ -7,8 +7,8 @@ use litepost::connection::{self, AccessMode, ConnectionOptions};
 use litepost_store::Store;
 
 use super::*;
-use crate::outbox::Hint;
-use crate::share::Shares;
+use crate::outbox::WriteHint;
+use crate::share::SharedBudget;
 
 /// An outbox whose hints the test gives.
 struct Watched(SqliteStore, Mutex<std::sync::Weak<dyn Fn() + Send + Sync>>);
@@ -18,7 +18,7 @@ impl Outbox for Watched {
         &self.0
     }
 
-    fn watch(&self, hint: Hint) -> Subscription {
+    fn watch(&self, hint: WriteHint) -> HintSubscription {
         *self.1.lock().unwrap() = Arc::downgrade(&hint);
         Box::new(hint)
     }
@@ -36,25 +36,25 @@ type Answer = oneshot::Receiver<Result<Arc<LogChunk>, ReadError>>;
 
 struct Fixture {
     app: rusqlite::Connection,
-    worker: Worker,
+    worker: ReaderWorker,
     outbox: Arc<Watched>,
     _folder: tempfile::TempDir,
 }
 
 impl Fixture {
-    fn new(share: Share) -> Self {
+    fn new(share: BudgetShare) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("outbox.db");
         let mut app = ConnectionOptions::new(AccessMode::ReadWrite).create(true).open(&path).unwrap();
         connection::enable_wal(&app).unwrap();
         litepost::schema::migrate(&mut app).unwrap();
         let outbox = Arc::new(Watched(SqliteStore::new(path), Mutex::new(std::sync::Weak::<fn()>::new())));
-        let (_, worker) = Reader::prepare(outbox.0.log().unwrap(), outbox.clone(), false, share);
+        let (_, worker) = ReaderThread::prepare(outbox.0.log().unwrap(), outbox.clone(), false, share);
         Self { app, worker, outbox, _folder: folder }
     }
 
     fn alone() -> Self {
-        Self::new(Arc::new(Shares::default()).one_more())
+        Self::new(Arc::new(SharedBudget::default()).one_more())
     }
 
     fn commit(&self, events: u32, bytes: u32) {
@@ -140,8 +140,8 @@ fn a_backlog_of_large_events_is_read_without_delay() {
 
 #[test]
 fn the_cache_is_bounded_in_bytes_and_chunks_and_is_dropped_when_idle() {
-    let all = Arc::new(Shares::default());
-    let shares: Vec<Share> = (0..200).map(|_| all.one_more()).collect();
+    let all = Arc::new(SharedBudget::default());
+    let shares: Vec<BudgetShare> = (0..200).map(|_| all.one_more()).collect();
     let mut f = Fixture::new(shares[0].clone());
     f.commit(100, 10);
     f.commit(10, 100_000);

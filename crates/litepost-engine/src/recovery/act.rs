@@ -1,4 +1,4 @@
-//! Carries out a [`Verdict`] for a lane.
+//! Carries out a [`RecoveryVerdict`] for a lane.
 //!
 //! Invariant: a stop is recorded in the outbox, so that the command which ends it knows what to do.
 
@@ -10,19 +10,19 @@ use litepost_store::horizon::LaneHorizon;
 use litepost_store::lineage::FormerName;
 use litepost_store::loss::LossReport;
 
-use super::cleanup::Cleanup;
-use super::conflict::{Conflict, identity};
-use super::decide::{Verdict, decide};
+use super::cleanup::LedgerCleanup;
+use super::conflict::{LedgerConflict, identity};
+use super::decide::{RecoveryVerdict, decide};
 use super::gather::{peek_log, read_horizon, read_ledger};
 use super::ledger::Ledger;
-use super::outbox::Outbox;
-use super::progress::Progress;
-use crate::sink::{LedgerOf, SinkContext, SinkFactory, Uncertain};
+use super::outbox::OutboxEvidence;
+use super::progress::LedgerProgress;
+use crate::sink::{LedgerSelector, PossiblyAppliedEvents, SinkContext, SinkFactory};
 use crate::{loss, out_of_order};
 
 /// Records a conflict, and returns the error to stop with.
 #[must_use]
-pub fn refuse(context: &SinkContext, conflict: &Conflict) -> Unavailable {
+pub fn refuse(context: &SinkContext, conflict: &LedgerConflict) -> Unavailable {
     if conflict.is_loss() {
         loss::report(context, LossReport::Stopped);
     }
@@ -42,7 +42,7 @@ pub fn dispute(context: &SinkContext, epoch: i64) -> String {
 /// Stops a lane whose ledger contradicts the outbox, as far as that shows without the log. Must precede any write to the ledger,
 /// because a new row would hide a loss, and the lane's row may be that of a copy.
 pub fn require_no_conflict(context: &SinkContext, ledger: &Ledger) -> Result<(), Unavailable> {
-    decide(&Outbox::of_lane(context), ledger, None)
+    decide(&OutboxEvidence::of_lane(context), ledger, None)
         .conflicts()
         .first()
         .map_or(Ok(()), |conflict| Err(refuse(context, conflict)))
@@ -54,8 +54,8 @@ pub async fn admit(
     context: &SinkContext,
     ledger: &Ledger,
     period_ms: i64,
-) -> Result<(Progress, Option<Cleanup>), Unavailable> {
-    let mut outbox = Outbox::of_lane(context);
+) -> Result<(LedgerProgress, Option<LedgerCleanup>), Unavailable> {
+    let mut outbox = OutboxEvidence::of_lane(context);
     if !context.log.is_available() {
         return Ok((carry_out(context, decide(&outbox, ledger, None)).await?, None));
     }
@@ -64,11 +64,11 @@ pub async fn admit(
     let log = peek_log(context, &outbox, ledger).await?;
     let mut progress = carry_out(context, decide(&outbox, ledger, Some(&log))).await?;
     let inherited = &progress.inherited;
-    context.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn Uncertain>));
+    context.set_uncertain(inherited.has_unproven().then(|| Arc::clone(inherited) as Arc<dyn PossiblyAppliedEvents>));
     let of_recovery = out_of_order::catch_up(context, &record, std::mem::take(&mut progress.transactions)).await?;
     let of_ledger = progress.is_unrecorded.then(|| clock::wall().0.max(of_recovery.unwrap_or(0) + 1));
     progress.due_stamp = of_ledger.or(of_recovery);
-    let cleanup = Cleanup::plan(&outbox, ledger, clock::wall().0, period_ms);
+    let cleanup = LedgerCleanup::plan(&outbox, ledger, clock::wall().0, period_ms);
     let is_stored = outbox.horizon == Some(cleanup.horizon) || save_horizon(context, cleanup.horizon).await;
     Ok((progress, is_stored.then_some(cleanup)))
 }
@@ -80,10 +80,10 @@ async fn save_horizon(context: &SinkContext, horizon: LaneHorizon) -> bool {
     writer.call(move |store| store.save_horizon(&destination, lane, &horizon)).await.is_ok()
 }
 
-async fn carry_out(context: &SinkContext, verdict: Verdict) -> Result<Progress, Unavailable> {
+async fn carry_out(context: &SinkContext, verdict: RecoveryVerdict) -> Result<LedgerProgress, Unavailable> {
     match verdict {
-        Verdict::Stop(conflict, _) => Err(refuse(context, &conflict)),
-        Verdict::Continue { losses, progress } => {
+        RecoveryVerdict::Stop(conflict, _) => Err(refuse(context, &conflict)),
+        RecoveryVerdict::Continue { losses, progress } => {
             for report in losses {
                 loss::write(context, report).await?;
             }
@@ -100,11 +100,11 @@ pub(crate) async fn before_connecting(factory: &dyn SinkFactory, context: &SinkC
     if carried_over.is_none() && lineage.takeover.is_none() && lineage.former_names.is_empty() {
         return Ok(());
     }
-    let outbox = Outbox { carried_over, ..Outbox::of_lane(context) };
+    let outbox = OutboxEvidence { carried_over, ..OutboxEvidence::of_lane(context) };
     let ledger = read_ledger(factory, &owner, &outbox, false).await?;
     let Some(ledger) = ledger.filter(|ledger| !ledger.is_partial || carried_over.is_some()) else { return Ok(()) };
     if let Some(FormerName { name, is_reused: false }) = &ledger.former_name {
-        factory.rename_ledger(&LedgerOf { destination: name.clone(), ..owner }, &context.destination).await?;
+        factory.rename_ledger(&LedgerSelector { destination: name.clone(), ..owner }, &context.destination).await?;
     }
     carry_out(context, decide(&outbox, &ledger, None)).await.map(drop)
 }
@@ -113,7 +113,7 @@ pub(crate) async fn before_connecting(factory: &dyn SinkFactory, context: &SinkC
 pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) -> Result<Option<String>, Unavailable> {
     // The outbox is read first, because the ledger is written first.
     let record = out_of_order::read(context).await?;
-    let outbox = Outbox { out_of_order: Some(&record), ..Outbox::of_lane(context) };
+    let outbox = OutboxEvidence { out_of_order: Some(&record), ..OutboxEvidence::of_lane(context) };
     let has_confirmed = Seq(context.confirmed) > Seq::ZERO;
     if (has_confirmed || !record.is_empty())
         && let Some(ledger) = read_ledger(factory, &context.ledger_of(), &outbox, false).await?
@@ -121,7 +121,7 @@ pub(crate) async fn recheck(factory: &dyn SinkFactory, context: &SinkContext) ->
         if ledger.former_name.is_some() {
             return Ok(Some("the destination's ledger is under an earlier name".to_owned()));
         }
-        return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(Conflict::loss));
+        return Ok(decide(&outbox, &ledger, None).conflicts().iter().find_map(LedgerConflict::loss));
     }
     if !has_confirmed && !factory.is_exclusive() {
         return Ok(None);

@@ -6,7 +6,7 @@
 use litepost_store::horizon::{LaneHorizon, SettledPositions};
 
 use super::ledger::Ledger;
-use super::outbox::{Outbox, Scope};
+use super::outbox::{OutboxEvidence, VerdictScope};
 use super::stored::REMEMBER_MS;
 
 /// An event that stays pending keeps the records of its epoch for at most this many periods.
@@ -14,7 +14,7 @@ const PERIODS_MAX: i64 = 16;
 
 /// What to delete. `None` means that there is nothing of that kind.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Cleanup {
+pub struct LedgerCleanup {
     /// The lane's horizon from now on, which the outbox must store first.
     pub horizon: LaneHorizon,
     /// Entries are old if they were written before this time.
@@ -29,11 +29,11 @@ pub struct Cleanup {
     pub ended_epoch: Option<i64>,
 }
 
-impl Cleanup {
+impl LedgerCleanup {
     /// For a ledger that agrees with the outbox. `period_ms` is how long records are kept.
     #[must_use]
-    pub fn plan(outbox: &Outbox<'_>, ledger: &Ledger, now: i64, period_ms: i64) -> Self {
-        let Scope::Lane(lane) = &outbox.scope else { return Self::default() };
+    pub fn plan(outbox: &OutboxEvidence<'_>, ledger: &Ledger, now: i64, period_ms: i64) -> Self {
+        let VerdictScope::Lane(lane) = &outbox.scope else { return Self::default() };
         let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
         let stored =
             outbox.horizon.unwrap_or(LaneHorizon { row: (outbox.epoch, lane.generation), ..LaneHorizon::default() });

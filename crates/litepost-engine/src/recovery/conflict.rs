@@ -4,7 +4,7 @@ use litepost_core::{Seq, StopReason, Unavailable, UnavailableKind};
 use litepost_store::operations::LostLane;
 use litepost_store::verify::LedgerProblem;
 
-use crate::sink::{LedgerOf, SinkContext};
+use crate::sink::{LedgerSelector, SinkContext};
 
 const AFTER_FAILOVER: &str =
     "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
@@ -17,7 +17,7 @@ const FOREIGN_ROWS: &str = "the destination may have lost data: it was restored 
 /// A reason not to deliver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
-pub enum Conflict {
+pub enum LedgerConflict {
     /// The rows are those of an earlier destination with the same name.
     ForeignRows,
     /// A watermark is behind the position that was `confirmed`.
@@ -44,7 +44,7 @@ pub enum Conflict {
     Passed { seq: i64 },
 }
 
-impl Conflict {
+impl LedgerConflict {
     /// Whether the destination lacks something, as opposed to the outbox.
     #[must_use]
     pub const fn is_loss(&self) -> bool {
@@ -82,7 +82,7 @@ impl Conflict {
 
     /// The lane and the finding for `verify --remote`; `None` if only a relay can meet the conflict.
     #[must_use]
-    pub fn problem(&self, owner: &LedgerOf) -> Option<(u32, LedgerProblem)> {
+    pub fn problem(&self, owner: &LedgerSelector) -> Option<(u32, LedgerProblem)> {
         let lost = |cause: &str, remedy| LedgerProblem::DataLost { cause: cause.to_owned(), remedy };
         Some(match *self {
             Self::ForeignRows => (0, lost(FOREIGN_ROWS, after_foreign_rows(&owner.destination))),

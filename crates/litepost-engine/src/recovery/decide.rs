@@ -9,30 +9,30 @@ use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
 use litepost_store::out_of_order::LedgerStamp;
 
-use super::conflict::Conflict;
+use super::conflict::LedgerConflict;
 use super::earlier;
-use super::ledger::{Ledger, Row};
-use super::outbox::{Lane, Log, Outbox, Scope};
-use super::progress::Progress;
+use super::ledger::{LaneLedgerRow, Ledger};
+use super::outbox::{LeasedLane, LogEvidence, OutboxEvidence, VerdictScope};
+use super::progress::LedgerProgress;
 
 /// The result of [`decide`].
 #[derive(Debug)]
-pub enum Verdict {
+pub enum RecoveryVerdict {
     /// Nothing may be delivered: the conflict that a lane reports, and any others.
-    Stop(Conflict, Vec<Conflict>),
+    Stop(LedgerConflict, Vec<LedgerConflict>),
     /// Delivery may continue.
     Continue {
         /// Events that the destination may lack and will not get again. The outbox must record them first.
         losses: Vec<LossReport>,
-        /// What the lane has applied. Empty for a [`Scope::Destination`].
-        progress: Box<Progress>,
+        /// What the lane has applied. Empty for a [`VerdictScope::Destination`].
+        progress: Box<LedgerProgress>,
     },
 }
 
-impl Verdict {
+impl RecoveryVerdict {
     /// Empty if delivery may continue.
     #[must_use]
-    pub fn conflicts(self) -> Vec<Conflict> {
+    pub fn conflicts(self) -> Vec<LedgerConflict> {
         match self {
             Self::Stop(first, others) => [vec![first], others].concat(),
             Self::Continue { .. } => Vec::new(),
@@ -42,9 +42,9 @@ impl Verdict {
 
 /// Compares what the outbox and the destination know. `log` must have the events that the ledger names.
 #[must_use]
-pub fn decide(outbox: &Outbox<'_>, ledger: &Ledger, log: Option<&Log>) -> Verdict {
+pub fn decide(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: Option<&LogEvidence>) -> RecoveryVerdict {
     if has_foreign_rows(outbox, ledger) {
-        return Verdict::Stop(Conflict::ForeignRows, Vec::new());
+        return RecoveryVerdict::Stop(LedgerConflict::ForeignRows, Vec::new());
     }
     let (mut conflicts, mut losses) = (Vec::new(), Vec::new());
     if let Some(earlier) = outbox.carried_over {
@@ -61,10 +61,10 @@ pub fn decide(outbox: &Outbox<'_>, ledger: &Ledger, log: Option<&Log>) -> Verdic
     let unknown = outbox.lineage.unknown_epochs(outbox.epoch, &ledger.signatures(outbox.epoch));
     if let Some(unknown) = unknown.filter(|unknown| unknown.shared > settled) {
         let reason = reason_of(outbox, ledger, unknown);
-        let conflict = Conflict::UnknownAdoption { lane, epoch: unknown.last, reason };
+        let conflict = LedgerConflict::UnknownAdoption { lane, epoch: unknown.last, reason };
         // The rows of this epoch are then the other copy's.
         if reason == StopReason::EpochInUse && conflicts.is_empty() {
-            return Verdict::Stop(conflict, Vec::new());
+            return RecoveryVerdict::Stop(conflict, Vec::new());
         }
         conflicts.push(conflict);
     }
@@ -79,46 +79,51 @@ pub fn decide(outbox: &Outbox<'_>, ledger: &Ledger, log: Option<&Log>) -> Verdic
     }
     conflicts.extend(lost_retries(outbox, ledger));
     if !conflicts.is_empty() {
-        return Verdict::Stop(conflicts.remove(0), conflicts);
+        return RecoveryVerdict::Stop(conflicts.remove(0), conflicts);
     }
-    let Scope::Lane(lane) = &outbox.scope else { return Verdict::Continue { losses, progress: Box::default() } };
-    let mut progress = Progress::new(outbox, lane, ledger);
+    let VerdictScope::Lane(lane) = &outbox.scope else {
+        return RecoveryVerdict::Continue { losses, progress: Box::default() };
+    };
+    let mut progress = LedgerProgress::new(outbox, lane, ledger);
     if let Some(log) = log {
         losses.extend(unrecorded_loss(outbox, ledger).map(LossReport::Lost));
         let mut inherited = earlier::inherit(outbox, lane, ledger, log);
         inherited.share_with_copy(unknown.map_or(0, |unknown| unknown.shared), log.read_at);
         progress.inherit(outbox, ledger, inherited, log.cursor);
     }
-    Verdict::Continue { losses, progress: Box::new(progress) }
+    RecoveryVerdict::Continue { losses, progress: Box::new(progress) }
 }
 
 /// The events of the log that [`decide`] needs. Of each list, it needs those up to the first that has its hash.
-pub(super) fn comparisons<'l>(outbox: &Outbox<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
+pub(super) fn comparisons<'l>(outbox: &OutboxEvidence<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
     let rows = judged_rows(outbox, ledger);
-    let Scope::Lane(lane) = &outbox.scope else {
-        return rows.flat_map(Row::named_events).map(|event| vec![event]).collect();
+    let VerdictScope::Lane(lane) = &outbox.scope else {
+        return rows.flat_map(LaneLedgerRow::named_events).map(|event| vec![event]).collect();
     };
     let newest = rows.clone().filter_map(|row| row.retried.last()).max_by_key(|event| event.seq);
     // The mark of an earlier lane assignment decides what is skipped only where it is beyond the settled events.
-    let marks = rows.filter(|row| lane.owns(row) || row.mark.seq > lane.settled).filter_map(Row::last_event);
+    let marks = rows.filter(|row| lane.owns(row) || row.mark.seq > lane.settled).filter_map(LaneLedgerRow::last_event);
     let own = marks.chain(newest.map(|event| (event.seq, &*event.hash)));
     own.map(|event| vec![event]).chain(earlier::comparisons(outbox, lane, ledger)).collect()
 }
 
 /// The rows of this epoch whose events must be those of the log.
-pub(super) fn judged_rows<'l>(outbox: &Outbox<'_>, ledger: &'l Ledger) -> std::vec::IntoIter<&'l Row> {
-    let is_judged = |row: &&Row| match &outbox.scope {
-        Scope::Lane(lane) => lane.owns(row) || lane.former(row.generation).is_some(),
-        Scope::Destination { .. } => true,
+pub(super) fn judged_rows<'l>(
+    outbox: &OutboxEvidence<'_>,
+    ledger: &'l Ledger,
+) -> std::vec::IntoIter<&'l LaneLedgerRow> {
+    let is_judged = |row: &&LaneLedgerRow| match &outbox.scope {
+        VerdictScope::Lane(lane) => lane.owns(row) || lane.former(row.generation).is_some(),
+        VerdictScope::Destination { .. } => true,
     };
     // The present lane assignment comes first.
-    let mut rows: Vec<&Row> = ledger.of_epoch(outbox.epoch).filter(is_judged).collect();
+    let mut rows: Vec<&LaneLedgerRow> = ledger.of_epoch(outbox.epoch).filter(is_judged).collect();
     rows.sort_by_key(|row| -row.generation);
     rows.into_iter()
 }
 
 /// Determines which of two adoptions is the later one, and whether the unknown one was this outbox's own before it was restored.
-fn reason_of(outbox: &Outbox<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> StopReason {
+fn reason_of(outbox: &OutboxEvidence<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> StopReason {
     let lineage = outbox.lineage;
     let has_signed =
         ledger.of_epoch(outbox.epoch).filter_map(|row| row.signature).any(|signature| lineage.knows(&signature));
@@ -126,7 +131,8 @@ fn reason_of(outbox: &Outbox<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> St
         return StopReason::EpochInUse;
     }
     // A term is numbered by the second in which it began. A server whose term is older than the adoption is a former primary.
-    let is_successor = matches!(outbox.scope, Scope::Lane(lane) if term_of(lane.token) >= unknown.adopted_at / 1_000);
+    let is_successor =
+        matches!(outbox.scope, VerdictScope::Lane(lane) if term_of(lane.token) >= unknown.adopted_at / 1_000);
     if unknown.is_same_branch && (lineage.is_local || is_successor) {
         StopReason::OutboxBehind
     } else {
@@ -135,7 +141,7 @@ fn reason_of(outbox: &Outbox<'_>, ledger: &Ledger, unknown: UnknownEpochs) -> St
 }
 
 /// Whether the rows are older than the destination's takeover of its name, and so another destination's.
-fn has_foreign_rows(outbox: &Outbox<'_>, ledger: &Ledger) -> bool {
+fn has_foreign_rows(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> bool {
     let is_present_name = !ledger.is_partial && ledger.former_name.is_none();
     let Some(takeover) = outbox.lineage.takeover.as_ref().filter(|_| is_present_name) else { return false };
     let newest = ledger.rows.iter().map(|row| row.generation).max();
@@ -143,7 +149,10 @@ fn has_foreign_rows(outbox: &Outbox<'_>, ledger: &Ledger) -> bool {
 }
 
 /// The watermarks that are behind what was confirmed, lowest first. A lane's first row among `rows` counts.
-fn behind<'l>(confirmed: &[(u32, i64, Seq)], rows: &(impl Iterator<Item = &'l Row> + Clone)) -> Vec<Conflict> {
+fn behind<'l>(
+    confirmed: &[(u32, i64, Seq)],
+    rows: &(impl Iterator<Item = &'l LaneLedgerRow> + Clone),
+) -> Vec<LedgerConflict> {
     let remembered = |lane, generation| rows.clone().find(|row| (row.lane, row.generation) == (lane, generation));
     let lanes = confirmed.iter().map(|&(lane, generation, confirmed)| {
         (
@@ -153,16 +162,20 @@ fn behind<'l>(confirmed: &[(u32, i64, Seq)], rows: &(impl Iterator<Item = &'l Ro
     });
     let mut lost: Vec<_> = lanes.filter(|(lane, confirmed)| lane.remembered.unwrap_or_default() < *confirmed).collect();
     lost.sort_by_key(|(lane, _)| lane.remembered);
-    lost.into_iter().map(|(lane, confirmed)| Conflict::LostWatermark { lane, confirmed }).collect()
+    lost.into_iter().map(|(lane, confirmed)| LedgerConflict::LostWatermark { lane, confirmed }).collect()
 }
 
 /// No lane writes a row in a new epoch before the earlier one has passed this check, so any such row shows that it has.
-fn lost_in_earlier_epoch(outbox: &Outbox<'_>, ledger: &Ledger, earlier: &EpochCarryover) -> Vec<Conflict> {
+fn lost_in_earlier_epoch(
+    outbox: &OutboxEvidence<'_>,
+    ledger: &Ledger,
+    earlier: &EpochCarryover,
+) -> Vec<LedgerConflict> {
     if ledger.rows.iter().any(|row| (earlier.epoch + 1..=outbox.epoch).contains(&row.epoch)) {
         return Vec::new();
     }
     // Positions after the end of an epoch were used again.
-    let is_shared = |row: &Row| outbox.lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head);
+    let is_shared = |row: &LaneLedgerRow| outbox.lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head);
     let rows = ledger.rows.iter().rev();
     behind(
         &earlier.confirmed(),
@@ -170,23 +183,23 @@ fn lost_in_earlier_epoch(outbox: &Outbox<'_>, ledger: &Ledger, earlier: &EpochCa
     )
 }
 
-fn lost_retries(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
+fn lost_retries(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
     let record = outbox.out_of_order.filter(|_| !ledger.is_partial)?;
     let is_judged = |stamp: &LedgerStamp| match &outbox.scope {
         // The other lanes may have moved since the ledger was read.
-        Scope::Lane(lane) => {
+        VerdictScope::Lane(lane) => {
             (stamp.epoch, stamp.generation) != (outbox.epoch, lane.generation) || stamp.lane == lane.index
         }
-        Scope::Destination { .. } => true,
+        VerdictScope::Destination { .. } => true,
     };
     record
         .behind(outbox.epoch, &ledger.stamps())
         .find(is_judged)
-        .map(|stamp| Conflict::LostRetries { lane: stamp.lane })
+        .map(|stamp| LedgerConflict::LostRetries { lane: stamp.lane })
 }
 
 /// The position up to which events may be lost, although no stop will show that.
-fn unrecorded_loss(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Seq> {
+fn unrecorded_loss(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<Seq> {
     let lineage = outbox.lineage;
     // An outbox that was restored to before a recovery cannot know which events the destination got back.
     let unknown = ledger.rows.iter().flat_map(|row| &row.recoveries).filter(|at| !lineage.recoveries.contains(at));
@@ -199,24 +212,26 @@ fn unrecorded_loss(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Seq> {
 }
 
 /// Recreated cursors may have a different lane count than the ledger rows of their generation.
-fn other_lanes(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
-    let Scope::Lane(lane) = &outbox.scope else { return None };
+fn other_lanes(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+    let VerdictScope::Lane(lane) = &outbox.scope else { return None };
     let mut counts =
         ledger.of_epoch(outbox.epoch).filter(|row| row.generation == lane.generation).filter_map(|row| row.lanes);
-    counts.find(|lanes| *lanes != lane.count).map(|lanes| Conflict::OtherLanes { lanes })
+    counts.find(|lanes| *lanes != lane.count).map(|lanes| LedgerConflict::OtherLanes { lanes })
 }
 
-fn newer_lanes(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
-    let Scope::Lane(lane) = &outbox.scope else { return None };
+fn newer_lanes(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+    let VerdictScope::Lane(lane) = &outbox.scope else { return None };
     let generation = ledger.of_epoch(outbox.epoch).next_back()?.generation;
-    (generation > lane.generation).then_some(Conflict::NewerLanes { generation })
+    (generation > lane.generation).then_some(LedgerConflict::NewerLanes { generation })
 }
 
-fn newer_token(outbox: &Outbox<'_>, row: &Row) -> Option<Conflict> {
+fn newer_token(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow) -> Option<LedgerConflict> {
     let here = match &outbox.scope {
-        Scope::Lane(lane) => lane.owns(row).then_some(lane.token)?,
-        Scope::Destination { history, .. } if history.forgotten_splits().contains(&row.generation) => return None,
-        Scope::Destination { history, .. } => {
+        VerdictScope::Lane(lane) => lane.owns(row).then_some(lane.token)?,
+        VerdictScope::Destination { history, .. } if history.forgotten_splits().contains(&row.generation) => {
+            return None;
+        }
+        VerdictScope::Destination { history, .. } => {
             // The rows of earlier lane assignments are held by whichever present lane came last.
             let holders = history.tokens().into_iter();
             holders
@@ -225,53 +240,53 @@ fn newer_token(outbox: &Outbox<'_>, row: &Row) -> Option<Conflict> {
                 .max()?
         }
     };
-    (row.mark.token > here).then_some(Conflict::NewerToken { lane: row.lane, remote: row.mark.token, here })
+    (row.mark.token > here).then_some(LedgerConflict::NewerToken { lane: row.lane, remote: row.mark.token, here })
 }
 
-fn compare_with_log(outbox: &Outbox<'_>, row: &Row, log: &Log) -> Vec<Conflict> {
+fn compare_with_log(outbox: &OutboxEvidence<'_>, row: &LaneLedgerRow, log: &LogEvidence) -> Vec<LedgerConflict> {
     let (lane, applied, mut conflicts) = (row.lane, row.mark.seq.max(row.last_retried()), Vec::new());
     // Without the head, only a settled event is known to be pruned.
     let head = log.head.or_else(|| log.lacks(applied).then(|| outbox.slowest().0)).unwrap_or(i64::MAX);
     if applied > head {
-        conflicts.push(Conflict::LogBehind { lane, applied, head });
+        conflicts.push(LedgerConflict::LogBehind { lane, applied, head });
     }
     let changed = row.named_events().filter(|(seq, hash)| log.agrees(*seq, hash) == Some(false));
-    conflicts.extend(changed.map(|(seq, _)| Conflict::AnotherEvent { lane, seq }));
+    conflicts.extend(changed.map(|(seq, _)| LedgerConflict::AnotherEvent { lane, seq }));
 
     // A failover may have given the watermark's position to another event, which is pruned by now.
     let seq = row.mark.watermark();
     let is_present = match &outbox.scope {
-        Scope::Lane(lane) => lane.owns(row),
-        Scope::Destination { history, .. } => history.tokens().iter().any(|lane| lane.2 == row.generation),
+        VerdictScope::Lane(lane) => lane.owns(row),
+        VerdictScope::Destination { history, .. } => history.tokens().iter().any(|lane| lane.2 == row.generation),
     };
     let is_confirmed = outbox.confirmed.iter().any(|of| (of.0, of.1) == (lane, row.generation) && of.2.0 >= seq);
     let fork = outbox.lineage.fork(outbox.epoch, row.gaps.term());
     let is_forked = log.may_be_forked || fork.is_some_and(|fork| fork.head < seq);
     if is_present && !is_confirmed && is_forked && (1..=head).contains(&seq) && log.lacks(seq) {
-        conflicts.push(Conflict::AnotherEvent { lane, seq });
+        conflicts.push(LedgerConflict::AnotherEvent { lane, seq });
     }
     conflicts
 }
 
 /// An event can be pending below the outbox's own horizon, because a replay in order or a new filter has made it so.
-fn forgotten(outbox: &Outbox<'_>, ledger: &Ledger) -> Option<Conflict> {
-    let Scope::Lane(lane) = &outbox.scope else { return None };
+fn forgotten(outbox: &OutboxEvidence<'_>, ledger: &Ledger) -> Option<LedgerConflict> {
+    let VerdictScope::Lane(lane) = &outbox.scope else { return None };
     let row = ledger.row(outbox.epoch, lane.generation, lane.index)?;
     let is_allowed = match outbox.horizon {
         Some(horizon) => row.forgotten <= horizon.forgettable.lane,
         // Earlier releases stored none. Their outbox is not behind if it knows the last transaction out of log order.
         None => outbox.out_of_order.is_some_and(|record| record.has(&row.stamp())),
     };
-    (row.forgotten > lane.settled && !is_allowed).then_some(Conflict::Forgotten { seq: row.forgotten })
+    (row.forgotten > lane.settled && !is_allowed).then_some(LedgerConflict::Forgotten { seq: row.forgotten })
 }
 
 /// The judged rows that are ahead of the outbox and do not show which events they applied, each with its confirmed watermark.
 pub(super) fn rows_with_unknown_progress<'l>(
-    outbox: &Outbox<'_>,
-    lane: &Lane<'_>,
+    outbox: &OutboxEvidence<'_>,
+    lane: &LeasedLane<'_>,
     ledger: &'l Ledger,
-) -> Vec<(&'l Row, i64)> {
-    let confirmed = |row: &Row| outbox.confirmed.iter().find(|of| (of.0, of.1) == (row.lane, row.generation));
+) -> Vec<(&'l LaneLedgerRow, i64)> {
+    let confirmed = |row: &LaneLedgerRow| outbox.confirmed.iter().find(|of| (of.0, of.1) == (row.lane, row.generation));
     let rows = judged_rows(outbox, ledger).map(|row| (row, confirmed(row).map_or(0, |of| of.2.0)));
     rows.filter(|(row, confirmed)| !row.gaps.unknown(lane.settled.max(*confirmed), row.mark.watermark()).is_empty())
         .collect()
@@ -279,10 +294,11 @@ pub(super) fn rows_with_unknown_progress<'l>(
 
 /// A relay of version 0.1.1 that was killed leaves such rows too. Its outbox has saved every event that it passed, so the others
 /// were applied. A failover, or a watermark that moved while no lease was held, shows a loss of those records.
-fn unknown_progress(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<Conflict> {
-    let Scope::Lane(lane) = &outbox.scope else { return None };
-    let is_idle_write =
-        |row: &Row| row.mark.watermark() > 0 && outbox.lineage.idle_before_upgrade.contains(&row.mark.updated_at);
+fn unknown_progress(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<LedgerConflict> {
+    let VerdictScope::Lane(lane) = &outbox.scope else { return None };
+    let is_idle_write = |row: &LaneLedgerRow| {
+        row.mark.watermark() > 0 && outbox.lineage.idle_before_upgrade.contains(&row.mark.updated_at)
+    };
     let has_lost_history =
         outbox.lineage.failed_over_in(outbox.epoch) || judged_rows(outbox, ledger).any(is_idle_write);
     let cursor = log.cursor.unwrap_or_default();
@@ -294,6 +310,6 @@ fn unknown_progress(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<C
         // An accepted loss resets `confirmed`. Otherwise the cursor must not count: it passes blocked events during the stop.
         let trusts_cursor = !lane.owns(row) || confirmed == 0;
         let (_, last_unknown) = unknown.as_slice().last()?;
-        (!trusts_cursor || cursor < *last_unknown).then_some(Conflict::UnknownProgress { watermark })
+        (!trusts_cursor || cursor < *last_unknown).then_some(LedgerConflict::UnknownProgress { watermark })
     })
 }

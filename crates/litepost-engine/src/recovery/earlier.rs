@@ -9,24 +9,24 @@ use litepost_core::{FormerLaneWatermarks, LaneAssignment, Millis, Ordering, Seq,
 use litepost_store::lineage::{EpochEnd, LaneEnd, OutboxLineage, RepairRecord, TermFork};
 
 use super::gaps::{complement, insert_span, span};
-use super::hashes::Position;
-use super::inherited::{Inherited, Place, Span, Unproven};
-use super::ledger::{Ledger, Row, Stray};
-use super::outbox::{Lane, Log, Outbox, Scope};
-use super::records::Wanted;
-use super::stored::{REMEMBER_MS, Retried};
+use super::hashes::PositionMatch;
+use super::inherited::{AssignedLane, InheritedEvents, LaneSpan, UnprovenEvents};
+use super::ledger::{LaneLedgerRow, Ledger, StrayLedgerEvent};
+use super::outbox::{LeasedLane, LogEvidence, OutboxEvidence, VerdictScope};
+use super::records::RecordRange;
+use super::stored::{REMEMBER_MS, RetriedEvent};
 
 /// A watermark that 0.1.1 moved within this time of the outbox's last save was left by a kill.
 const UNSAVED_MS: i64 = 60_000;
 
 /// A row of another epoch that may have applied events of the lane.
-pub(super) struct Earlier<'a, 'l> {
-    pub(super) row: &'l Row,
+pub(super) struct EarlierEpochRow<'a, 'l> {
+    pub(super) row: &'l LaneLedgerRow,
     end: &'a EpochEnd,
     /// Where its term ended.
     fork: Option<&'a TermFork>,
     /// How to find its events, if it is of this lane or of a former lane assignment that still counts.
-    place: Option<Place>,
+    place: Option<AssignedLane>,
     /// Whether its lane assignment was made in a history that the outbox has lost.
     is_foreign: bool,
     /// Whether it may have applied any lane's events.
@@ -35,22 +35,31 @@ pub(super) struct Earlier<'a, 'l> {
     unknown_after: Option<i64>,
     /// The row's progress as the outbox knew it when the epoch ended.
     pub(super) known: LaneEnd,
-    /// [`Row::forgotten`], or 0 if all those events are finished.
+    /// [`LaneLedgerRow::forgotten`], or 0 if all those events are finished.
     forgotten: i64,
 }
 
 /// The rows that matter to the lane.
-pub(super) fn rows<'a, 'l>(outbox: &Outbox<'a>, lane: &Lane<'_>, ledger: &'l Ledger) -> Vec<Earlier<'a, 'l>> {
+pub(super) fn rows<'a, 'l>(
+    outbox: &OutboxEvidence<'a>,
+    lane: &LeasedLane<'_>,
+    ledger: &'l Ledger,
+) -> Vec<EarlierEpochRow<'a, 'l>> {
     let (lineage, finished) = (outbox.lineage, outbox.inherits_after());
     // Another copy of the outbox may have reached a later epoch.
     let others = ledger.rows.iter().filter(|row| row.epoch != outbox.epoch);
-    let others = others.filter_map(|row| Earlier::new(row, lineage.end_of(row.epoch)?, lineage, lane, finished?));
-    let first = |row| Earlier::new(row, &lineage.first_origin.as_ref()?.1, lineage, lane, lane.settled);
+    let others =
+        others.filter_map(|row| EarlierEpochRow::new(row, lineage.end_of(row.epoch)?, lineage, lane, finished?));
+    let first = |row| EarlierEpochRow::new(row, &lineage.first_origin.as_ref()?.1, lineage, lane, lane.settled);
     others.chain(ledger.of_first_origin.iter().filter_map(first)).collect()
 }
 
 /// See [`super::decide::comparisons`].
-pub(super) fn comparisons<'l>(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &'l Ledger) -> Vec<Vec<(i64, &'l str)>> {
+pub(super) fn comparisons<'l>(
+    outbox: &OutboxEvidence<'_>,
+    lane: &LeasedLane<'_>,
+    ledger: &'l Ledger,
+) -> Vec<Vec<(i64, &'l str)>> {
     let mut lists = vec![own_strays(lane, ledger).map(|stray| (stray.seq, &*stray.hash)).collect()];
     for earlier in rows(outbox, lane, ledger) {
         lists.push(earlier.row.last_event().filter(|(seq, _)| *seq <= earlier.end.head).into_iter().collect());
@@ -60,8 +69,13 @@ pub(super) fn comparisons<'l>(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &'l 
 }
 
 /// Compares the rows of other epochs, and those that a repair has lost track of, with the log.
-pub(super) fn inherit(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger, log: &Log) -> Inherited {
-    let mut inherited = Inherited::default();
+pub(super) fn inherit(
+    outbox: &OutboxEvidence<'_>,
+    lane: &LeasedLane<'_>,
+    ledger: &Ledger,
+    log: &LogEvidence,
+) -> InheritedEvents {
+    let mut inherited = InheritedEvents::default();
     if let Some(repair) = outbox.unfinished_repair() {
         add_strays(&mut inherited, repair, lane, ledger, log);
     }
@@ -71,12 +85,12 @@ pub(super) fn inherit(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger, log
     inherited
 }
 
-impl<'a, 'l> Earlier<'a, 'l> {
+impl<'a, 'l> EarlierEpochRow<'a, 'l> {
     fn new(
-        row: &'l Row,
+        row: &'l LaneLedgerRow,
         end: &'a EpochEnd,
         lineage: &'a OutboxLineage,
-        lane: &Lane<'_>,
+        lane: &LeasedLane<'_>,
         finished: i64,
     ) -> Option<Self> {
         // A destination that was rewound or forgotten since is meant to get events again.
@@ -100,13 +114,13 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// The events that the row has applied out of order, at the positions of the lane's pending events.
-    fn pending_retries(&self, lane: &Lane<'_>) -> &'l [Retried] {
+    fn pending_retries(&self, lane: &LeasedLane<'_>) -> &'l [RetriedEvent] {
         let up_to = |last: i64| self.row.retried.partition_point(|event| event.seq <= last);
         self.row.retried.get(up_to(lane.settled)..up_to(self.end.head)).unwrap_or_default()
     }
 
-    fn unproven(&self, positions: SeqRanges) -> Unproven {
-        Unproven::new(Span { place: self.place.clone(), positions }, self.end.at)
+    fn unproven(&self, positions: SeqRanges) -> UnprovenEvents {
+        UnprovenEvents::new(LaneSpan { place: self.place.clone(), positions }, self.end.at)
     }
 
     /// The position after which the ledger has the hash of every event that the row has applied, if the outbox knew the row that far.
@@ -116,12 +130,12 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// `shared` is the last position that is known to hold the same event in both histories.
-    fn add_hashes(&self, inherited: &mut Inherited, lineage: &OutboxLineage, shared: i64) {
+    fn add_hashes(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage, shared: i64) {
         let shared = shared.max(self.fork.map_or(0, |fork| fork.head));
         let position = |seq: i64, may_be_replay: bool| match (seq > shared, lineage.forks.is_empty(), may_be_replay) {
-            (true, false, _) => Position::Any,
-            (true, true, true) => Position::SameOrEarlier,
-            _ => Position::Same,
+            (true, false, _) => PositionMatch::Any,
+            (true, true, true) => PositionMatch::SameOrEarlier,
+            _ => PositionMatch::Same,
         };
         let recorded = &self.row.records.events;
         for event in recorded {
@@ -134,7 +148,13 @@ impl<'a, 'l> Earlier<'a, 'l> {
         }
     }
 
-    fn add_to(&self, inherited: &mut Inherited, lineage: &OutboxLineage, lane: &Lane<'_>, log: &Log) {
+    fn add_to(
+        &self,
+        inherited: &mut InheritedEvents,
+        lineage: &OutboxLineage,
+        lane: &LeasedLane<'_>,
+        log: &LogEvidence,
+    ) {
         let (row, end, known, seq) = (self.row, self.end, self.known, self.row.mark.watermark());
         let logged = if seq > end.head { Some(false) } else { log.agrees(seq, &row.mark.last_hash) };
         let is_pruned = logged.is_none() && (seq <= known.reached || self.fork.is_some_and(|fork| seq <= fork.head));
@@ -163,12 +183,12 @@ impl<'a, 'l> Earlier<'a, 'l> {
         // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
         let last = complete_from.map_or(proven, |start| start.min(proven));
         let unknown = self.unproven(row.gaps.unknown(known.settled, last));
-        inherited.doubt(Unproven { order: Some(DeliveryOrder::InOrder), ..unknown });
+        inherited.doubt(UnprovenEvents { order: Some(DeliveryOrder::InOrder), ..unknown });
         // An event that was not blocked then stays in doubt when it waits behind another one.
         let unknown = self.unproven(row.gaps.unknown(known.cursor.unwrap_or(last), last));
-        inherited.doubt(Unproven { order: Some(DeliveryOrder::OutOfOrder), ..unknown });
+        inherited.doubt(UnprovenEvents { order: Some(DeliveryOrder::OutOfOrder), ..unknown });
         let positions = row.gaps.applied(lineage.filter_changed_at.0, proven);
-        inherited.in_order.push(Span { place: self.place.clone(), positions });
+        inherited.in_order.push(LaneSpan { place: self.place.clone(), positions });
         if !is_pruned {
             let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
             marks.push(Seq(proven));
@@ -180,14 +200,14 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// The row has applied events that the log lacks, so its watermark proves nothing.
-    fn doubt_all(&self, inherited: &mut Inherited, lineage: &OutboxLineage) {
+    fn doubt_all(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
         // A file's events keep their positions. Those of a server's intake do not.
         let last = if lineage.forks.is_empty() { self.row.mark.watermark().max(self.forgotten) } else { self.end.head };
         // Once the shared events are settled, none of them can be waiting at a later position.
         let last = self.unknown_after.filter(|shared| *shared <= settled_by_all(self.end)).unwrap_or(last);
         let positions = span(1, self.fork.map_or(last, |fork| fork.with_intake).min(self.end.head));
-        let span = Span { place: self.place.clone().filter(|_| !self.is_any_lane), positions };
-        inherited.doubt(Unproven { is_ahead: true, ..Unproven::new(span, self.end.at) });
+        let span = LaneSpan { place: self.place.clone().filter(|_| !self.is_any_lane), positions };
+        inherited.doubt(UnprovenEvents { is_ahead: true, ..UnprovenEvents::new(span, self.end.at) });
     }
 
     /// Whether no later lease has used the row, and its watermark has not moved since the outbox was last written.
@@ -201,12 +221,12 @@ impl<'a, 'l> Earlier<'a, 'l> {
     }
 
     /// Version 0.1.1 deletes the entry of a retry after a day, and leaves no sign of that.
-    fn doubt_retries_of_0_1_1(&self, inherited: &mut Inherited, lineage: &OutboxLineage) {
+    fn doubt_retries_of_0_1_1(&self, inherited: &mut InheritedEvents, lineage: &OutboxLineage) {
         let day_before = self.end.at.0 - REMEMBER_MS;
         if self.known.saved_at.is_some_and(|at| at < day_before) && !self.is_where_it_was_left(lineage) {
             let last = self.row.gaps.end_of_0_1_1(&self.row.mark).min(self.end.head);
             let unproven = self.unproven(span(self.known.settled + 1, last));
-            inherited.doubt(Unproven { created_until: Some(Millis(day_before)), ..unproven });
+            inherited.doubt(UnprovenEvents { created_until: Some(Millis(day_before)), ..unproven });
         }
     }
 }
@@ -215,7 +235,7 @@ fn settled_by_all(end: &EpochEnd) -> i64 {
     end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0)
 }
 
-fn known(row: &Row, end: &EpochEnd) -> LaneEnd {
+fn known(row: &LaneLedgerRow, end: &EpochEnd) -> LaneEnd {
     let is_last = (row.epoch, Some(row.generation)) == (end.epoch, end.generation);
     let lane = end.lanes.get(row.lane as usize).filter(|_| is_last);
     // Any other row had stopped moving in the outbox's own history.
@@ -226,7 +246,7 @@ fn known(row: &Row, end: &EpochEnd) -> LaneEnd {
     })
 }
 
-fn place(lane: &Lane<'_>, row: &Row) -> Option<Place> {
+fn place(lane: &LeasedLane<'_>, row: &LaneLedgerRow) -> Option<AssignedLane> {
     if row.generation == lane.generation {
         return ((row.lane, row.lanes) == (lane.index, Some(lane.count))).then(|| (LaneAssignment::from(1), 0));
     }
@@ -234,17 +254,19 @@ fn place(lane: &Lane<'_>, row: &Row) -> Option<Place> {
     (row.lane < split.lanes && row.lanes == Some(split.lanes)).then(|| (split.clone(), row.lane as usize))
 }
 
-impl Outbox<'_> {
+impl OutboxEvidence<'_> {
     /// The records that a lane must add to `ledger` before it is judged.
     #[must_use]
-    pub fn wanted_records(&self, ledger: &Ledger) -> Vec<Wanted> {
-        let (Scope::Lane(lane), Some(finished)) = (&self.scope, self.inherits_after()) else { return Vec::new() };
-        let wanted = |(index, row): (usize, &Row)| {
-            let Earlier { end, known, .. } =
-                Earlier::new(row, self.lineage.end_of(row.epoch)?, self.lineage, lane, finished)?;
+    pub fn wanted_records(&self, ledger: &Ledger) -> Vec<RecordRange> {
+        let (VerdictScope::Lane(lane), Some(finished)) = (&self.scope, self.inherits_after()) else {
+            return Vec::new();
+        };
+        let wanted = |(index, row): (usize, &LaneLedgerRow)| {
+            let EarlierEpochRow { end, known, .. } =
+                EarlierEpochRow::new(row, self.lineage.end_of(row.epoch)?, self.lineage, lane, finished)?;
             // In a file, only a replay can repeat an event that the outbox has at a lower position.
             let before = if self.lineage.forks.is_empty() { end.head } else { i64::MAX };
-            (end.head > finished && row.mark.watermark() > known.reached).then_some(Wanted {
+            (end.head > finished && row.mark.watermark() > known.reached).then_some(RecordRange {
                 row: index,
                 after: known.reached,
                 before,
@@ -256,23 +278,29 @@ impl Outbox<'_> {
     /// The last repair, unless the lane is past it or is meant to get events again.
     #[must_use]
     pub fn unfinished_repair(&self) -> Option<RepairRecord> {
-        let Scope::Lane(lane) = &self.scope else { return None };
+        let VerdictScope::Lane(lane) = &self.scope else { return None };
         self.lineage
             .repair
             .filter(|repair| lane.settled < repair.head && lane.former.iter().all(|former| former.counts))
     }
 }
 
-fn own_strays<'l>(lane: &Lane<'_>, ledger: &'l Ledger) -> impl Iterator<Item = &'l Stray> + use<'l> {
+fn own_strays<'l>(lane: &LeasedLane<'_>, ledger: &'l Ledger) -> impl Iterator<Item = &'l StrayLedgerEvent> + use<'l> {
     let (split, index) = ((lane.generation, i64::from(lane.count)), i64::from(lane.index));
     ledger.strays.iter().filter(move |stray| (stray.generation, stray.lanes) != split || stray.lane == index)
 }
 
 /// Only a hash proves anything here, because the repair may have lost the filters and lanes under which a watermark moved.
-fn add_strays(inherited: &mut Inherited, repair: RepairRecord, lane: &Lane<'_>, ledger: &Ledger, log: &Log) {
+fn add_strays(
+    inherited: &mut InheritedEvents,
+    repair: RepairRecord,
+    lane: &LeasedLane<'_>,
+    ledger: &Ledger,
+    log: &LogEvidence,
+) {
     inherited.head = inherited.head.max(Seq(repair.head));
     for stray in &ledger.strays {
-        inherited.hashes.add_text(stray.seq, &stray.hash, Position::SameOrEarlier);
+        inherited.hashes.add_text(stray.seq, &stray.hash, PositionMatch::SameOrEarlier);
     }
     let Some(last) = own_strays(lane, ledger).find(|stray| log.agrees(stray.seq, &stray.hash) == Some(true)) else {
         return;
@@ -280,7 +308,7 @@ fn add_strays(inherited: &mut Inherited, repair: RepairRecord, lane: &Lane<'_>, 
     inherited.is_unrecorded = true;
     // An event that was already blocked has been applied only if the ledger has its hash.
     for (order, first) in [(DeliveryOrder::InOrder, 1), (DeliveryOrder::OutOfOrder, repair.cursor + 1)] {
-        let unproven = Unproven::new(Span { place: None, positions: span(first, last.seq) }, repair.at);
-        inherited.doubt(Unproven { order: Some(order), ..unproven });
+        let unproven = UnprovenEvents::new(LaneSpan { place: None, positions: span(first, last.seq) }, repair.at);
+        inherited.doubt(UnprovenEvents { order: Some(order), ..unproven });
     }
 }

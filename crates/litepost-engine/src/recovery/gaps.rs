@@ -8,12 +8,12 @@
 
 use litepost_core::{EventRef, Seq, SeqRanges};
 
-use super::ledger::Mark;
+use super::ledger::LedgerMark;
 
 /// The positions from `first` to just before `next`, the next event that was applied. It is empty if it only names a new term, or
 /// begins the record.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Gap {
+pub struct LedgerGap {
     pub(super) first: i64,
     pub(super) next: i64,
     /// The lane's events from here to just before `first` were applied: the `next` of the gap before it, or 1. It is 0 if they
@@ -24,23 +24,22 @@ pub struct Gap {
     pub(super) accepted_from: i64,
 }
 
-/// The gaps of one lane.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Gaps {
+pub(super) struct LaneGaps {
     /// Those that were in the ledger when it was read, ascending.
-    stored: Vec<Gap>,
+    stored: Vec<LedgerGap>,
     /// The newest gap was followed only by applied events up to here, when it was read.
     recorded: i64,
-    newest: Gap,
+    newest: LedgerGap,
     /// Whether the ledger has gaps beyond the watermark.
     has_leftovers: bool,
-    /// For the gap that begins the record; see [`Gaps::accept`].
+    /// For the gap that begins the record; see [`LaneGaps::accept`].
     accepted_from: i64,
 }
 
-impl Gaps {
+impl LaneGaps {
     /// The gaps of the row with this `mark`.
-    pub(super) fn new(mut stored: Vec<Gap>, mark: &Mark) -> Self {
+    pub(super) fn new(mut stored: Vec<LedgerGap>, mark: &LedgerMark) -> Self {
         let watermark = mark.watermark();
         let has_leftovers = stored.iter().any(|gap| gap.next > watermark);
         stored.retain(|gap| gap.next <= watermark);
@@ -104,7 +103,7 @@ impl Gaps {
     }
 
     /// The last position at which version 0.1.1 may have applied an event out of order, in the row with this `mark`.
-    pub(super) fn end_of_0_1_1(&self, mark: &Mark) -> i64 {
+    pub(super) fn end_of_0_1_1(&self, mark: &LedgerMark) -> i64 {
         if (self.stored.is_empty() && !mark.is_new()) || self.recorded < mark.watermark() {
             return i64::MAX;
         }
@@ -118,7 +117,13 @@ impl Gaps {
     }
 
     /// The gaps that result from applying `events` in order, starting at `mark`.
-    pub(super) fn before(&self, events: &[&EventRef], mark: &Mark, passed: &SeqRanges, term: i64) -> Vec<Gap> {
+    pub(super) fn before(
+        &self,
+        events: &[&EventRef],
+        mark: &LedgerMark,
+        passed: &SeqRanges,
+        term: i64,
+    ) -> Vec<LedgerGap> {
         let mut newest = self.newest;
         // A new row starts at the cursor, and has applied nothing before it.
         let mut first = mark.watermark() + 1;
@@ -132,7 +137,7 @@ impl Gaps {
             let is_first = begins_record && gaps.is_empty();
             if has_passed || newest.term != term || is_first {
                 let accepted_from = if is_first { self.accepted_from } else { 0 };
-                newest = Gap {
+                newest = LedgerGap {
                     first: if has_passed { first } else { next },
                     next,
                     previous: newest.next,
@@ -146,15 +151,15 @@ impl Gaps {
         gaps
     }
 
-    /// The result of [`Gaps::before`] is committed.
-    pub(super) fn committed(&mut self, gaps: &[Gap]) {
+    /// The result of [`LaneGaps::before`] is committed.
+    pub(super) fn committed(&mut self, gaps: &[LedgerGap]) {
         if let Some(newest) = gaps.last() {
             self.newest = *newest;
         }
     }
 }
 
-fn positions<'a>(gaps: impl Iterator<Item = &'a Gap>) -> SeqRanges {
+fn positions<'a>(gaps: impl Iterator<Item = &'a LedgerGap>) -> SeqRanges {
     let mut ranges = SeqRanges::default();
     gaps.for_each(|gap| insert_span(&mut ranges, gap.first, gap.next - 1));
     ranges

@@ -9,16 +9,16 @@ use litepost_store::horizon::LaneHorizon;
 use litepost_store::{Snapshot, StoreError, clock, operations};
 
 use super::decide::{comparisons, rows_with_unknown_progress};
-use super::ledger::{Ledger, Row};
-use super::outbox::{Log, Outbox, Scope};
-use crate::sink::{LedgerOf, SinkContext, SinkFactory};
+use super::ledger::{LaneLedgerRow, Ledger};
+use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
+use crate::sink::{LedgerSelector, SinkContext, SinkFactory};
 
 /// Asks a destination for its ledger, on a connection of its own; `None` if it keeps none. See [`SinkFactory::whole_ledger`] for
 /// `with_events`.
 pub async fn read_ledger(
     factory: &dyn SinkFactory,
-    owner: &LedgerOf,
-    outbox: &Outbox<'_>,
+    owner: &LedgerSelector,
+    outbox: &OutboxEvidence<'_>,
     with_events: bool,
 ) -> Result<Option<Ledger>, Unavailable> {
     let earlier = outbox.carried_over.map(|earlier| earlier.epoch);
@@ -31,7 +31,7 @@ pub async fn read_ledger(
         if !may_be_restored && (earlier.is_none() || ledger.is_known || has_earlier(&ledger)) {
             break;
         }
-        let old = LedgerOf { destination: former.name.clone(), ..owner.clone() };
+        let old = LedgerSelector { destination: former.name.clone(), ..owner.clone() };
         let old = factory.whole_ledger(&old, with_events).await?.unwrap_or_default();
         ledger.is_known |= has_earlier(&old);
         if may_be_restored && !old.rows.is_empty() {
@@ -48,23 +48,29 @@ pub async fn read_ledger(
 /// A destination that only answers [`SinkFactory::ledger`].
 async fn read_custom(
     factory: &dyn SinkFactory,
-    owner: &LedgerOf,
+    owner: &LedgerSelector,
     earlier: Option<i64>,
 ) -> Result<Option<Ledger>, Unavailable> {
     let mut rows = Vec::new();
     for epoch in earlier.into_iter().chain([owner.epoch]) {
-        let Some(found) = factory.ledger(&LedgerOf { epoch, ..owner.clone() }).await? else { return Ok(None) };
-        rows.extend(found.into_iter().map(|row| Row::of_custom(epoch, row)));
+        let Some(found) = factory.ledger(&LedgerSelector { epoch, ..owner.clone() }).await? else { return Ok(None) };
+        rows.extend(found.into_iter().map(|row| LaneLedgerRow::of_custom(epoch, row)));
     }
     Ok(Some(Ledger { is_partial: true, ..Ledger::new(rows) }))
 }
 
 /// For a command: reads every event that the ledger names in the present epoch, and those of all watermarks.
-pub fn read_log(snapshot: &dyn Snapshot, outbox: &Outbox<'_>, ledger: &Ledger) -> Result<Log, StoreError> {
-    let mut log = Log::new(Some(operations::head(snapshot)?), clock::wall());
+pub fn read_log(
+    snapshot: &dyn Snapshot,
+    outbox: &OutboxEvidence<'_>,
+    ledger: &Ledger,
+) -> Result<LogEvidence, StoreError> {
+    let mut log = LogEvidence::new(Some(operations::head(snapshot)?), clock::wall());
     log.may_be_forked = snapshot.has_failed_over()?;
-    for (seq, _) in
-        comparisons(outbox, ledger).into_iter().flatten().chain(ledger.rows.iter().filter_map(Row::last_event))
+    for (seq, _) in comparisons(outbox, ledger)
+        .into_iter()
+        .flatten()
+        .chain(ledger.rows.iter().filter_map(LaneLedgerRow::last_event))
     {
         log.insert(seq, snapshot.event(Seq(seq))?.as_deref());
     }
@@ -72,9 +78,13 @@ pub fn read_log(snapshot: &dyn Snapshot, outbox: &Outbox<'_>, ledger: &Ledger) -
 }
 
 /// For a lane that connects.
-pub(super) async fn peek_log(context: &SinkContext, outbox: &Outbox<'_>, ledger: &Ledger) -> Result<Log, Unavailable> {
+pub(super) async fn peek_log(
+    context: &SinkContext,
+    outbox: &OutboxEvidence<'_>,
+    ledger: &Ledger,
+) -> Result<LogEvidence, Unavailable> {
     let unreadable = |error| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {error}"));
-    let mut log = Log::new(context.log.head().await.transpose().map_err(unreadable)?, clock::wall());
+    let mut log = LogEvidence::new(context.log.head().await.transpose().map_err(unreadable)?, clock::wall());
     for candidates in comparisons(outbox, ledger) {
         for (seq, hash) in candidates {
             log.insert(seq, context.log.event(Seq(seq)).await.map_err(unreadable)?.as_deref());
@@ -83,7 +93,7 @@ pub(super) async fn peek_log(context: &SinkContext, outbox: &Outbox<'_>, ledger:
             }
         }
     }
-    if let Scope::Lane(lane) = &outbox.scope
+    if let VerdictScope::Lane(lane) = &outbox.scope
         && !rows_with_unknown_progress(outbox, lane, ledger).is_empty()
     {
         log.cursor = Some(context.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor()));

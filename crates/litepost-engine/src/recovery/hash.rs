@@ -7,7 +7,7 @@ use litepost_core::Event;
 use sha2::{Digest as _, Sha256};
 
 /// The first 96 bits of a [`hash`], which records keep.
-pub(super) type Prefix = [u8; 12];
+pub(super) type HashPrefix = [u8; 12];
 
 /// A 128-bit hash of the event's id, topic and payload. Each is prefixed with its length, so that their boundaries are unambiguous.
 #[must_use]
@@ -15,14 +15,14 @@ pub fn hash(event: &Event) -> String {
     hex::encode(&digest(event)[..16])
 }
 
-pub(super) fn prefix(event: &Event) -> Prefix {
+pub(super) fn prefix(event: &Event) -> HashPrefix {
     let digest = digest(event);
     std::array::from_fn(|at| digest[at])
 }
 
 /// `None` unless `hash` is a [`hash`].
-pub(super) fn prefix_of_text(hash: &str) -> Option<Prefix> {
-    let mut prefix = Prefix::default();
+pub(super) fn prefix_of_text(hash: &str) -> Option<HashPrefix> {
+    let mut prefix = HashPrefix::default();
     hex::decode_to_slice(hash.get(..2 * prefix.len())?, &mut prefix).ok().map(|()| prefix)
 }
 

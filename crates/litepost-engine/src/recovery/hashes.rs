@@ -7,11 +7,11 @@ use std::sync::{Mutex, PoisonError};
 
 use litepost_core::{Event, Seq};
 
-use super::hash::{Prefix, prefix, prefix_of_text};
+use super::hash::{HashPrefix, prefix, prefix_of_text};
 
 /// The positions in this log at which a ledger occurrence can match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Position {
+pub(super) enum PositionMatch {
     /// Only at the same position.
     Same,
     /// Also before it, because it may have been the replay of a dead letter.
@@ -20,20 +20,19 @@ pub(super) enum Position {
     Any,
 }
 
-/// The applied events.
 #[derive(Debug, Default)]
-pub(super) struct Hashes {
-    occurrences: Vec<(Prefix, i64, Position)>,
+pub(super) struct AppliedHashes {
+    occurrences: Vec<(HashPrefix, i64, PositionMatch)>,
     /// The event that has taken each occurrence, where it could belong to several.
     taken: Mutex<HashMap<usize, Seq>>,
 }
 
-impl Hashes {
-    pub(super) fn add(&mut self, seq: i64, hash: Prefix, position: Position) {
+impl AppliedHashes {
+    pub(super) fn add(&mut self, seq: i64, hash: HashPrefix, position: PositionMatch) {
         self.occurrences.push((hash, seq, position));
     }
 
-    pub(super) fn add_text(&mut self, seq: i64, hash: &str, position: Position) {
+    pub(super) fn add_text(&mut self, seq: i64, hash: &str, position: PositionMatch) {
         self.occurrences.extend(prefix_of_text(hash).map(|hash| (hash, seq, position)));
     }
 
@@ -58,14 +57,14 @@ impl Hashes {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let free = found.filter(|(at, _)| taken.get(at).is_none_or(|seq| *seq == event.seq));
         let fitting = free.filter(|&(_, &(_, seq, position))| match position {
-            Position::Same => seq == event.seq.0,
-            Position::SameOrEarlier => seq >= event.seq.0,
-            Position::Any => true,
+            PositionMatch::Same => seq == event.seq.0,
+            PositionMatch::SameOrEarlier => seq >= event.seq.0,
+            PositionMatch::Any => true,
         });
         let Some((at, &(.., position))) = fitting.min_by_key(|(_, occurrence)| occurrence.1 != event.seq.0) else {
             return false;
         };
-        if position != Position::Same {
+        if position != PositionMatch::Same {
             taken.insert(at, event.seq);
         }
         true
@@ -80,11 +79,11 @@ mod tests {
     fn an_occurrence_settles_one_of_several_equal_events() {
         let twin = |seq| Event::new(Seq(seq), "id", "orders", "{}");
         for (position, expected) in [
-            (Position::Same, [false, true, false]),
-            (Position::SameOrEarlier, [true, false, false]),
-            (Position::Any, [true, false, false]),
+            (PositionMatch::Same, [false, true, false]),
+            (PositionMatch::SameOrEarlier, [true, false, false]),
+            (PositionMatch::Any, [true, false, false]),
         ] {
-            let mut hashes = Hashes::default();
+            let mut hashes = AppliedHashes::default();
             hashes.add(5, prefix(&twin(5)), position);
             hashes.finish();
             for _ in 0..2 {

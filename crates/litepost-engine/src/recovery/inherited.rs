@@ -6,21 +6,21 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, FormerLaneWatermarks, LaneAssignment, Millis, Seq, SeqRanges};
 
 use super::gaps::span;
-use super::hashes::Hashes;
-use crate::sink::Uncertain;
+use super::hashes::AppliedHashes;
+use crate::sink::PossiblyAppliedEvents;
 
 /// A lane assignment, and the index of a lane in it.
-pub(super) type Place = (LaneAssignment, usize);
+pub(super) type AssignedLane = (LaneAssignment, usize);
 
 /// The events of one lane at some positions.
 #[derive(Debug)]
-pub(super) struct Span {
+pub(super) struct LaneSpan {
     /// `None` stands for any lane.
-    pub(super) place: Option<Place>,
+    pub(super) place: Option<AssignedLane>,
     pub(super) positions: SeqRanges,
 }
 
-impl Span {
+impl LaneSpan {
     fn contains(&self, event: &Event, seq: Seq) -> bool {
         self.positions.contains(seq)
             && self.place.as_ref().is_none_or(|(split, lane)| split.lane_of(event) as usize == *lane)
@@ -29,8 +29,8 @@ impl Span {
 
 /// The events that one ledger row may have applied.
 #[derive(Debug)]
-pub(super) struct Unproven {
-    pub(super) span: Span,
+pub(super) struct UnprovenEvents {
+    pub(super) span: LaneSpan,
     /// Limits it to the events that are delivered in this order. It then says nothing about dead letters.
     pub(super) order: Option<DeliveryOrder>,
     /// When its epoch ended.
@@ -41,8 +41,8 @@ pub(super) struct Unproven {
     pub(super) is_ahead: bool,
 }
 
-impl Unproven {
-    pub(super) fn new(span: Span, until: Millis) -> Self {
+impl UnprovenEvents {
+    pub(super) fn new(span: LaneSpan, until: Millis) -> Self {
         Self { span, order: None, until, created_until: None, is_ahead: false }
     }
 
@@ -55,24 +55,24 @@ impl Unproven {
 
 /// What was applied before the outbox was adopted or failed over.
 #[derive(Debug, Default)]
-pub(super) struct Inherited {
+pub(super) struct InheritedEvents {
     /// The watermarks, which cover the events that are delivered in order.
     pub(super) lanes: Vec<FormerLaneWatermarks>,
     /// Applied in order, even if the outbox has them in a blocked key.
-    pub(super) in_order: Vec<Span>,
+    pub(super) in_order: Vec<LaneSpan>,
     /// Applied out of order, at the positions that they have in the log.
     pub(super) events: Vec<Seq>,
-    pub(super) hashes: Hashes,
+    pub(super) hashes: AppliedHashes,
     /// Whether any of these events is after the lane's settled position, at which its own row starts.
     pub(super) is_unrecorded: bool,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
-    unproven: Vec<Unproven>,
+    unproven: Vec<UnprovenEvents>,
 }
 
-impl Inherited {
+impl InheritedEvents {
     /// Notes events that may have been applied.
-    pub(super) fn doubt(&mut self, events: Unproven) {
+    pub(super) fn doubt(&mut self, events: UnprovenEvents) {
         if events.is_ahead || !events.span.positions.is_empty() {
             self.unproven.push(events);
         }
@@ -85,8 +85,8 @@ impl Inherited {
     /// Notes that a copy of the outbox has the events up to `last` too, and may have replayed their dead letters.
     pub(super) fn share_with_copy(&mut self, last: i64, now: Millis) {
         if last > 0 {
-            let unproven = Unproven::new(Span { place: None, positions: span(1, last) }, now);
-            self.unproven.push(Unproven { is_ahead: true, ..unproven });
+            let unproven = UnprovenEvents::new(LaneSpan { place: None, positions: span(1, last) }, now);
+            self.unproven.push(UnprovenEvents { is_ahead: true, ..unproven });
         }
     }
 
@@ -106,7 +106,7 @@ impl Inherited {
     }
 }
 
-impl Uncertain for Inherited {
+impl PossiblyAppliedEvents for InheritedEvents {
     fn last(&self) -> Seq {
         self.unproven
             .iter()
@@ -121,12 +121,13 @@ impl Uncertain for Inherited {
     }
 
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool {
-        let contains = |row: &Unproven| row.order.is_none_or(|only| only == order) && row.contains(event, event.seq);
+        let contains =
+            |row: &UnprovenEvents| row.order.is_none_or(|only| only == order) && row.contains(event, event.seq);
         self.unproven.iter().any(contains) && !self.has_applied(event, order)
     }
 
     fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool {
-        let contains = |row: &Unproven| match original {
+        let contains = |row: &UnprovenEvents| match original {
             Some(seq) => row.contains(replay, seq),
             None => row.is_ahead && replay.created_at <= row.until,
         };

@@ -3,14 +3,14 @@
 use litepost_store::lineage::{AdoptionSignature, FormerName, LedgerWatermark};
 use litepost_store::out_of_order::LedgerStamp;
 
-use super::gaps::Gaps;
-use super::records::Records;
-use super::stored::Retried;
+use super::gaps::LaneGaps;
+use super::records::LoadedRecords;
+use super::stored::RetriedEvent;
 use crate::sink::LedgerRow;
 
 /// A lane's position and fencing token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct LedgerMark {
     /// The last position that was applied in order. A new row starts at the lane's settled position.
     pub seq: i64,
     /// The newest fencing token.
@@ -21,7 +21,7 @@ pub struct Mark {
     pub updated_at: i64,
 }
 
-impl Mark {
+impl LedgerMark {
     /// `seq`, or 0 if the row has applied nothing in order.
     #[must_use]
     pub fn watermark(&self) -> i64 {
@@ -31,7 +31,7 @@ impl Mark {
 
 /// What a ledger holds for one epoch, lane assignment and lane.
 #[derive(Clone, Debug, Default)]
-pub struct Row {
+pub struct LaneLedgerRow {
     /// The outbox's epoch.
     pub epoch: i64,
     /// The lane assignment.
@@ -39,31 +39,32 @@ pub struct Row {
     /// The lane.
     pub lane: u32,
     /// Its position.
-    pub mark: Mark,
+    pub mark: LedgerMark,
     /// Those of its records that were read.
-    pub records: Records,
+    pub records: LoadedRecords,
     /// The number of lanes, if the destination reports it.
     pub(super) lanes: Option<u32>,
     /// Ascending by position.
-    pub(super) retried: Vec<Retried>,
+    pub(super) retried: Vec<RetriedEvent>,
     /// Entries of `retried` were deleted up to here.
     pub(super) forgotten: i64,
-    pub(super) gaps: Gaps,
+    pub(super) gaps: LaneGaps,
     pub(super) signature: Option<AdoptionSignature>,
     pub(super) stamp: Option<i64>,
     pub(super) recoveries: Vec<i64>,
 }
 
-impl Row {
+impl LaneLedgerRow {
     /// A row of which only the position is known.
     #[must_use]
-    pub fn new(epoch: i64, generation: i64, lane: u32, mark: Mark) -> Self {
+    pub fn new(epoch: i64, generation: i64, lane: u32, mark: LedgerMark) -> Self {
         Self { epoch, generation, lane, mark, ..Self::default() }
     }
 
     pub(super) fn of_custom(epoch: i64, row: LedgerRow) -> Self {
-        let mark = Mark { seq: row.seq, token: row.token, last_hash: row.hash, updated_at: 0 };
-        let mut retried: Vec<_> = row.events.into_iter().map(|(seq, hash)| Retried { seq, hash, stamp: 0 }).collect();
+        let mark = LedgerMark { seq: row.seq, token: row.token, last_hash: row.hash, updated_at: 0 };
+        let mut retried: Vec<_> =
+            row.events.into_iter().map(|(seq, hash)| RetriedEvent { seq, hash, stamp: 0 }).collect();
         retried.sort_unstable_by_key(|event| event.seq);
         Self { retried, ..Self::new(epoch, row.generation, row.lane, mark) }
     }
@@ -92,7 +93,7 @@ impl Row {
 
 /// An event in a ledger row that a repaired outbox no longer knows as its own.
 #[derive(Clone, Debug)]
-pub struct Stray {
+pub struct StrayLedgerEvent {
     /// Its position.
     pub seq: i64,
     /// Its [`super::hash()`].
@@ -109,11 +110,11 @@ pub struct Stray {
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// Sorted by epoch, lane assignment and lane.
-    pub rows: Vec<Row>,
+    pub rows: Vec<LaneLedgerRow>,
     /// Its rows under the outbox's [first origin](litepost_store::lineage::OutboxLineage::first_origin).
-    pub of_first_origin: Vec<Row>,
+    pub of_first_origin: Vec<LaneLedgerRow>,
     /// Descending by position.
-    pub strays: Vec<Stray>,
+    pub strays: Vec<StrayLedgerEvent>,
     /// Whether the destination keeps no stamps, and may have rows of further epochs.
     pub is_partial: bool,
     /// Whether anything but its rows shows that the outbox delivered to this database in an earlier epoch.
@@ -125,25 +126,25 @@ pub struct Ledger {
 impl Ledger {
     /// A ledger with these rows.
     #[must_use]
-    pub fn new(mut rows: Vec<Row>) -> Self {
+    pub fn new(mut rows: Vec<LaneLedgerRow>) -> Self {
         rows.sort_unstable_by_key(|row| (row.epoch, row.generation, row.lane));
         Self { rows, ..Self::default() }
     }
 
     /// The row of one lane.
     #[must_use]
-    pub fn row(&self, epoch: i64, generation: i64, lane: u32) -> Option<&Row> {
+    pub fn row(&self, epoch: i64, generation: i64, lane: u32) -> Option<&LaneLedgerRow> {
         self.rows.iter().find(|row| (row.epoch, row.generation, row.lane) == (epoch, generation, lane))
     }
 
-    pub(super) fn of_epoch(&self, epoch: i64) -> impl DoubleEndedIterator<Item = &Row> + Clone {
+    pub(super) fn of_epoch(&self, epoch: i64) -> impl DoubleEndedIterator<Item = &LaneLedgerRow> + Clone {
         self.rows.iter().filter(move |row| row.epoch == epoch)
     }
 
     /// The answer to [`crate::sink::SinkFactory::ledger`].
     #[must_use]
     pub fn summary(&self, epoch: i64) -> Vec<LedgerRow> {
-        let summary = |row: &Row| LedgerRow {
+        let summary = |row: &LaneLedgerRow| LedgerRow {
             generation: row.generation,
             lane: row.lane,
             seq: row.mark.seq,
@@ -162,7 +163,7 @@ impl Ledger {
     }
 
     pub(super) fn stamps(&self) -> Vec<LedgerStamp> {
-        self.rows.iter().map(Row::stamp).collect()
+        self.rows.iter().map(LaneLedgerRow::stamp).collect()
     }
 
     /// The adoptions from `epoch` on. Version 0.1.1 did not sign, so a later epoch without a signature counts as shared up to what

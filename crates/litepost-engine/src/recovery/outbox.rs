@@ -10,13 +10,13 @@ use litepost_store::lineage::OutboxLineage;
 use litepost_store::out_of_order::OutOfOrderRecord;
 
 use super::hash;
-use super::ledger::Row;
-use super::stored::Entry;
+use super::ledger::LaneLedgerRow;
+use super::stored::LedgerEventRow;
 use crate::sink::SinkContext;
 
-/// The outbox's side of the evidence.
+/// What the outbox has recorded, for comparison with the ledger.
 #[derive(Clone, Debug)]
-pub struct Outbox<'a> {
+pub struct OutboxEvidence<'a> {
     /// Its epoch.
     pub epoch: i64,
     /// Its adoptions and failovers.
@@ -30,14 +30,14 @@ pub struct Outbox<'a> {
     /// What the lane's row was allowed to forget; `None` if it was not read, or is not stored yet.
     pub horizon: Option<LaneHorizon>,
     /// The lanes to judge.
-    pub scope: Scope<'a>,
+    pub scope: VerdictScope<'a>,
 }
 
 /// The lanes that a verdict is about.
 #[derive(Clone, Copy, Debug)]
-pub enum Scope<'a> {
+pub enum VerdictScope<'a> {
     /// One lane, for the relay that holds it.
-    Lane(Lane<'a>),
+    Lane(LeasedLane<'a>),
     /// All lanes, for a command.
     Destination {
         /// The present and earlier lanes.
@@ -49,7 +49,7 @@ pub enum Scope<'a> {
 
 /// A lane that a relay holds. The fields are those of [`SinkContext`].
 #[derive(Clone, Copy, Debug)]
-pub struct Lane<'a> {
+pub struct LeasedLane<'a> {
     pub(super) index: u32,
     pub(super) count: u32,
     pub(super) generation: i64,
@@ -62,23 +62,23 @@ pub struct Lane<'a> {
     pub(super) confirmed: i64,
 }
 
-impl<'a> Lane<'a> {
+impl<'a> LeasedLane<'a> {
     /// The earlier lane assignment with this number, unless a rewind has invalidated it.
     pub(super) fn former(&self, generation: i64) -> Option<&'a FormerAssignment> {
         self.former.iter().find(|former| former.counts && former.generation == generation)
     }
 
     /// Whether `row` is this lane's, in any epoch.
-    pub(super) fn owns(&self, row: &Row) -> bool {
+    pub(super) fn owns(&self, row: &LaneLedgerRow) -> bool {
         (row.generation, row.lane) == (self.generation, self.index)
     }
 }
 
-impl<'a> Outbox<'a> {
+impl<'a> OutboxEvidence<'a> {
     /// What the relay knows when a lane connects.
     #[must_use]
     pub fn of_lane(who: &'a SinkContext) -> Self {
-        let lane = Lane {
+        let lane = LeasedLane {
             index: who.lane.index,
             count: who.lane.count,
             generation: who.generation,
@@ -93,7 +93,7 @@ impl<'a> Outbox<'a> {
         Self::new(who.epoch, who.lineage(), lane)
     }
 
-    pub(super) fn new(epoch: i64, lineage: &'a OutboxLineage, lane: Lane<'a>) -> Self {
+    pub(super) fn new(epoch: i64, lineage: &'a OutboxLineage, lane: LeasedLane<'a>) -> Self {
         let former = lane.former.iter().filter(|former| former.counts);
         let former =
             former.flat_map(|former| (0..).zip(&former.reached).map(|(at, seq)| (at, former.generation, *seq)));
@@ -105,11 +105,11 @@ impl<'a> Outbox<'a> {
             carried_over: None,
             out_of_order: None,
             horizon: None,
-            scope: Scope::Lane(lane),
+            scope: VerdictScope::Lane(lane),
         }
     }
 
-    /// What a command knows. See [`Scope::Destination`].
+    /// What a command knows. See [`VerdictScope::Destination`].
     #[must_use]
     pub fn of_destination(
         epoch: i64,
@@ -125,15 +125,15 @@ impl<'a> Outbox<'a> {
             carried_over,
             out_of_order: None,
             horizon: None,
-            scope: Scope::Destination { history, slowest },
+            scope: VerdictScope::Destination { history, slowest },
         }
     }
 
     /// The lowest settled position, and its lane.
     pub(super) fn slowest(&self) -> (i64, u32) {
         match self.scope {
-            Scope::Lane(lane) => (lane.settled, lane.index),
-            Scope::Destination { slowest: (settled, lane), .. } => (settled.0, lane),
+            VerdictScope::Lane(lane) => (lane.settled, lane.index),
+            VerdictScope::Destination { slowest: (settled, lane), .. } => (settled.0, lane),
         }
     }
 
@@ -148,16 +148,16 @@ impl<'a> Outbox<'a> {
 
     /// What a lane must add to its `row` before it applies anything: the adoption that began the epoch, and the last recovery.
     #[must_use]
-    pub fn missing_entries(&self, row: &Row) -> Vec<Entry> {
+    pub fn missing_entries(&self, row: &LaneLedgerRow) -> Vec<LedgerEventRow> {
         let signature = self.lineage.signature(self.epoch).filter(|_| row.signature.is_none());
         let recovery = self.lineage.recoveries.last().copied().filter(|at| !row.recoveries.contains(at));
-        signature.map(Entry::Signature).into_iter().chain(recovery.map(Entry::Recovery)).collect()
+        signature.map(LedgerEventRow::Signature).into_iter().chain(recovery.map(LedgerEventRow::Recovery)).collect()
     }
 }
 
 /// The parts of the outbox that were read for comparison with the ledger.
 #[derive(Clone, Debug, Default)]
-pub struct Log {
+pub struct LogEvidence {
     /// When it was read.
     pub(super) read_at: Millis,
     /// The newest position, if it is known.
@@ -170,7 +170,7 @@ pub struct Log {
     hashes: HashMap<i64, Option<String>>,
 }
 
-impl Log {
+impl LogEvidence {
     pub(super) fn new(head: Option<Seq>, read_at: Millis) -> Self {
         Self { head: head.map(|head| head.0), read_at, ..Self::default() }
     }

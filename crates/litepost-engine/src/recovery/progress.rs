@@ -11,29 +11,29 @@ use litepost_core::{AppliedEvents, EventRef, FormerLaneWatermarks, LaneAssignmen
 use litepost_store::lineage::term_of;
 use litepost_store::out_of_order::{self, LedgerStamp};
 
-use super::conflict::Conflict;
+use super::conflict::LedgerConflict;
 use super::decide::judged_rows;
-use super::gaps::{Gap, Gaps};
+use super::gaps::{LaneGaps, LedgerGap};
 use super::hash;
-use super::hashes::Position;
-use super::inherited::{Inherited, Span};
-use super::ledger::{Ledger, Mark, Row};
-use super::outbox::{Lane, Outbox};
-use super::records::Record;
-use super::stored::{Entry, Retried};
+use super::hashes::PositionMatch;
+use super::inherited::{InheritedEvents, LaneSpan};
+use super::ledger::{LaneLedgerRow, Ledger, LedgerMark};
+use super::outbox::{LeasedLane, OutboxEvidence};
+use super::records::TransactionRecord;
+use super::stored::{LedgerEventRow, RetriedEvent};
 
 /// The state of a connected lane.
 #[derive(Clone, Debug, Default)]
-pub struct Progress {
-    mark: Mark,
+pub struct LedgerProgress {
+    mark: LedgerMark,
     /// The events that were applied out of order, with their hashes. Includes those of earlier lane assignments.
     retried: HashMap<i64, String>,
     /// The watermarks of earlier lane assignments.
     former: Vec<FormerLaneWatermarks>,
-    gaps: Gaps,
-    /// See [`Gaps::passed`].
+    gaps: LaneGaps,
+    /// See [`LaneGaps::passed`].
     passed: SeqRanges,
-    pub(super) inherited: Arc<Inherited>,
+    pub(super) inherited: Arc<InheritedEvents>,
     /// The stamp of the last transaction out of log order; its `at` is 0 if there was none.
     stamp: Option<LedgerStamp>,
     /// Whether the ledger has work that the outbox has no record of: that of version 0.1.1, or of an epoch that went on after
@@ -48,48 +48,49 @@ pub struct Progress {
 
 /// What a transaction changes in the ledger.
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum LedgerChange {
     /// Events are applied in order.
     Advance {
         /// The lane's row afterwards.
-        mark: Mark,
+        mark: LedgerMark,
         /// What the watermark passes.
-        gaps: Vec<Gap>,
+        gaps: Vec<LedgerGap>,
         /// Its events, if the lane keeps records.
-        record: Option<Record>,
+        record: Option<TransactionRecord>,
     },
     /// Events are applied out of order.
     Retry {
         /// Identifies the transaction.
         stamp: i64,
         /// Its events.
-        events: Vec<Retried>,
+        events: Vec<RetriedEvent>,
     },
     /// The row is only locked.
     Hold,
 }
 
-impl Change {
+impl LedgerChange {
     /// The entries that it adds. A stamp replaces the one before.
     #[must_use]
-    pub fn entries(&self) -> Vec<Entry> {
+    pub fn entries(&self) -> Vec<LedgerEventRow> {
         match self {
-            Self::Advance { gaps, .. } => gaps.iter().copied().map(Entry::Gap).collect(),
-            Self::Retry { stamp, events } => {
-                [Entry::Stamp(*stamp)].into_iter().chain(events.iter().cloned().map(Entry::Event)).collect()
-            }
+            Self::Advance { gaps, .. } => gaps.iter().copied().map(LedgerEventRow::Gap).collect(),
+            Self::Retry { stamp, events } => [LedgerEventRow::Stamp(*stamp)]
+                .into_iter()
+                .chain(events.iter().cloned().map(LedgerEventRow::Event))
+                .collect(),
             Self::Hold => Vec::new(),
         }
     }
 }
 
-impl Progress {
-    pub(super) fn new(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Self {
+impl LedgerProgress {
+    pub(super) fn new(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Self {
         let Some(own) = ledger.row(outbox.epoch, lane.generation, lane.index) else { return Self::default() };
         let rows = judged_rows(outbox, ledger);
         let retried = rows.clone().rev().flat_map(|row| &row.retried).map(|event| (event.seq, event.hash.clone()));
         let stamp = LedgerStamp { at: own.stamp().at.max(0), ..own.stamp() };
-        let is_unstamped = |event: &Retried| stamp.at == 0 || event.stamp > stamp.at;
+        let is_unstamped = |event: &RetriedEvent| stamp.at == 0 || event.stamp > stamp.at;
         Self {
             mark: own.mark.clone(),
             retried: retried.collect(),
@@ -107,17 +108,17 @@ impl Progress {
     /// Adds what other epochs have applied. `cursor` is that of an outbox which has accepted the unknown events as applied.
     pub(super) fn inherit(
         &mut self,
-        outbox: &Outbox<'_>,
+        outbox: &OutboxEvidence<'_>,
         ledger: &Ledger,
-        mut inherited: Inherited,
+        mut inherited: InheritedEvents,
         cursor: Option<Seq>,
     ) {
         // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
         let positions = self.gaps.applied(outbox.lineage.filter_changed_at.0, self.mark.seq);
-        inherited.in_order.push(Span { place: None, positions });
+        inherited.in_order.push(LaneSpan { place: None, positions });
         if outbox.lineage.failed_over_in(outbox.epoch) {
             for event in judged_rows(outbox, ledger).flat_map(|row| &row.retried) {
-                inherited.hashes.add_text(event.seq, &event.hash, Position::Same);
+                inherited.hashes.add_text(event.seq, &event.hash, PositionMatch::Same);
             }
         }
         inherited.hashes.finish();
@@ -130,7 +131,7 @@ impl Progress {
 
     /// The lane's row, as the last transaction has left it.
     #[must_use]
-    pub fn mark(&self) -> &Mark {
+    pub fn mark(&self) -> &LedgerMark {
         &self.mark
     }
 
@@ -140,7 +141,7 @@ impl Progress {
         self.due_stamp.is_some()
     }
 
-    /// Sets whether each transaction in log order gets a [`Record`].
+    /// Sets whether each transaction in log order gets a [`TransactionRecord`].
     pub fn keep_records(&mut self, keeps_records: bool) {
         self.keeps_records = keeps_records;
     }
@@ -166,18 +167,18 @@ impl Progress {
     }
 
     /// Whether the destination has applied this event already.
-    pub fn has_applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, Conflict> {
+    pub fn has_applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, LedgerConflict> {
         let (seq, in_order) = (event.seq.0, order == DeliveryOrder::InOrder);
         let last = (in_order && seq == self.mark.watermark()).then_some(&self.mark.last_hash);
         match self.retried.get(&seq).or(last) {
             Some(applied) if *applied != hash(event) => {
-                Err(Conflict::AnotherEvent { lane: self.stamp.map_or(0, |stamp| stamp.lane), seq })
+                Err(LedgerConflict::AnotherEvent { lane: self.stamp.map_or(0, |stamp| stamp.lane), seq })
             }
             Some(_) => Ok(true),
             None if self.inherited.has_applied(event, order) => Ok(true),
             None if !in_order => Ok(false),
             None if self.former.iter().any(|lanes| lanes.covers(event)) => Ok(true),
-            None if self.passed.contains(event.seq) => Err(Conflict::Passed { seq }),
+            None if self.passed.contains(event.seq) => Err(LedgerConflict::Passed { seq }),
             // Below the watermark everything else that is in order was applied: the log was compared at connect.
             None => Ok(seq <= self.mark.seq),
         }
@@ -185,24 +186,30 @@ impl Progress {
 
     /// The transaction that applies `events` at the time `now`. `passed` is [`crate::sink::SinkContext::passed`].
     #[must_use]
-    pub fn change(&self, events: &[&EventRef], order: DeliveryOrder, passed: &SeqRanges, now: i64) -> Change {
+    pub fn change(&self, events: &[&EventRef], order: DeliveryOrder, passed: &SeqRanges, now: i64) -> LedgerChange {
         if order == DeliveryOrder::InOrder && !events.is_empty() {
             return self.advance(&self.mark, events, self.gaps_before(events, passed), now);
         }
         let stamp = self.due_stamp.unwrap_or(now).max(self.stamp.map_or(0, |stamp| stamp.at) + 1);
-        Change::Retry {
+        LedgerChange::Retry {
             stamp,
-            events: events.iter().map(|event| Retried { seq: event.seq.0, hash: hash(event), stamp }).collect(),
+            events: events.iter().map(|event| RetriedEvent { seq: event.seq.0, hash: hash(event), stamp }).collect(),
         }
     }
 
     /// Consecutive transactions of `size` events in order; `None` if they would leave a gap.
     #[must_use]
-    pub fn changes(&self, events: &[&EventRef], size: usize, passed: &SeqRanges, now: i64) -> Option<Vec<Change>> {
+    pub fn changes(
+        &self,
+        events: &[&EventRef],
+        size: usize,
+        passed: &SeqRanges,
+        now: i64,
+    ) -> Option<Vec<LedgerChange>> {
         let mut from = self.mark.clone();
         let next = |events: &[&EventRef]| {
             let change = self.advance(&from, events, Vec::new(), now);
-            if let Change::Advance { mark, .. } = &change {
+            if let LedgerChange::Advance { mark, .. } = &change {
                 from.clone_from(mark);
             }
             change
@@ -210,25 +217,29 @@ impl Progress {
         self.gaps_before(events, passed).is_empty().then(|| events.chunks(size).map(next).collect())
     }
 
-    fn advance(&self, from: &Mark, events: &[&EventRef], gaps: Vec<Gap>, now: i64) -> Change {
-        let Some(last) = events.last() else { return Change::Hold };
-        let mark = Mark { last_hash: hash(last), ..Mark::new(last.seq.0, from.token, now) };
-        Change::Advance { mark, gaps, record: self.keeps_records.then(|| Record::new(from.watermark(), events)) }
+    fn advance(&self, from: &LedgerMark, events: &[&EventRef], gaps: Vec<LedgerGap>, now: i64) -> LedgerChange {
+        let Some(last) = events.last() else { return LedgerChange::Hold };
+        let mark = LedgerMark { last_hash: hash(last), ..LedgerMark::new(last.seq.0, from.token, now) };
+        LedgerChange::Advance {
+            mark,
+            gaps,
+            record: self.keeps_records.then(|| TransactionRecord::new(from.watermark(), events)),
+        }
     }
 
-    fn gaps_before(&self, events: &[&EventRef], passed: &SeqRanges) -> Vec<Gap> {
+    fn gaps_before(&self, events: &[&EventRef], passed: &SeqRanges) -> Vec<LedgerGap> {
         self.gaps.before(events, &self.mark, passed, term_of(self.mark.token))
     }
 
     /// The transaction is committed. Returns it if the outbox must record it.
-    pub fn committed(&mut self, change: Change) -> Option<out_of_order::AppliedTransaction> {
+    pub fn committed(&mut self, change: LedgerChange) -> Option<out_of_order::AppliedTransaction> {
         match change {
-            Change::Advance { mark, gaps, .. } => {
+            LedgerChange::Advance { mark, gaps, .. } => {
                 self.gaps.committed(&gaps);
                 self.mark = mark;
                 None
             }
-            Change::Retry { stamp: at, events } => {
+            LedgerChange::Retry { stamp: at, events } => {
                 self.mark.updated_at += 1;
                 (self.stamp, self.due_stamp) = (self.stamp.map(|stamp| LedgerStamp { at, ..stamp }), None);
                 let mut positions = SeqRanges::default();
@@ -238,7 +249,7 @@ impl Progress {
                 }
                 Some((self.stamp?, positions))
             }
-            Change::Hold => {
+            LedgerChange::Hold => {
                 self.mark.updated_at += 1;
                 None
             }
@@ -246,8 +257,8 @@ impl Progress {
     }
 }
 
-/// The watermarks of each earlier lane assignment that counts, without what they have [passed](Gaps::passed).
-fn former_lanes(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
+/// The watermarks of each earlier lane assignment that counts, without what they have [passed](LaneGaps::passed).
+fn former_lanes(outbox: &OutboxEvidence<'_>, lane: &LeasedLane<'_>, ledger: &Ledger) -> Vec<FormerLaneWatermarks> {
     let splits = lane.former.iter().filter(|former| former.counts);
     let lanes = splits.map(|former| {
         let rows = (0..former.split.lanes).map(|index| ledger.row(outbox.epoch, former.generation, index));
@@ -260,7 +271,7 @@ fn former_lanes(outbox: &Outbox<'_>, lane: &Lane<'_>, ledger: &Ledger) -> Vec<Fo
 }
 
 /// The stamped transactions of `rows`, with those of their events that are not forgotten.
-fn transactions<'l>(rows: impl Iterator<Item = &'l Row>) -> Vec<out_of_order::AppliedTransaction> {
+fn transactions<'l>(rows: impl Iterator<Item = &'l LaneLedgerRow>) -> Vec<out_of_order::AppliedTransaction> {
     let mut all = BTreeMap::<LedgerStamp, SeqRanges>::new();
     for (row, newest) in rows.map(|row| (row, row.stamp())).filter(|(_, newest)| newest.at > 0) {
         all.entry(newest).or_default();

@@ -7,12 +7,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use litepost_core::EventRef;
 
-use super::hash::{Prefix, prefix, prefix_of_text};
-use super::ledger::Mark;
+use super::hash::{HashPrefix, prefix, prefix_of_text};
+use super::ledger::LedgerMark;
 
 /// One transaction.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct TransactionRecord {
     /// The watermark before it.
     pub previous: i64,
     /// The watermark after it.
@@ -24,7 +24,7 @@ pub struct Record {
     pub events: String,
 }
 
-impl Record {
+impl TransactionRecord {
     pub(super) fn new(previous: i64, events: &[&EventRef]) -> Self {
         let (mut bytes, mut seq, mut replays) = (Vec::with_capacity(events.len() * 14), previous, 0);
         for event in events {
@@ -42,17 +42,16 @@ impl Record {
     }
 }
 
-/// An event of a record.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Recorded {
+pub(super) struct RecordedEvent {
     pub(super) seq: i64,
-    pub(super) hash: Prefix,
+    pub(super) hash: HashPrefix,
     pub(super) is_replay: bool,
 }
 
 /// Which records of a row a lane needs.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct RecordRange {
     /// The row's index in [`super::Ledger::rows`].
     pub row: usize,
     /// Only the records that end after this position matter.
@@ -63,15 +62,15 @@ pub struct Wanted {
 
 /// What was read of a row's records.
 #[derive(Clone, Debug, Default)]
-pub struct Records {
+pub struct LoadedRecords {
     /// Where the first one begins, and the number of positions that all of them span.
     extent: Option<(i64, i64)>,
-    pub(super) events: Vec<Recorded>,
+    pub(super) events: Vec<RecordedEvent>,
     is_damaged: bool,
 }
 
-impl Records {
-    /// Sets the least `previous`, and the sum of `seq - previous`, over the [`Wanted::after`] records.
+impl LoadedRecords {
+    /// Sets the least `previous`, and the sum of `seq - previous`, over the [`RecordRange::after`] records.
     pub fn set_extent(&mut self, first: i64, positions: i64) {
         self.extent = Some((first, positions));
     }
@@ -84,7 +83,7 @@ impl Records {
     }
 
     /// The position from which they show, without a break, everything that the row with this `mark` has applied in order.
-    pub(super) fn complete_from(&self, mark: &Mark) -> Option<i64> {
+    pub(super) fn complete_from(&self, mark: &LedgerMark) -> Option<i64> {
         let ((first, positions), last) = (self.extent?, self.events.last()?);
         // A rename by an earlier release leaves the records behind, where they may meet another destination's row.
         let ends_at_mark = last.seq == mark.seq && Some(last.hash) == prefix_of_text(&mark.last_hash);
@@ -92,14 +91,14 @@ impl Records {
     }
 }
 
-fn decode(mut seq: i64, mut bytes: &[u8]) -> Option<Vec<Recorded>> {
+fn decode(mut seq: i64, mut bytes: &[u8]) -> Option<Vec<RecordedEvent>> {
     let mut events = Vec::new();
     while !bytes.is_empty() {
         let (digits, rest) = bytes.split_at(bytes.iter().take(9).position(|byte| *byte < 0x80)? + 1);
         let number = digits.iter().rev().fold(0, |number, byte| number << 7 | i64::from(byte & 0x7f));
         let (hash, rest) = rest.split_first_chunk()?;
         (seq, bytes) = (seq.checked_add(number >> 1)?, rest);
-        events.push(Recorded { seq, hash: *hash, is_replay: number & 1 == 1 });
+        events.push(RecordedEvent { seq, hash: *hash, is_replay: number & 1 == 1 });
     }
     Some(events)
 }
@@ -115,11 +114,11 @@ mod tests {
     fn the_format_is_pinned_and_damage_makes_records_incomplete() {
         let events = [3, 300]
             .map(|seq| EventRef::new(&LogChunk::new(vec![Event::new(Seq(seq), "id", "orders", "{}")]), 0).unwrap());
-        let record = Record::new(2, &[&events[0], &events[1]]);
+        let record = TransactionRecord::new(2, &[&events[0], &events[1]]);
         assert_eq!((record.seq, &*record.events), (300, "As5QPpXe2dm7wFtuYNIEzlA+ld7Z2bvAW25g"));
-        let mark = Mark { seq: 300, last_hash: hash(&events[1]), ..Mark::default() };
+        let mark = LedgerMark { seq: 300, last_hash: hash(&events[1]), ..LedgerMark::default() };
         for (text, expected) in [(&record.events[..], Some(2)), (&record.events[..32], None), ("?", None)] {
-            let mut records = Records::default();
+            let mut records = LoadedRecords::default();
             records.set_extent(2, 298);
             records.add(2, text);
             assert_eq!(records.complete_from(&mark), expected, "{text}");

@@ -11,20 +11,20 @@ use litepost_store::lineage::OutboxLineage;
 use litepost_store::operations::{DestinationLoss, LostLane};
 use litepost_store::out_of_order::LedgerStamp;
 
-use super::conflict::Conflict;
+use super::conflict::LedgerConflict;
 use super::decide::decide;
-use super::ledger::{Ledger, Row};
-use super::outbox::{Log, Outbox, Scope};
+use super::ledger::{LaneLedgerRow, Ledger};
+use super::outbox::{LogEvidence, OutboxEvidence, VerdictScope};
 
 /// What `rewind --lost` must apply again; `None` if the ledger is too old to tell. `log` must have the events of the watermarks.
 #[must_use]
-pub fn lost(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<DestinationLoss> {
-    let Scope::Destination { history, .. } = outbox.scope else { return None };
+pub fn lost(outbox: &OutboxEvidence<'_>, ledger: &Ledger, log: &LogEvidence) -> Option<DestinationLoss> {
+    let VerdictScope::Destination { history, .. } = outbox.scope else { return None };
     let mut lanes: Vec<LostLane> = Vec::new();
     for conflict in decide(outbox, ledger, None).conflicts() {
         match conflict {
-            Conflict::ForeignRows => return None,
-            Conflict::LostWatermark { lane, .. } => lanes.push(lane),
+            LedgerConflict::ForeignRows => return None,
+            LedgerConflict::LostWatermark { lane, .. } => lanes.push(lane),
             _ => {}
         }
     }
@@ -53,7 +53,7 @@ pub fn lost(outbox: &Outbox<'_>, ledger: &Ledger, log: &Log) -> Option<Destinati
 }
 
 /// The last row of each lane of the ledger's newest lane assignment that has none in the present `epoch`.
-fn last_rows(epoch: i64, ledger: &Ledger) -> Vec<&Row> {
+fn last_rows(epoch: i64, ledger: &Ledger) -> Vec<&LaneLedgerRow> {
     let generation = ledger.rows.iter().rfind(|row| row.epoch <= epoch).map(|row| row.generation);
     let rows = ledger.rows.iter().rev().filter(|row| row.epoch <= epoch && Some(row.generation) == generation);
     let mut lanes = BTreeSet::new();
@@ -61,7 +61,7 @@ fn last_rows(epoch: i64, ledger: &Ledger) -> Vec<&Row> {
 }
 
 /// Whether a row of an earlier epoch has applied events beyond the row that took its place.
-fn is_overtaken(outbox: &Outbox<'_>, ledger: &Ledger, last: &[&Row]) -> bool {
+fn is_overtaken(outbox: &OutboxEvidence<'_>, ledger: &Ledger, last: &[&LaneLedgerRow]) -> bool {
     let newest = ledger.of_epoch(outbox.epoch).next_back().map(|row| row.generation);
     let present = ledger.of_epoch(outbox.epoch).filter(|row| Some(row.generation) == newest);
     let earlier = ledger.rows.iter().filter(|old| old.epoch < outbox.epoch && old.mark.watermark() > 0);
@@ -74,7 +74,7 @@ fn is_overtaken(outbox: &Outbox<'_>, ledger: &Ledger, last: &[&Row]) -> bool {
 }
 
 /// Whether the row's watermark is an event of this log.
-fn is_of_log(row: &Row, lineage: &OutboxLineage, log: &Log) -> bool {
+fn is_of_log(row: &LaneLedgerRow, lineage: &OutboxLineage, log: &LogEvidence) -> bool {
     lineage.end_of(row.epoch).is_some_and(|end| row.mark.seq <= end.head)
         && row.last_event().is_none_or(|(seq, hash)| log.agrees(seq, hash) != Some(false))
 }
@@ -84,10 +84,10 @@ fn is_of_log(row: &Row, lineage: &OutboxLineage, log: &Log) -> bool {
 fn complete<'l>(
     epoch: i64,
     ledger: &'l Ledger,
-    last: &[&'l Row],
+    last: &[&'l LaneLedgerRow],
     history: &LaneHistory,
-) -> (Vec<&'l Row>, Option<Seq>) {
-    let mut rows: Vec<&Row> = ledger.of_epoch(epoch).collect();
+) -> (Vec<&'l LaneLedgerRow>, Option<Seq>) {
+    let mut rows: Vec<&LaneLedgerRow> = ledger.of_epoch(epoch).collect();
     let Some(generation) = last.first().map(|row| row.generation) else {
         let covered = covered(&rows, history, ledger.rows.iter().all(|row| row.epoch >= epoch));
         return (rows, covered);
@@ -100,7 +100,7 @@ fn complete<'l>(
 }
 
 /// Goes back to the newest lane assignment that has a row for each lane, or to the start of the log if `rows` are all there are.
-fn covered(rows: &[&Row], history: &LaneHistory, are_all: bool) -> Option<Seq> {
+fn covered(rows: &[&LaneLedgerRow], history: &LaneHistory, are_all: bool) -> Option<Seq> {
     let mut least = i64::MAX;
     for generation in rows.iter().map(|row| row.generation).collect::<BTreeSet<_>>().into_iter().rev() {
         let own = rows.iter().filter(|row| row.generation == generation);

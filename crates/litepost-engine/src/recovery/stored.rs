@@ -1,7 +1,7 @@
 //! Decodes and encodes the rows of a ledger, as every release has written them.
 //!
 //! `litepost_ledger` has one row per epoch, lane assignment and lane. What else is known about that lane is in
-//! `litepost_ledger_event`, whose `seq` gives the kind of [`Entry`]:
+//! `litepost_ledger_event`, whose `seq` gives the kind of [`LedgerEventRow`]:
 //!
 //! | `seq` | Entry | `hash` | `applied_at` |
 //! |---|---|---|---|
@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use litepost_core::BindValue;
 use litepost_store::lineage::AdoptionSignature;
 
-use super::gaps::{Gap, Gaps};
-use super::ledger::{Ledger, Mark, Row};
+use super::gaps::{LaneGaps, LedgerGap};
+use super::ledger::{LaneLedgerRow, Ledger, LedgerMark};
 
 /// The `seq` of a lane's stamp, which is below every gap.
 pub const STAMP_SEQ: i64 = -(1 << 62);
@@ -30,13 +30,13 @@ const MICROSECONDS_MIN: i64 = 100_000_000_000_000;
 
 /// A row of `litepost_ledger_event`.
 #[derive(Clone, Debug)]
-pub enum Entry {
+pub enum LedgerEventRow {
     /// An event that was applied out of log order.
-    Event(Retried),
+    Event(RetriedEvent),
     /// The adoption that began the epoch.
     Signature(AdoptionSignature),
     /// Positions that the watermark has passed.
-    Gap(Gap),
+    Gap(LedgerGap),
     /// Identifies the lane's last transaction out of log order.
     Stamp(i64),
     /// When an operator recovered or accepted a loss of the destination's data.
@@ -45,7 +45,7 @@ pub enum Entry {
 
 /// An event that was applied out of log order.
 #[derive(Clone, Debug)]
-pub struct Retried {
+pub struct RetriedEvent {
     /// Its position.
     pub seq: i64,
     /// Its [`super::hash()`].
@@ -54,17 +54,17 @@ pub struct Retried {
     pub stamp: i64,
 }
 
-impl Entry {
+impl LedgerEventRow {
     fn read(epoch: i64, seq: i64, text: String, applied_at: i64) -> Option<Self> {
         Some(match seq {
-            1.. => Self::Event(Retried { seq, hash: text, stamp: applied_at }),
+            1.. => Self::Event(RetriedEvent { seq, hash: text, stamp: applied_at }),
             0 => Self::Signature(AdoptionSignature::read(epoch, &text)),
             STAMP_SEQ => Self::Stamp(text.parse().ok()?),
             ..STAMP_SEQ => Self::Recovery(STAMP_SEQ - seq),
             _ => {
                 let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(0));
                 let [first, previous, term, accepted_from] = [(); 4].map(|()| numbers.next().unwrap_or(0));
-                Self::Gap(Gap { first, next: -seq, previous, term, accepted_from })
+                Self::Gap(LedgerGap { first, next: -seq, previous, term, accepted_from })
             }
         })
     }
@@ -75,7 +75,7 @@ impl Entry {
         match self {
             Self::Event(event) => (event.seq, event.hash.clone(), event.stamp),
             Self::Signature(signature) => (0, signature.to_string(), now),
-            Self::Gap(Gap { first, next, previous, term, accepted_from }) => {
+            Self::Gap(LedgerGap { first, next, previous, term, accepted_from }) => {
                 (-next, format!("{first} {previous} {term} {accepted_from}"), now)
             }
             Self::Stamp(stamp) => (STAMP_SEQ, stamp.to_string(), i64::MAX),
@@ -84,7 +84,7 @@ impl Entry {
     }
 }
 
-impl Mark {
+impl LedgerMark {
     /// Reads `seq, last_hash, updated_at, token`.
     #[must_use]
     pub fn read(row: &[BindValue]) -> Self {
@@ -116,9 +116,10 @@ impl Ledger {
     pub fn read(stored: &[Vec<BindValue>]) -> Self {
         let key = |row: &[BindValue]| [0, 1, 2].map(|at| integer(row.get(at)));
         let (marks, entries): (Vec<_>, Vec<_>) = stored.iter().partition(|row| integer(row.get(3)) >= 0);
-        let mut by_lane = BTreeMap::<_, Vec<Entry>>::new();
+        let mut by_lane = BTreeMap::<_, Vec<LedgerEventRow>>::new();
         for row in entries {
-            let entry = Entry::read(integer(row.first()), integer(row.get(4)), text(row.get(5)), integer(row.get(6)));
+            let entry =
+                LedgerEventRow::read(integer(row.first()), integer(row.get(4)), text(row.get(5)), integer(row.get(6)));
             by_lane.entry(key(row)).or_default().extend(entry);
         }
         let rows = marks.into_iter().map(|row| read_row(row, by_lane.remove(&key(row)).unwrap_or_default()));
@@ -126,24 +127,26 @@ impl Ledger {
     }
 }
 
-fn read_row(stored: &[BindValue], entries: Vec<Entry>) -> Row {
+fn read_row(stored: &[BindValue], entries: Vec<LedgerEventRow>) -> LaneLedgerRow {
     let small = |at: usize| u32::try_from(integer(stored.get(at))).unwrap_or(u32::MAX);
-    let mark = Mark::read(stored.get(4..).unwrap_or_default());
-    let mut row =
-        Row { lanes: Some(small(3)), ..Row::new(integer(stored.first()), integer(stored.get(1)), small(2), mark) };
+    let mark = LedgerMark::read(stored.get(4..).unwrap_or_default());
+    let mut row = LaneLedgerRow {
+        lanes: Some(small(3)),
+        ..LaneLedgerRow::new(integer(stored.first()), integer(stored.get(1)), small(2), mark)
+    };
     let mut gaps = Vec::new();
     for entry in entries {
         match entry {
-            Entry::Event(event) => row.retried.push(event),
-            Entry::Signature(signature) => row.signature = Some(signature),
-            Entry::Gap(gap) => gaps.push(gap),
-            Entry::Stamp(stamp) => row.stamp = Some(stamp),
-            Entry::Recovery(at) => row.recoveries.push(at),
+            LedgerEventRow::Event(event) => row.retried.push(event),
+            LedgerEventRow::Signature(signature) => row.signature = Some(signature),
+            LedgerEventRow::Gap(gap) => gaps.push(gap),
+            LedgerEventRow::Stamp(stamp) => row.stamp = Some(stamp),
+            LedgerEventRow::Recovery(at) => row.recoveries.push(at),
         }
     }
     row.retried.sort_unstable_by_key(|event| event.seq);
     row.forgotten = row.retried.iter().rfind(|event| event.stamp == 0).map_or(0, |event| event.seq);
-    row.gaps = Gaps::new(gaps, &row.mark);
+    row.gaps = LaneGaps::new(gaps, &row.mark);
     row
 }
 

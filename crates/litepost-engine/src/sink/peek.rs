@@ -8,9 +8,9 @@ use litepost_core::{EventRef, Millis, Seq, SeqRanges};
 use litepost_store::lanes::Lease;
 use litepost_store::lineage::OutboxLineage;
 
-use super::Uncertain;
-use crate::out_of_order::Unrecorded;
-use crate::saved::Saved;
+use super::PossiblyAppliedEvents;
+use crate::out_of_order::UnrecordedOutcomes;
+use crate::saved::SettledEvents;
 use crate::writer::WriterHandle;
 
 /// Reads single events of the log. The default value has no log, and finds nothing to compare.
@@ -30,17 +30,17 @@ pub(crate) struct ExtraContext {
     pub(crate) lease: Option<Lease>,
     pub(crate) state_name: Option<Arc<str>>,
     pub(crate) tenant: Option<Arc<str>>,
-    pub(crate) sharing: Option<Sharing>,
+    pub(crate) sharing: Option<ResourceSharing>,
     pub(crate) restarts: i64,
     pub(crate) lineage: Arc<OutboxLineage>,
-    pub(crate) passed: Passed,
-    pub(crate) unrecorded: Unrecorded,
-    pub(crate) uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
+    pub(crate) passed: PassedPositions,
+    pub(crate) unrecorded: UnrecordedOutcomes,
+    pub(crate) uncertain: Arc<Mutex<Option<Arc<dyn PossiblyAppliedEvents>>>>,
 }
 
 /// How a destination keeps processes and clients that outlive its connections, and serve all of its files.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Sharing {
+pub struct ResourceSharing {
     /// Whether `sleep` is set, so that they should soon be closed too.
     pub sleeps: bool,
     /// The wall time of the last command for the destination. Processes that are older must be replaced.
@@ -50,11 +50,11 @@ pub struct Sharing {
 }
 
 /// See [`super::SinkContext::passed`]. The lane replaces it before each delivery.
-pub(crate) type Passed = Arc<Mutex<Arc<SeqRanges>>>;
+pub(crate) type PassedPositions = Arc<Mutex<Arc<SeqRanges>>>;
 
 type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
 
-type SavedFn = dyn Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync;
+type SavedFn = dyn Fn() -> BoxFuture<'static, Option<SettledEvents>> + Send + Sync;
 
 type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
 
@@ -68,7 +68,7 @@ impl LogPeek {
 
     /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
     #[doc(hidden)]
-    pub async fn saved(&self) -> Option<Saved> {
+    pub async fn saved(&self) -> Option<SettledEvents> {
         self.saved.as_ref()?().await
     }
 

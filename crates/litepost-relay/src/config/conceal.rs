@@ -12,8 +12,8 @@ use litepost_engine::recovery::Ledger;
 
 use super::reader::{Entry, Node, Value};
 use super::secrets::{REFERENCES, is_secret};
-use crate::inspect::Finding;
-use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
+use crate::inspect::InspectionFinding;
+use crate::sink::{Batch, LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
 
 /// Stands for the key `path` of a webhook's `requests`.
 const URL_PATH: &str = "url_path";
@@ -112,7 +112,7 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
         })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let mut findings = self.inner.inspect(context).await.map_err(|error| self.error(error))?;
             for finding in &mut findings {
@@ -129,13 +129,13 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
 
     fn whole_ledger<'a>(
         &'a self,
-        who: &'a LedgerOf,
+        who: &'a LedgerSelector,
         with_events: bool,
     ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move { self.inner.whole_ledger(who, with_events).await.map_err(|error| self.error(error)) })
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
         Box::pin(async move { self.inner.ledger(who).await.map_err(|error| self.error(error)) })
     }
 
@@ -146,7 +146,7 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
         })
     }
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
         Box::pin(async move { self.inner.rename_ledger(from, to).await.map_err(|error| self.error(error)) })
     }
 }

@@ -47,7 +47,7 @@ mod writer;
 
 pub use litepost_engine::extra::OnCopy;
 #[doc(hidden)]
-pub use litepost_engine::extra::Succession;
+pub use litepost_engine::extra::SuccessionPolicy;
 
 pub use admin::Admin;
 pub use admin_values::{Address, HeartbeatUrl, Token};
@@ -72,6 +72,10 @@ pub use spec::table_name;
 pub use values::{InjectOutboxSeq, parse_duration};
 pub use variables::Variables;
 pub use words::{Dedupe, Start};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::SuccessionPolicy as Succession;
 
 #[cfg(test)]
 mod inheritance;

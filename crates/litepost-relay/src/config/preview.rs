@@ -9,10 +9,14 @@ use litepost_core::{EventRef, Rejection};
 
 use super::resolve::Destination;
 use super::webhook::names_credential;
-use crate::sink::Preview;
+use crate::sink::DeliveryPreview;
 
 /// The request or message for an event of the outbox `origin`; `None` if `where` leaves the event out.
-pub fn preview(destination: &Destination, event: EventRef, origin: &Arc<str>) -> Result<Option<Preview>, Rejection> {
+pub fn preview(
+    destination: &Destination,
+    event: EventRef,
+    origin: &Arc<str>,
+) -> Result<Option<DeliveryPreview>, Rejection> {
     if let Some(defect) = &event.defect {
         return Err(Rejection::never("malformed", &**defect));
     }
@@ -23,11 +27,11 @@ pub fn preview(destination: &Destination, event: EventRef, origin: &Arc<str>) ->
     };
     let Some(event) = event else { return Ok(None) };
     let built = destination.factory.preview(&event, origin);
-    let Preview { target, mut headers, body } =
+    let DeliveryPreview { target, mut headers, body } =
         built.map_err(|why| Rejection { message: masked(&why.message), ..why })?;
     for (name, value) in &mut headers {
         *value = if names_credential(name) { HIDDEN.to_owned() } else { masked(value) };
     }
     let body = body.utf8_chunks().flat_map(|chunk| [masked(chunk.valid()).as_bytes(), chunk.invalid()].concat());
-    Ok(Some(Preview { target: target.as_deref().map(masked), headers, body: body.collect() }))
+    Ok(Some(DeliveryPreview { target: target.as_deref().map(masked), headers, body: body.collect() }))
 }

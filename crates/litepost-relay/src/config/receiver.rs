@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use litepost_engine::extra::{ExtraSettings, Succession};
+use litepost_engine::extra::{ExtraSettings, SuccessionPolicy};
 use serde_json::{Value as Json, json};
 
 use super::reader::{Node, Value};
@@ -47,8 +47,8 @@ pub(super) fn attach(
     }
     let (start, succession) = match [&target.level, &app.level].into_iter().find(|level| level.delivery.start.is_some())
     {
-        None => (None, Some(Succession::Unspecified)),
-        Some(level) if level.continues => (None, Some(Succession::Continue)),
+        None => (None, Some(SuccessionPolicy::Unspecified)),
+        Some(level) if level.continues => (None, Some(SuccessionPolicy::Continue)),
         Some(level) => (level.delivery.start.as_ref().map(|given| given.value), None),
     };
     let start = start.map(|start| match start {
@@ -63,7 +63,7 @@ pub(super) fn attach(
         let _ = write!(hash, "{byte:02x}");
         hash
     });
-    let fingerprint = fingerprint.wrapping_add((succession == Some(Succession::Continue)).into());
+    let fingerprint = fingerprint.wrapping_add((succession == Some(SuccessionPolicy::Continue)).into());
     (ExtraSettings::attach(factory, |extra| (extra.receiver, extra.succession) = (Some(hash), succession)), fingerprint)
 }
 

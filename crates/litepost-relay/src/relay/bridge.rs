@@ -12,7 +12,7 @@ use litepost::lanes::LaneStore;
 use litepost::location::directory;
 use litepost::sqloutbox::{BridgeStepReport, ChainBreakKind, DrainLock, NamespaceRoute, SqloutboxBridge, is_present};
 use litepost::{StoreError, schema};
-use litepost_engine::{Coverage, IDLE_POLL, WriterHandle};
+use litepost_engine::{IDLE_POLL, TopicCoverage, WriterHandle};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +48,7 @@ impl OldQueue {
         path: &Path,
         connection: Option<FileConnection>,
         in_db_dir: bool,
-        coverage: Coverage,
+        coverage: TopicCoverage,
     ) -> Result<(Self, FileConnection), StoreError> {
         let (opened, lock) = match connection.map_or_else(|| FileConnection::open(path), Ok) {
             Ok(opened) => {

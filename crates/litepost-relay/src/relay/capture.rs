@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use litepost::lanes::LaneStore;
-use litepost_engine::Coverage;
+use litepost_engine::TopicCoverage;
 use litepost_replicate::{Capture, TOPIC};
 
 #[derive(Default)]
@@ -13,7 +13,7 @@ pub(super) struct ReplicaCapture(Capture);
 
 impl ReplicaCapture {
     /// Costs one pragma unless the schema has changed.
-    pub(super) fn poll(&mut self, database: &Path, store: &mut LaneStore, coverage: &Coverage) {
+    pub(super) fn poll(&mut self, database: &Path, store: &mut LaneStore, coverage: &TopicCoverage) {
         if coverage.of(TOPIC).0.is_empty() {
             self.0 = Capture::default();
         } else if let Err(error) = self.0.poll(store.connection()) {

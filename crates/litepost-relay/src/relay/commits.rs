@@ -6,17 +6,17 @@
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 
-use litepost_engine::{Recheck, Subscription};
+use litepost_engine::{HintSubscription, RecheckBackoff};
 
 use super::notifier::Notifier;
 
 /// Waits for commits of other connections to some outbox files.
 pub struct Commits {
     /// The lock only keeps the type `Sync`.
-    hints: std::sync::Mutex<(mpsc::Receiver<()>, Vec<Subscription>)>,
+    hints: std::sync::Mutex<(mpsc::Receiver<()>, Vec<HintSubscription>)>,
     /// Keeps the channel open when nothing is watched.
     _sender: mpsc::SyncSender<()>,
-    recheck: Recheck,
+    recheck: RecheckBackoff,
 }
 
 impl Commits {
@@ -30,7 +30,7 @@ impl Commits {
         };
         let subscriptions =
             databases.iter().filter(|name| crate::stores::Location::of(name).file().is_some()).map(subscribe).collect();
-        Self { hints: (hints, subscriptions).into(), _sender: sender, recheck: Recheck::IDLE }
+        Self { hints: (hints, subscriptions).into(), _sender: sender, recheck: RecheckBackoff::IDLE }
     }
 
     /// Waits for a write, half a second at most, and then calls `look`: again, after a moment, as long as it finds
@@ -40,10 +40,10 @@ impl Commits {
         let (hints, _) = self.hints.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
         loop {
             if hints.recv_timeout(self.recheck.pause()).is_ok() {
-                self.recheck = Recheck::SOON;
+                self.recheck = RecheckBackoff::SOON;
             }
             if look()? {
-                self.recheck = Recheck::LATER;
+                self.recheck = RecheckBackoff::LATER;
                 return Ok(true);
             }
             if self.recheck.is_idle() {

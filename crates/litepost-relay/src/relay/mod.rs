@@ -28,7 +28,9 @@ use std::future::Future;
 use std::time::Duration;
 
 pub use litepost::lanes::StartPosition;
-pub use litepost_engine::{DestinationConfig, Drained, LaneReport, Pace, Pulse, RunReport, meter, trace};
+pub use litepost_engine::{
+    DestinationConfig, DrainOutcome, LaneReport, PollingPolicy, RelayHeartbeats, RunReport, meter, trace,
+};
 #[doc(hidden)]
 pub use litepost_engine::{log_scope::OUTBOX_SPAN, running};
 use tokio_util::sync::CancellationToken;
@@ -45,13 +47,13 @@ pub use unrouted::UnroutedRetention;
 
 // Names from earlier releases.
 #[doc(no_inline)]
-pub use self::StartPosition as Start;
+pub use self::{DrainOutcome as Drained, PollingPolicy as Pace, RelayHeartbeats as Pulse, StartPosition as Start};
 
 /// A relay that is ready to run.
 pub struct Relay {
     config: RelayConfig,
     reloads: Option<Inbox>,
-    pulse: Pulse,
+    pulse: RelayHeartbeats,
     unrouted: UnroutedRetention,
     when_ready: Option<WhenReady>,
     final_drain: Option<Duration>,
@@ -69,7 +71,7 @@ impl Relay {
         Self {
             config,
             reloads: None,
-            pulse: Pulse::default(),
+            pulse: RelayHeartbeats::default(),
             unrouted: UnroutedRetention::default(),
             when_ready: None,
             final_drain: None,
@@ -79,7 +81,7 @@ impl Relay {
 
     /// Whether its lanes turn, for a watchdog.
     #[must_use]
-    pub fn pulse(&self) -> Pulse {
+    pub fn pulse(&self) -> RelayHeartbeats {
         self.pulse.clone()
     }
 

@@ -9,12 +9,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use litepost_engine::{Hint, IDLE_POLL, Subscription};
+use litepost_engine::{HintSubscription, IDLE_POLL, WriteHint};
 use notify::{Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher, WatcherKind};
 
 /// The subscribers by directory, then by file name.
 #[derive(Default)]
-struct Routes(HashMap<PathBuf, HashMap<OsString, Vec<Hint>>>);
+struct Routes(HashMap<PathBuf, HashMap<OsString, Vec<WriteHint>>>);
 
 #[derive(Default)]
 pub(super) struct Notifier {
@@ -30,12 +30,12 @@ struct Watch {
     notifier: Arc<Notifier>,
     directory: PathBuf,
     names: [OsString; 3],
-    hint: Hint,
+    hint: WriteHint,
 }
 
 impl Notifier {
     /// Calls `hint` whenever the database at `path` may have been written to.
-    pub(super) fn watch(self: &Arc<Self>, path: &Path, hint: Hint) -> Subscription {
+    pub(super) fn watch(self: &Arc<Self>, path: &Path, hint: WriteHint) -> HintSubscription {
         let Some((directory, names)) = place(path) else { return Box::new(()) };
         let mut watched = lock(&self.watched);
         for name in &names {
@@ -79,7 +79,7 @@ impl Drop for Watch {
 
 impl Routes {
     /// True if the directory has no subscriber left.
-    fn remove(&mut self, directory: &Path, names: &[OsString], hint: &Hint) -> bool {
+    fn remove(&mut self, directory: &Path, names: &[OsString], hint: &WriteHint) -> bool {
         let Some(files) = self.0.get_mut(directory) else { return false };
         for name in names {
             let Some(hints) = files.get_mut(name) else { continue };

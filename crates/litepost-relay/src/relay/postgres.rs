@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use litepost_core::Seq;
 use litepost_engine::{
-    Coverage, DestinationConfig, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription,
-    WithdrawnSinks, Writer, explain,
+    BudgetShare, DestinationConfig, HintSubscription, Housekeeping, LaneConnection, OpenOutbox, Outbox, ReaderThread,
+    TopicCoverage, WithdrawnSinks, WriteHint, WriterThread, explain,
 };
 use litepost_postgres::{Backlog, Limit, PostgresStore, Sequencer};
 use litepost_store::lanes::StartPosition;
@@ -37,7 +37,7 @@ pub(super) fn open(
     store: &PostgresStore,
     config: &OutboxConfig,
     destinations: &[DestinationConfig],
-    share: Share,
+    share: BudgetShare,
     unrouted: UnroutedRetention,
     stop: CancellationToken,
     until_idle: bool,
@@ -63,14 +63,14 @@ pub(super) fn open(
         Arc::new(PostgresOutbox { store: store.clone(), hint: Mutex::default(), backlog, replaced: replaced.clone() });
     let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox), config.location()))?;
 
-    let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, Coverage::default());
+    let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, TopicCoverage::default());
     coverage.set(destinations);
     let house = Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle)
         .covering(coverage.clone(), WithdrawnSinks::default());
     let no_thread =
         |error: std::io::Error| StoreError::Unavailable { doing: "starting a thread", reason: error.to_string() };
-    let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
-    let reader = Reader::start(log, Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
+    let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
+    let reader = ReaderThread::start(log, Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
     Ok(Opened {
         outbox: OpenOutbox { reader, writer, coverage, outbox },
         origin,
@@ -105,7 +105,7 @@ fn on_sequenced(
 struct PostgresOutbox {
     store: PostgresStore,
     /// The reader's. Hints cost producers nothing, so it stays when its subscription ends.
-    hint: Mutex<Option<Hint>>,
+    hint: Mutex<Option<WriteHint>>,
     /// What a drain must deliver although it is not in the log yet.
     backlog: Mutex<Option<Backlog>>,
     replaced: CancellationToken,
@@ -116,7 +116,7 @@ impl Outbox for PostgresOutbox {
         &self.store
     }
 
-    fn watch(&self, hint: Hint) -> Subscription {
+    fn watch(&self, hint: WriteHint) -> HintSubscription {
         *self.hint.lock().unwrap_or_else(PoisonError::into_inner) = Some(hint);
         Box::new(())
     }

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use futures_util::future;
 use litepost_engine::log_scope::outbox_span;
-use litepost_engine::{DestinationConfig, LaneMemory, LaneReport, Order, Orders, Pulse, RunReport, Shares, rng};
+use litepost_engine::{
+    DestinationConfig, DestinationUpdate, DestinationUpdates, LaneMemory, LaneReport, RelayHeartbeats, RunReport,
+    SharedBudget, rng,
+};
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -44,7 +47,7 @@ pub struct Reloaded {
 
 pub(super) struct Request {
     config: RelayConfig,
-    /// See [`Order::is_reload`].
+    /// See [`DestinationUpdate::is_reload`].
     is_reload: bool,
     answer: oneshot::Sender<Reloaded>,
 }
@@ -90,7 +93,7 @@ struct Running {
     id: usize,
     config: Unpacked,
     stop: CancellationToken,
-    orders: Option<mpsc::UnboundedSender<Order>>,
+    orders: Option<mpsc::UnboundedSender<DestinationUpdate>>,
     scheduler: Scheduler,
     /// Dropped, and so answered, when its task has ended.
     ended: Vec<oneshot::Sender<()>>,
@@ -112,9 +115,9 @@ pub(super) struct Fleet {
     reloads: bool,
     owner: String,
     notifier: Arc<Notifier>,
-    shares: Arc<Shares>,
+    shares: Arc<SharedBudget>,
     turns: Arc<Turns>,
-    pulse: Pulse,
+    pulse: RelayHeartbeats,
     unrouted: UnroutedRetention,
     tasks: JoinSet<(usize, Vec<DetailedReport>)>,
     running: Vec<Running>,
@@ -131,7 +134,7 @@ impl Fleet {
         stop: CancellationToken,
         until_idle: bool,
         reloads: bool,
-        pulse: Pulse,
+        pulse: RelayHeartbeats,
         unrouted: UnroutedRetention,
     ) -> Self {
         Self {
@@ -203,7 +206,7 @@ impl Fleet {
             stop: stop.clone(),
             until_idle: self.until_idle,
             final_drain: self.final_drain,
-            orders: Orders {
+            orders: DestinationUpdates {
                 inbox: self.reloads.then_some(receiver),
                 waiting,
                 intermittent: self.turns.limited_for(&config.outbox),
@@ -288,7 +291,11 @@ impl Fleet {
                     if self.enqueues_recurring {
                         running.scheduler.configure(&source.live.recurring);
                     }
-                    let _ = orders.send(Order { destinations: source.destinations.clone(), is_reload, done: wait() });
+                    let _ = orders.send(DestinationUpdate {
+                        destinations: source.destinations.clone(),
+                        is_reload,
+                        done: wait(),
+                    });
                 }
                 _ => {
                     running.stop.cancel();

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use litepost_engine::{Dispatcher, Drained, LaneReport, WriterHandle};
+use litepost_engine::{Dispatcher, DrainOutcome, LaneReport, WriterHandle};
 use litepost_replicate::changes::snapshot::Step;
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +45,7 @@ impl Snapshots {
 
     /// Writes and delivers the unfinished snapshots, after `lanes` have been drained.
     pub(super) async fn drain(&self, lanes: &mut Dispatcher<'_>) {
-        let is_drained = |report: &LaneReport| report.drained == Drained::Everything;
+        let is_drained = |report: &LaneReport| report.drained == DrainOutcome::Everything;
         let error = loop {
             let (has_appended, end) = self.write().await;
             if has_appended {
@@ -60,7 +60,7 @@ impl Snapshots {
             }
         };
         for report in lanes.reports().iter_mut().filter(|report| is_drained(report)) {
-            report.drained = Drained::Failed { error: error.clone() };
+            report.drained = DrainOutcome::Failed { error: error.clone() };
         }
     }
 

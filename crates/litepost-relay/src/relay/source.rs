@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use litepost::connection::{self, AccessMode};
 use litepost_engine::{
-    DestinationConfig, Dispatcher, Drained, LaneMemory, LaneReport, OpenOutbox, Order, Orders, Pulse, Settings, Share,
-    failed_lanes,
+    BudgetShare, DestinationConfig, DestinationUpdate, DestinationUpdates, Dispatcher, DispatcherSettings,
+    DrainOutcome, LaneMemory, LaneReport, OpenOutbox, RelayHeartbeats, failed_lanes,
 };
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -44,8 +44,8 @@ pub(super) struct Source {
     pub(super) owner: String,
     pub(super) notifier: Arc<Notifier>,
     /// What the file may keep in memory.
-    pub(super) share: Share,
-    pub(super) pulse: Pulse,
+    pub(super) share: BudgetShare,
+    pub(super) pulse: RelayHeartbeats,
     pub(super) unrouted: UnroutedRetention,
     pub(super) turns: Arc<Turns>,
     /// Ends the task.
@@ -54,7 +54,7 @@ pub(super) struct Source {
     pub(super) stop: CancellationToken,
     pub(super) until_idle: bool,
     pub(super) final_drain: Option<std::time::Duration>,
-    pub(super) orders: Orders,
+    pub(super) orders: DestinationUpdates,
     pub(super) woken: Awakened,
     pub(super) memory: LaneMemory,
     pub(super) between: Between,
@@ -72,7 +72,7 @@ impl Source {
     }
 
     /// True if the destinations have changed. Otherwise the order is answered at once.
-    fn take_while_closed(&mut self, order: Order) -> bool {
+    fn take_while_closed(&mut self, order: DestinationUpdate) -> bool {
         let (old, new) = (&self.destinations, &order.destinations);
         let reassigns = order.is_reload && self.memory.reload_assignments(new);
         let changed = reassigns || old.len() != new.len() || old.iter().zip(new).any(|(old, new)| !old.is_same(new));
@@ -83,8 +83,8 @@ impl Source {
         changed
     }
 
-    fn settings(&self) -> Settings {
-        Settings {
+    fn settings(&self) -> DispatcherSettings {
+        DispatcherSettings {
             owner: self.owner.clone(),
             pulse: self.pulse.clone(),
             stop: self.stop.clone(),
@@ -99,7 +99,7 @@ impl Source {
     }
 
     async fn deliver(&mut self, open: &OpenOutbox, is_brief: bool) -> Vec<LaneReport> {
-        let settings = Settings { is_brief, ..self.settings() };
+        let settings = DispatcherSettings { is_brief, ..self.settings() };
         let registered = Dispatcher::register(open, &mut self.destinations, &mut self.orders, settings).await;
         let mut lanes = match registered {
             Ok(lanes) => lanes,
@@ -137,7 +137,7 @@ async fn drain_old_queue(
     lanes: &mut Dispatcher<'_>,
     stop: &CancellationToken,
 ) {
-    let drained = |reports: &[LaneReport]| reports.iter().all(|report| report.drained == Drained::Everything);
+    let drained = |reports: &[LaneReport]| reports.iter().all(|report| report.drained == DrainOutcome::Everything);
     let path = file.to_owned();
     let newest = move || litepost::sqloutbox::newest_waiting(&connection::open(&path, AccessMode::ReadOnly)?);
     let Ok(Ok(last @ 1..)) = tokio::task::spawn_blocking(newest).await else { return };
@@ -152,14 +152,15 @@ async fn drain_old_queue(
     }
     for (namespace, rows) in waiting().await {
         let (takers, _) = open.coverage.of(&namespace);
-        let late =
-            |report: &&mut LaneReport| report.drained == Drained::Everything && takers.contains(&report.destination);
+        let late = |report: &&mut LaneReport| {
+            report.drained == DrainOutcome::Everything && takers.contains(&report.destination)
+        };
         for report in lanes.reports().iter_mut().filter(late) {
             let error = format!(
                 "{rows} rows of {namespace} in sqloutbox's queue cannot be imported; run `litepost verify` for \
                      details"
             );
-            report.drained = Drained::Failed { error };
+            report.drained = DrainOutcome::Failed { error };
         }
     }
 }

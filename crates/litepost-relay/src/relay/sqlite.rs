@@ -13,8 +13,8 @@ use litepost::write_lock::MigrationGuard;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::Seq;
 use litepost_engine::{
-    Coverage, DestinationConfig, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription,
-    Unpruned, WithdrawnSinks, Writer, explain,
+    BudgetShare, DestinationConfig, HintSubscription, Housekeeping, HousekeepingCarryover, LaneConnection, OpenOutbox,
+    Outbox, ReaderThread, TopicCoverage, WithdrawnSinks, WriteHint, WriterThread, explain,
 };
 use litepost_replicate::changes::snapshot;
 use litepost_store::{LaneWrite, Store};
@@ -46,7 +46,7 @@ pub(super) struct Opened {
 
 impl Opened {
     /// Waits for the threads. Returns the writing connection if it can be used again. Blocks.
-    pub(super) fn close(self) -> Option<(FileConnection, Unpruned)> {
+    pub(super) fn close(self) -> Option<(FileConnection, HousekeepingCarryover)> {
         let OpenOutbox { reader, writer, .. } = self.outbox;
         drop(reader);
         let (lanes, unpruned) = writer.finish::<SqliteLanes>()?;
@@ -68,11 +68,11 @@ pub(super) struct Opening {
     /// The connection that has found work, if there was one.
     pub(super) connection: Option<FileConnection>,
     pub(super) applied: AppliedChanges,
-    pub(super) unpruned: Unpruned,
+    pub(super) unpruned: HousekeepingCarryover,
     pub(super) withdrawn: WithdrawnSinks,
     pub(super) migrations: Arc<MigrationGuard>,
     pub(super) notifier: Arc<Notifier>,
-    pub(super) share: Share,
+    pub(super) share: BudgetShare,
     pub(super) unrouted: UnroutedRetention,
     /// Stops the relay.
     pub(super) stop: CancellationToken,
@@ -87,7 +87,7 @@ impl Opening {
         let Self {
             config, destinations, connection, applied, unpruned, notifier, share, unrouted, stop, session, ..
         } = self;
-        let (path, coverage) = (&config.path, Coverage::default());
+        let (path, coverage) = (&config.path, TopicCoverage::default());
         coverage.set(&destinations);
         if connection.is_none() && destinations.iter().any(crate::replica::is_replica) {
             crate::replica::create_outbox(&config)?;
@@ -124,9 +124,9 @@ impl Opening {
         let house = if is_disk_low { house } else { house.after(unpruned) };
         let no_thread =
             |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
-        let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
+        let writer = WriterThread::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
         let reader =
-            Reader::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
+            ReaderThread::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
         Ok(Opened { outbox: OpenOutbox { reader, writer, coverage, outbox }, file, origin, captures })
     }
 }
@@ -157,7 +157,7 @@ impl Outbox for SqliteOutbox {
         &self.store
     }
 
-    fn watch(&self, hint: Hint) -> Subscription {
+    fn watch(&self, hint: WriteHint) -> HintSubscription {
         self.notifier.watch(self.store.path(), hint)
     }
 
@@ -182,7 +182,7 @@ pub(super) struct SqliteLanes {
     disk: Disk,
     unrouted: UnroutedRetention,
     path: PathBuf,
-    coverage: Coverage,
+    coverage: TopicCoverage,
     capture: ReplicaCapture,
     /// Last, because it must outlive the other connections.
     opened: FileConnection,

@@ -15,8 +15,8 @@ use litepost_store::routing::first_era;
 use litepost_store::snapshot::OutboxIdentity;
 
 use crate::config::{Config, Destination, OutboxFile, Policy, Start};
-use crate::inspect::Finding;
-use crate::sink::{LedgerOf, LedgerRow, SinkFactory};
+use crate::inspect::InspectionFinding;
+use crate::sink::{LedgerRow, LedgerSelector, SinkFactory};
 use crate::stores::Location;
 
 /// The detection for one destination of one outbox file.
@@ -55,7 +55,7 @@ struct Known {
 }
 
 /// For each outbox file of `destination`, the rename that would keep a relay from delivering.
-pub fn findings(config: &Config, destination: &Destination) -> impl Future<Output = Vec<Finding>> + use<> {
+pub fn findings(config: &Config, destination: &Destination) -> impl Future<Output = Vec<InspectionFinding>> + use<> {
     let files = config.files();
     let files = files.iter().filter(|file| file.routes.iter().any(|(route, _)| route.name == destination.name));
     let detectors: Vec<Detector> = files.map(|file| Detector::new(config, file, destination)).collect();
@@ -109,7 +109,7 @@ impl Detector {
     }
 
     /// The reason not to deliver, if there is one.
-    pub(crate) async fn find(&self) -> Result<Option<Finding>, Unavailable> {
+    pub(crate) async fn find(&self) -> Result<Option<InspectionFinding>, Unavailable> {
         if self.table.is_some()
             && let Some(from) = self.in_file(Self::former_taker).await?
         {
@@ -121,7 +121,7 @@ impl Detector {
                 quoted(&from),
                 self.config_flag
             );
-            return Ok(Some(Finding::broken(message, hint)));
+            return Ok(Some(InspectionFinding::broken(message, hint)));
         }
         if !self.factory.remembers() || !self.factory.needs_watermark() {
             return Ok(None);
@@ -129,7 +129,7 @@ impl Detector {
         let known = self.in_file(Self::known).await?;
         if let Some((from, to)) = known.unfinished.iter().find(|(from, to)| *self.name == *from || *self.name == *to) {
             let message = format!("the rename of {from} to {to} is not finished");
-            return Ok(Some(Finding::broken(message, format!("run {}", self.command(from, to)))));
+            return Ok(Some(InspectionFinding::broken(message, format!("run {}", self.command(from, to)))));
         }
         if known.candidates.is_empty() {
             return Ok(None);
@@ -152,7 +152,7 @@ impl Detector {
                     quoted(from),
                     self.config_flag
                 );
-                return Ok(Some(Finding::broken(message, hint)));
+                return Ok(Some(InspectionFinding::broken(message, hint)));
             }
         }
         Ok(None)
@@ -208,7 +208,7 @@ impl Detector {
     }
 
     async fn rows(&self, known: &Known, destination: &str, epoch: i64) -> Result<Vec<LedgerRow>, Unavailable> {
-        let who = LedgerOf { origin: known.origin.clone(), epoch, destination: destination.to_owned() };
+        let who = LedgerSelector { origin: known.origin.clone(), epoch, destination: destination.to_owned() };
         Ok(self.factory.ledger(&who).await?.unwrap_or_default())
     }
 

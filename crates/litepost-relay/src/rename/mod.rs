@@ -18,7 +18,7 @@ pub(crate) use detect::Detector;
 pub use detect::{findings, former_taker};
 
 use crate::config::{Destination, OutboxFile};
-use crate::sink::LedgerOf;
+use crate::sink::LedgerSelector;
 
 /// Why a rename was not finished.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub async fn last_applied(outbox: &OutboxFile, old: &str, successor: &Destinatio
     let OutboxIdentity { origin, epoch: newest } = outbox.location().store().read(|snapshot| snapshot.identity())?;
     let mut last = None;
     for epoch in 1..=newest {
-        let who = LedgerOf { origin: origin.clone(), epoch, destination: old.to_owned() };
+        let who = LedgerSelector { origin: origin.clone(), epoch, destination: old.to_owned() };
         for row in successor.factory.ledger(&who).await?.unwrap_or_default() {
             last = last.max(row.events.iter().map(|(seq, _)| *seq).chain([row.seq]).max());
         }
@@ -63,8 +63,8 @@ pub async fn rename(
 ) -> Result<(), RenameError> {
     let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
     let (OutboxIdentity { origin, epoch }, history) = outbox.location().store().read(read)?;
-    let old = LedgerOf { origin, epoch, destination: from.to_owned() };
-    let new = LedgerOf { destination: to.name.to_string(), ..old.clone() };
+    let old = LedgerSelector { origin, epoch, destination: from.to_owned() };
+    let new = LedgerSelector { destination: to.name.to_string(), ..old.clone() };
     let splits = history.splits_that_count();
 
     let begun =

@@ -23,7 +23,7 @@ use litepost_store::earlier;
 use self::moved::{Found, Moved};
 use self::parents::Parents;
 use self::uncertain::UncertainEvents;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::rename::Detector;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 use crate::stores::Location;
@@ -52,7 +52,7 @@ impl SinkFactory for Checked {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            if let Some(Finding { message, hint, .. }) = self.renames.find().await? {
+            if let Some(InspectionFinding { message, hint, .. }) = self.renames.find().await? {
                 return Err(Unavailable::stopped(StopReason::Renamed, &message, &hint));
             }
             let inner = self.inner.connect(context).await?;

@@ -14,7 +14,7 @@ use litepost_store::clock;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{PredecessorDestination, predecessors, undelivered};
 
-use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
+use crate::sink::{LedgerRow, LedgerSelector, SinkContext, SinkFactory};
 use crate::stores::Location;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
@@ -215,7 +215,8 @@ async fn rows(
     other: &PredecessorDestination,
 ) -> Result<Vec<LedgerRow>, Unavailable> {
     for epoch in (1..=context.epoch).rev() {
-        let who = LedgerOf { origin: context.origin.to_string(), epoch, destination: other.destination().to_owned() };
+        let who =
+            LedgerSelector { origin: context.origin.to_string(), epoch, destination: other.destination().to_owned() };
         let mut rows = factory.ledger(&who).await?.unwrap_or_default();
         rows.retain(|row| other.wrote((epoch, row.generation)));
         if !rows.is_empty() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::{DeliveryOrder, OperatorDecisions};
 use litepost_core::{OrderingGroup, Rejection, Seq, Unavailable};
-use litepost_engine::sink::Uncertain;
+use litepost_engine::sink::PossiblyAppliedEvents;
 use litepost_store::dead::DeadSummary;
 use litepost_store::{Snapshot, StoreError, operations};
 
@@ -60,7 +60,7 @@ impl UncertainEvents {
         Ok(None)
     }
 
-    async fn is_followed(&mut self, seq: Seq, uncertain: Arc<dyn Uncertain>) -> Result<bool, Unavailable> {
+    async fn is_followed(&mut self, seq: Seq, uncertain: Arc<dyn PossiblyAppliedEvents>) -> Result<bool, Unavailable> {
         if self.followed.is_none() {
             let (outbox, context) = (self.outbox.clone(), self.context.clone());
             self.followed =
@@ -101,7 +101,7 @@ impl UncertainEvents {
 fn followed(
     state: &dyn Snapshot,
     context: &SinkContext,
-    uncertain: &dyn Uncertain,
+    uncertain: &dyn PossiblyAppliedEvents,
 ) -> Result<HashSet<Seq>, StoreError> {
     let (destination, orders) = (&*context.destination, [DeliveryOrder::InOrder, DeliveryOrder::OutOfOrder]);
     let (split, mut last_in_doubt, mut followed) = (state.split(destination)?, HashMap::new(), HashSet::new());

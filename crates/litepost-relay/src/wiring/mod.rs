@@ -227,8 +227,8 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     })
 }
 
-fn pace(pace: config::Pace) -> relay::Pace {
-    relay::Pace {
+fn pace(pace: config::Pace) -> relay::PollingPolicy {
+    relay::PollingPolicy {
         rest: milliseconds(pace.rest_ms),
         rest_from: pace.rest_from,
         interval: milliseconds(pace.interval_ms),

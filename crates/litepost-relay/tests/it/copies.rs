@@ -9,7 +9,7 @@ use litepost::incarnation;
 use litepost::operate::{AuditAttribution, EpochChangeReport, Operator};
 use litepost_core::{Outcome, Seq, Unavailable};
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::{Drained, Relay, RunReport};
+use litepost_relay::relay::{DrainOutcome, Relay, RunReport};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::Connection;
 use tokio::sync::Notify;
@@ -49,7 +49,7 @@ pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> EpochChangeReport {
 
 #[track_caller]
 pub(crate) fn refused(report: &RunReport) {
-    let Drained::Failed { error } = only(report) else { panic!("{report:?}") };
+    let DrainOutcome::Failed { error } = only(report) else { panic!("{report:?}") };
     assert!(error.contains("is a copy of the outbox (a restored backup"), "{error}");
     assert!(error.contains("`litepost adopt`") && error.contains("`litepost fast-forward`"), "{error}");
 }

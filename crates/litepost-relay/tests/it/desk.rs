@@ -9,7 +9,7 @@ use litepost::connection::{AccessMode, ConnectionOptions};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::{Drained, Relay, RunReport};
+use litepost_relay::relay::{DrainOutcome, Relay, RunReport};
 use litepost_testkit::Patience;
 use rusqlite::Connection;
 use tempfile::TempDir;
@@ -207,7 +207,7 @@ impl Running {
 }
 
 /// How the only lane of a run ended.
-pub(crate) fn only(report: &RunReport) -> &Drained {
+pub(crate) fn only(report: &RunReport) -> &DrainOutcome {
     assert_eq!(report.lanes.len(), 1, "{report:?}");
     &report.lanes[0].drained
 }
@@ -215,7 +215,7 @@ pub(crate) fn only(report: &RunReport) -> &Drained {
 /// The errors of the lanes that are unavailable or have failed, one per line.
 pub(crate) fn errors(report: &RunReport) -> String {
     let errors = report.lanes.iter().filter_map(|lane| match &lane.drained {
-        Drained::Unavailable { error } | Drained::Failed { error } => Some(error.as_str()),
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => Some(error.as_str()),
         _ => None,
     });
     errors.collect::<Vec<_>>().join("\n")

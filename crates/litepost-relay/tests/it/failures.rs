@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use rusqlite::Connection;
 
 use crate::desk::{Desk, only};
@@ -108,10 +108,13 @@ async fn a_drain_says_what_could_not_be_delivered() {
     desk.config("", None, Some(""));
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[1, -1]);
     let report = desk.drain().await;
-    assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("does not exist")), "{report:?}");
+    assert!(
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("does not exist")),
+        "{report:?}"
+    );
     desk.target();
     let report = desk.drain().await;
-    assert_eq!(*only(&report), Drained::Blocked { lines: 1 });
+    assert_eq!(*only(&report), DrainOutcome::Blocked { lines: 1 });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,7 +133,7 @@ async fn a_hole_in_the_log_stops_the_destination_and_names_what_is_missing() {
     desk.outbox.execute_batch(&trigger[start..end]).unwrap();
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), Drained::Stalled { expected, found } if expected.0 == 3 && found.0 == 4),
+        matches!(only(&report), DrainOutcome::Stalled { expected, found } if expected.0 == 3 && found.0 == 4),
         "{report:?}"
     );
     assert_eq!(desk.audit(), ["1", "2"], "what is before the hole is delivered, nothing behind it");
@@ -161,7 +164,7 @@ async fn a_restored_outbox_is_recognised_by_the_ledger_and_applies_nothing() {
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), Drained::Unavailable { error } if error.contains("restored from a backup or copied")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("restored from a backup or copied")),
         "{report:?}"
     );
     assert_eq!(desk.stock(), [(1, 1), (2, 1)], "the new event is neither applied nor taken for applied");

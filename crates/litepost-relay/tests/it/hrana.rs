@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
 use litepost_testkit::servers::Turso;
 use litepost_testkit::tls::Certificate;
@@ -143,7 +143,7 @@ async fn a_stream_is_followed_to_its_base_url_and_a_redirect_never_to_another_ho
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[i64::from(status)]);
         let report = desk.drain().await;
         assert!(
-            matches!(only(&report), Drained::Unavailable { error } if error.contains("not followed")),
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("not followed")),
             "{report:?}"
         );
         server.heal();
@@ -160,7 +160,7 @@ async fn a_wrong_token_stops_everything_and_is_never_told() {
     config(&desk, &server.url(), IMPATIENT, ", auth_token = \"wr0ng-secret\"");
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     let report = desk.drain().await;
-    let Drained::Unavailable { error } = only(&report) else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     // The server's answer repeats the token; what people see does not.
     assert!(error.contains("401") && error.contains("not the right token") && !error.contains("wr0ng"), "{error}");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
@@ -196,7 +196,7 @@ async fn an_answer_without_an_end_is_cut_off_and_costs_no_event_an_attempt() {
     config(&desk, &format!("http://127.0.0.1:{port}"), IMPATIENT, ", batch_timeout_ms = 20000");
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     let done = desk.drain().await;
-    let Drained::Unavailable { error } = only(&done) else { panic!("{done:?}") };
+    let DrainOutcome::Unavailable { error } = only(&done) else { panic!("{done:?}") };
     assert!(error.contains("sent a response larger than 67108864 bytes"), "{error}");
     assert!(most.load(Ordering::SeqCst) < 96 << 20, "{} bytes were taken", most.load(Ordering::SeqCst));
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
@@ -288,7 +288,7 @@ async fn a_server_that_ignores_conditions_is_told_at_connect() {
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), Drained::Unavailable { error }
+        matches!(only(&report), DrainOutcome::Unavailable { error }
             if error.contains("does not support conditional Hrana batches")),
         "{report:?}"
     );
@@ -325,7 +325,7 @@ mod system {
             config(&desk, &url, "", &trusted);
             let report = desk.drain().await;
             assert!(
-                matches!(only(&report), Drained::Unavailable { error } if error.contains("certificate")),
+                matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("certificate")),
                 "{report:?}"
             );
         }
@@ -452,7 +452,10 @@ mod system {
         lock.execute_batch("BEGIN IMMEDIATE").unwrap();
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
         let report = desk.drain().await;
-        assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("SQLITE_BUSY")), "{report:?}");
+        assert!(
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("SQLITE_BUSY")),
+            "{report:?}"
+        );
         lock.execute_batch("ROLLBACK").unwrap();
         // Far more attempts than max_attempts allows.
         desk.statement("later", "INSERT INTO nowhere VALUES (?, 1)", &[1]);

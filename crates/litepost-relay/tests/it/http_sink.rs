@@ -11,7 +11,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 
 use crate::desk::{Desk, only};
 
@@ -178,7 +178,7 @@ async fn a_redirect_is_not_followed() {
     let mut desk = desk(&server.url(), "", "");
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
-    let Drained::Unavailable { error } = only(&report) else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert_eq!(
         *error,
         format!("{} answered 302 Found (redirects are not followed; set url to the new address)", server.url())
@@ -209,7 +209,7 @@ async fn a_server_that_hangs_costs_no_attempt_and_is_told() {
     let mut desk = desk(&server.url(), "", "timeout_ms = 100");
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
-    let Drained::Unavailable { error } = only(&report) else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert_eq!(*error, format!("{}: error sending request: operation timed out", server.url()));
     assert_eq!((dead(&desk), desk.number("SELECT count(*) FROM litepost_blocked")), (String::new(), 0));
     server.script.lock().unwrap().clear();
@@ -251,7 +251,7 @@ async fn a_server_that_is_not_there_is_told() {
     let mut desk = desk(&url.replace("http://", "http://user:hunter22@"), "", "");
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
-    let Drained::Unavailable { error } = only(&report) else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert!(error.starts_with(&url) && error.contains("Connection refused"), "{error}");
     assert!(!error.contains("hunter22"), "{error}");
 }
@@ -264,7 +264,7 @@ async fn what_is_configured_never_shows_whatever_the_server_says() {
     let mut desk = desk(&format!("{}?key=k3y-value", server.url()), "", connection);
     desk.event("orders", "k", "1");
     let report = desk.drain().await;
-    let Drained::Unavailable { error } = only(&report) else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert!(!error.contains("s3cret-token"), "{error}");
     let shown = desk.text("SELECT coalesce(state_error, '') FROM litepost_cursor");
     assert!(!shown.contains("s3cret-token"), "{shown}");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 
 use crate::desk::{Desk, only};
 use crate::lanes::{Sqlite, Target as _};
@@ -42,7 +42,7 @@ async fn a_drain_beside_a_living_relay_leaves_the_lane_to_it() {
     desk.event("orders", "k", "1");
     desk.until("the relay delivers", |d| d.audit() == ["1"]).await;
     let report = desk.drain().await;
-    assert!(matches!(only(&report), Drained::HeldElsewhere { .. }), "{report:?}");
+    assert!(matches!(only(&report), DrainOutcome::HeldElsewhere { .. }), "{report:?}");
     relay.stop().await;
 }
 

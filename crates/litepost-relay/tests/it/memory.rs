@@ -7,7 +7,7 @@ use litepost::lanes::FormerAssignment;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::sink::{Batch, LedgerOf, LogPeek, Sink, SinkContext, SinkFactory};
+use litepost_relay::sink::{Batch, LedgerSelector, LogPeek, Sink, SinkContext, SinkFactory};
 use litepost_relay::sinks::ledger_ddl;
 
 use crate::desk::Desk;
@@ -119,7 +119,7 @@ async fn an_event_is_passed_over_only_if_it_is_the_one_that_was_applied() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_lane_of_a_ledger_is_shown_with_what_it_remembers_itself() {
     for (target, factory) in targets() {
-        let who = LedgerOf { origin: "o".into(), epoch: 1, destination: "shop.copy".into() };
+        let who = LedgerSelector { origin: "o".into(), epoch: 1, destination: "shop.copy".into() };
         assert_eq!(factory.ledger(&who).await.unwrap(), Some(Vec::new()), "{}: there is none yet", target.kind());
         // As a crash between the two leaves it on a server.
         let (first_table, _) = ledger_ddl(target.kind()).unwrap().0.split_once(';').unwrap();
@@ -145,7 +145,7 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
     let target = Target::libsql();
     target.sql(STOCK);
     let lane = context(0, Lane::ONLY, 1, &[]);
-    let who = LedgerOf { origin: "o".into(), epoch: 1, destination: "shop.copy".into() };
+    let who = LedgerSelector { origin: "o".into(), epoch: 1, destination: "shop.copy".into() };
     let said = async |keys: &str| match factory(&target, keys).connect(&lane).await {
         Ok(_) => panic!("{keys}: it connects"),
         Err(refused) => refused.message,

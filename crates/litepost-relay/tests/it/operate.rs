@@ -11,7 +11,7 @@ use litepost::StoreError;
 use litepost::dead::{self, DeadFilter};
 use litepost::operate::{AuditAttribution, NewBody, OperationScope, Operator, RewindTo};
 use litepost_core::Seq;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
@@ -227,7 +227,7 @@ async fn paused_topics_keys_and_destinations_wait_until_they_are_resumed() {
     desk.event("mail", "a", "6");
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert_eq!(desk.audit(), ["1", "5", "2", "3"], "a paused destination gets nothing");
-    assert!(matches!(only(&desk.drain().await), Drained::Paused));
+    assert!(matches!(only(&desk.drain().await), DrainOutcome::Paused));
     desk.deed(|o| o.resume("shop.audit", &OperationScope::Destination)).await.unwrap();
     desk.until("all is there", |d| d.audit().len() == 6).await;
     assert!(desk.deed(|o| o.resume("shop.audit", &OperationScope::Destination)).await.is_err());

@@ -4,7 +4,7 @@ use std::fs;
 
 use litepost::NewEvent;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, consume_with};
 use litepost_testkit::http::{HttpServer, Taken};
 use sha2::{Digest as _, Sha256};
@@ -62,7 +62,7 @@ fn what_is_large_goes_to_the_store_first_and_waits_when_it_cannot() {
     desk.write(NewEvent::new("orders", &large[..]), Some("k"), &large);
     desk.write(NewEvent::new("orders", "small"), Some("k"), b"small");
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("claim check") && error.contains("store"), "{error}");
     assert_eq!((server.asked(), desk.dead()), (0, 0), "nothing leaves before its payload is safe");
     fs::create_dir(desk.path("store")).unwrap();
@@ -165,7 +165,7 @@ mod system {
         desk.write(NewEvent::new("orders", &large[..]), Some("k"), &large);
         desk.write(NewEvent::new("payments.eu", "card 4242"), Some("k"), b"");
         let report = desk.drain();
-        let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+        let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
         assert!(error.contains("claim check: s3://payloads/shop/out") && error.contains("NoSuchBucket"), "{error}");
         assert_eq!((server.asked(), desk.dead()), (0, 0), "nothing leaves before its payload is safe");
         account.script("bucket", "payloads");

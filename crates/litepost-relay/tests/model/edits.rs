@@ -1,7 +1,7 @@
 //! The steps that change the configuration. Running relays reload it at once.
 
 use litepost_core::Ordering;
-use litepost_relay::relay::{Drained, RunReport};
+use litepost_relay::relay::{DrainOutcome, RunReport};
 use litepost_store::operations::destinations;
 
 use crate::layout::{Destination, Presence, is_sql, place};
@@ -130,7 +130,7 @@ pub(crate) fn withdraw_refused_splits(world: &mut World<'_>, report: &RunReport)
     let is_refusal =
         |error: &str| error.contains("cannot reassign lanes") || error.contains("make one change at a time");
     for lane in &report.lanes {
-        if matches!(&lane.drained, Drained::Failed { error } if is_refusal(error)) {
+        if matches!(&lane.drained, DrainOutcome::Failed { error } if is_refusal(error)) {
             let split = world.read(|state| state.split(&lane.destination));
             let slot = world.layout.slot_of(&lane.destination);
             let destination = &mut world.layout.0[slot];

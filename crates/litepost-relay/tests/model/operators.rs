@@ -3,7 +3,7 @@
 use std::cell::RefMut;
 
 use litepost_core::Seq;
-use litepost_relay::relay::{Drained, RunReport};
+use litepost_relay::relay::{DrainOutcome, RunReport};
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::rename::rename;
 use litepost_store::dead::DeadFilter;
@@ -195,7 +195,7 @@ pub(crate) fn free_removed_ledgers(world: &World<'_>) {
 /// Skips the replays that keep a table from moving, as the error suggests. A removed destination makes no dead letter of them.
 pub(crate) fn skip_refused_replays(world: &mut World<'_>, report: &RunReport) {
     for lane in &report.lanes {
-        let Drained::Unavailable { error } = &lane.drained else { continue };
+        let DrainOutcome::Unavailable { error } = &lane.drained else { continue };
         if let ["event", seq, "is", "a", "replay", "that", name, ..] = error.split(' ').collect::<Vec<_>>()[..] {
             assert_eq!(world.plan.on_reject, OnReject::Hold, "stuck: {error}");
             let (seq, slot) = (Seq(seq.parse().unwrap()), world.layout.slot_of(name));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{AppliedEvents, Ordering, OrderingGroup, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
-use litepost_engine::sink::PerEvent;
+use litepost_engine::sink::PerEventSettings;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::Connection;
 
@@ -129,8 +129,8 @@ impl SinkFactory for Factory {
         is_sql(self.slot).then(|| Arc::clone(&self.configured))
     }
 
-    fn per_event(&self) -> Option<PerEvent> {
-        matches!(self.slot, 1 | 2).then_some(PerEvent { parallel: 3, limits_time: false })
+    fn per_event(&self) -> Option<PerEventSettings> {
+        matches!(self.slot, 1 | 2).then_some(PerEventSettings { parallel: 3, limits_time: false })
     }
 
     fn extra_settings(&self) -> litepost_engine::extra::ExtraSettings {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use litepost_core::{BreakerPolicy, RetryPolicy};
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::{Drained, Relay, RelayConfig, RunReport};
+use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
 use litepost_relay::stores;
 use litepost_store::operations::{AuditAttribution, Operator};
 use litepost_store::{Snapshot, Store, StoreError, StoreReader, clock};
@@ -221,7 +221,11 @@ impl<'a> World<'a> {
     fn drain(&mut self) -> RunReport {
         operators::free_removed_ledgers(self);
         let report = runtime().block_on(Relay::new(self.relay_config(false)).run_until_idle(future::pending()));
-        if report.lanes.iter().all(|lane| matches!(lane.drained, Drained::Everything | Drained::Blocked { .. })) {
+        if report
+            .lanes
+            .iter()
+            .all(|lane| matches!(lane.drained, DrainOutcome::Everything | DrainOutcome::Blocked { .. }))
+        {
             self.confirm();
         }
         observe::check_reports(self);

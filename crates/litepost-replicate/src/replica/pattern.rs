@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures_util::future::BoxFuture;
 use litepost::location::PathPattern;
 use litepost_core::{Unavailable, UnavailableKind};
-use litepost_engine::inspect::Finding;
+use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::sink::{Sink, SinkContext, SinkFactory};
 
 use super::member::Member;
@@ -62,11 +62,11 @@ impl SinkFactory for Factory {
     }
 
     /// The first file stands for all.
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             match self.pattern.files().first() {
                 Some(file) => self.of(file).inspect(context).await,
-                None => Ok(vec![Finding::weaker("the target was not checked, because no file matches", "")]),
+                None => Ok(vec![InspectionFinding::weaker("the target was not checked, because no file matches", "")]),
             }
         })
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Outcome, StopReason, Unavailable, UnavailableKind};
-use litepost_engine::inspect::Finding;
+use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::log_scope::in_current_span;
 use litepost_engine::sink::{Batch, Sink, SinkContext, SinkFactory};
 use litepost_store::clock;
@@ -70,23 +70,22 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let (replication, (reply, planned)) = (self.replication.clone(), oneshot::channel());
             spawn(move || drop(reply.send(replication.plan())))?;
             let plan = match planned.await.map_err(|_| ended())? {
                 Ok(plan) => plan,
                 Err(Error::Target(trouble)) => return Err(trouble),
-                Err(error) => return Ok(vec![Finding::broken(error.to_string(), error.hint())]),
+                Err(error) => return Ok(vec![InspectionFinding::broken(error.to_string(), error.hint())]),
             };
             let tables = plan.tables.iter().map(|table| {
                 let copy = format!("a copy of table {}", table.name);
-                if table.copy { Finding::creates(copy) } else { Finding::found(copy) }
+                if table.copy { InspectionFinding::creates(copy) } else { InspectionFinding::found(copy) }
             });
-            let skipped = plan
-                .skipped
-                .iter()
-                .map(|table| Finding::weaker(format!("table {} is skipped: {}", table.name, table.reason), ""));
+            let skipped = plan.skipped.iter().map(|table| {
+                InspectionFinding::weaker(format!("table {} is skipped: {}", table.name, table.reason), "")
+            });
             Ok(tables.chain(skipped).collect())
         })
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use litepost_core::{Event, EventRef, Payload, Rejection};
 use litepost_engine::extra::ExtraSettings;
-use litepost_engine::transform::Transform;
+use litepost_engine::transform::EventTransform;
 use rusqlite::types::ValueRef;
 
 pub(crate) use self::evaluator::Evaluator;
@@ -50,7 +50,7 @@ struct Expressions {
     body: Option<Query>,
 }
 
-impl Transform for Expressions {
+impl EventTransform for Expressions {
     fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
         if let Some(condition) = &self.condition
             && !self.evaluator.selects("where", condition, event)?

@@ -12,7 +12,7 @@ use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "stdout",
@@ -44,7 +44,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         Ok(encode::preview(event, self.format, origin))
     }
 

@@ -26,7 +26,7 @@ use litepost_connect::hidden::SecretUrl;
 use litepost_connect::mask::{HIDDEN, Secrets};
 use litepost_connect::{defaults, settings};
 use litepost_core::{Event, EventRef, Rejection, Unavailable, UnavailableKind};
-use litepost_engine::sink::PerEvent;
+use litepost_engine::sink::PerEventSettings;
 use reqwest::header::{HeaderName, HeaderValue};
 use reqwest::{Certificate, Client, ClientBuilder};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -38,11 +38,11 @@ use self::limit::{Limiter, Limits};
 use self::method::MethodSetting;
 use self::route::{RequestSetting, Routes, Target};
 use self::sign::Signer;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::message::Body;
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "http",
@@ -341,11 +341,11 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         request::preview(&self.endpoint, &request::mapping(&self.endpoint, origin), event)
     }
 
-    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move { inspect::inspect(&self.endpoint).await.map(|()| Vec::new()) })
     }
 
@@ -353,8 +353,11 @@ impl SinkFactory for Factory {
         self.endpoint.routes.of(event).is_ok_and(|route| route.methods.of(event).is_ok_and(method::has_body))
     }
 
-    fn per_event(&self) -> Option<PerEvent> {
-        self.endpoint.batch.is_none().then_some(PerEvent { parallel: self.endpoint.parallel, limits_time: false })
+    fn per_event(&self) -> Option<PerEventSettings> {
+        self.endpoint
+            .batch
+            .is_none()
+            .then_some(PerEventSettings { parallel: self.endpoint.parallel, limits_time: false })
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {

@@ -19,7 +19,7 @@ use crate::clock;
 use crate::shared::encode;
 use crate::shared::media_type::media_type;
 use crate::shared::message::{self, Body, HeaderRules, HeaderTemplates, Mapping};
-use crate::sink::Preview;
+use crate::sink::DeliveryPreview;
 
 /// The most headers of a request, and their most bytes. Servers allow less by default, and some close the connection
 /// instead of answering 431.
@@ -70,7 +70,7 @@ pub(super) fn mapping(endpoint: &Endpoint, origin: &Arc<str>) -> Mapping {
 }
 
 /// The request for one event, without anything that would let a reader send it.
-pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<Preview, Rejection> {
+pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<DeliveryPreview, Rejection> {
     let route = endpoint.routes.of(event.original())?;
     let Parts { method, mut url, headers, uncompressed, .. } = single(endpoint, route, mapping, event)?;
     let shown = |(name, value): (&HeaderName, &HeaderValue)| {
@@ -82,7 +82,7 @@ pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) 
     let host = url.origin().ascii_serialization();
     let rest = endpoint.secrets.mask(url.as_str().strip_prefix(&host).unwrap_or_default());
     let target = Some(format!("{method} {host}{rest}"));
-    Ok(Preview { target, headers: headers.iter().map(shown).collect(), body: uncompressed.into() })
+    Ok(DeliveryPreview { target, headers: headers.iter().map(shown).collect(), body: uncompressed.into() })
 }
 
 /// The request for one event.

@@ -12,9 +12,9 @@ use futures_util::future::BoxFuture;
 use litepost_connect::hidden::Hidden;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
-use litepost_engine::extra::{ExtraSettings, Program};
-use litepost_engine::inspect::Finding;
-use litepost_engine::sink::PerEvent;
+use litepost_engine::extra::{ExtraSettings, ProgramKind};
+use litepost_engine::inspect::InspectionFinding;
+use litepost_engine::sink::PerEventSettings;
 use secrecy::SecretString;
 use serde::Deserialize;
 
@@ -23,7 +23,7 @@ use super::pool::{Loan, Pool, Recipe};
 use super::wire::Argument;
 use super::{Launch, wire, writer};
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const HANDLER: SinkType = SinkType {
     name: "handler",
@@ -130,7 +130,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         detect_outages,
     });
     Ok(ExtraSettings::attach(Arc::new(Factory(pool)), |extra| {
-        (extra.program, extra.code, extra.calls_with_batches) = (Some(Program::Handler), code.into(), batch);
+        (extra.program, extra.code, extra.calls_with_batches) = (Some(ProgramKind::Handler), code.into(), batch);
     }))
 }
 
@@ -190,7 +190,7 @@ fn split_command(words: &[String], key: &str, base_dir: &Path) -> Result<(PathBu
 struct Factory(Arc<Pool>);
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         Ok(encode::preview(event, Format::Json, origin))
     }
 
@@ -203,7 +203,7 @@ impl SinkFactory for Factory {
     }
 
     /// A running process would not show whether the present code can be imported.
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             self.0.start(context).await?.close().await;
             Ok(Vec::new())
@@ -214,8 +214,8 @@ impl SinkFactory for Factory {
         Box::pin(self.0.close())
     }
 
-    fn per_event(&self) -> Option<PerEvent> {
-        (!self.0.recipe.takes_batches).then_some(PerEvent { parallel: 1, limits_time: true })
+    fn per_event(&self) -> Option<PerEventSettings> {
+        (!self.0.recipe.takes_batches).then_some(PerEventSettings { parallel: 1, limits_time: true })
     }
 
     fn survives_outages(&self) -> bool {

@@ -27,7 +27,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 pub(super) use handler::HANDLER;
 pub use host::{release_handler_locks, reload_handlers};
 use process::Program;
@@ -107,11 +107,11 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
     let launch =
         Launch { program, arguments: words.collect(), env, folder, options: Hidden::new(options), statements: false };
     let factory = Arc::new(Factory { launch: Arc::new(launch) });
-    Ok(ExtraSettings::attach(factory, |settings| settings.program = Some(extra::Program::Exec)))
+    Ok(ExtraSettings::attach(factory, |settings| settings.program = Some(extra::ProgramKind::Exec)))
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         Ok(encode::preview(event, Format::Json, origin))
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use litepost_core::{InlineStr, Millis, Unavailable, UnavailableKind};
 use litepost_engine::clock;
-use litepost_engine::sink::Sharing;
+use litepost_engine::sink::ResourceSharing;
 use litepost_store::failpoint::timer_ms;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -61,7 +61,7 @@ struct State {
     limit_logged_at: Option<Millis>,
     /// The calls that wait for a process.
     waiting: VecDeque<oneshot::Sender<Loan>>,
-    /// See [`Sharing::operated_at`].
+    /// See [`ResourceSharing::operated_at`].
     operated_at: Option<Millis>,
     /// Whether a task is ending the idle processes.
     is_watched: bool,
@@ -155,7 +155,7 @@ impl Pool {
             // A trial does not wait behind the calls of a full pool, whose processes show that the handler starts.
             let is_full = self.recipe.processes_max.is_some_and(|max| self.state().count_usable() >= max);
             return match sharing {
-                Some(Sharing { is_trial: true, .. }) if !is_full => self.borrow(context).await.map(Some),
+                Some(ResourceSharing { is_trial: true, .. }) if !is_full => self.borrow(context).await.map(Some),
                 Some(_) => Ok(None),
                 None => Ok(Some(self.lend(self.start(context).await?.into(), None))),
             };
@@ -227,7 +227,7 @@ impl Pool {
         has_room
     }
 
-    fn lend(self: &Arc<Self>, host: Arc<Host>, sharing: Option<Sharing>) -> Loan {
+    fn lend(self: &Arc<Self>, host: Arc<Host>, sharing: Option<ResourceSharing>) -> Loan {
         Loan { host, pool: sharing.map_or_else(Weak::new, |_| Arc::downgrade(self)), idle_ms: idle_ms(sharing) }
     }
 
@@ -286,7 +286,7 @@ fn is_usable(host: &Host, operated_at: Option<Millis>) -> bool {
     host.is_usable() && operated_at.is_none_or(|at| host.launched_at >= at)
 }
 
-fn idle_ms(sharing: Option<Sharing>) -> i64 {
+fn idle_ms(sharing: Option<ResourceSharing>) -> i64 {
     timer_ms(if sharing.is_some_and(|sharing| sharing.sleeps) { IDLE_MS.1 } else { IDLE_MS.0 }).into()
 }
 

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::media_type::{declared, is_json, media_type};
-use crate::sink::Preview;
+use crate::sink::DeliveryPreview;
 
 /// Output format of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
@@ -50,8 +50,8 @@ pub(crate) fn push_line(out: &mut Vec<u8>, event: &Event, format: Format, origin
 }
 
 /// An event as a file or a program gets it.
-pub(crate) fn preview(event: &Event, format: Format, origin: &str) -> Preview {
-    let mut preview = Preview::default();
+pub(crate) fn preview(event: &Event, format: Format, origin: &str) -> DeliveryPreview {
+    let mut preview = DeliveryPreview::default();
     push_event(&mut preview.body, event, format, origin);
     preview
 }

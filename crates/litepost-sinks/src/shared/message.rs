@@ -19,7 +19,7 @@ use super::compress::Compression;
 use super::encode::{self, Format};
 use super::media_type::{declared, media_type};
 use super::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, SinkConfigError};
+use crate::sink::{DeliveryPreview, SinkConfigError};
 
 /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
@@ -92,12 +92,17 @@ impl MessageSettings {
     }
 
     /// The message for an event, addressed to `target`.
-    pub(crate) fn preview(&self, target: &Template, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    pub(crate) fn preview(
+        &self,
+        target: &Template,
+        event: &EventRef,
+        origin: &Arc<str>,
+    ) -> Result<DeliveryPreview, Rejection> {
         let target = Some(target.render(event)?);
         let message = Mapping { compression: None, ..self.mapping(origin) }.message(event)?;
         let headers = message.headers.into_iter().chain([("content-type".into(), message.content_type)]);
         let headers = headers.map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
-        Ok(Preview { target, headers, body: message.body.into() })
+        Ok(DeliveryPreview { target, headers, body: message.body.into() })
     }
 }
 

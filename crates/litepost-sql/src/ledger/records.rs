@@ -1,4 +1,4 @@
-//! The table of [records](litepost_engine::recovery::Record).
+//! The table of [records](litepost_engine::recovery::TransactionRecord).
 //!
 //! It is optional: without it, delivery works and a restored outbox has more events in doubt. Invariant: a lane deletes its oldest
 //! records first.
@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use litepost_core::{BindValue, Unavailable};
-use litepost_engine::recovery::{Cleanup, Row, Wanted};
+use litepost_engine::recovery::{LaneLedgerRow, LedgerCleanup, RecordRange};
 use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
@@ -101,7 +101,7 @@ impl Kept {
     pub(super) fn delete_old(
         self,
         context: &SinkContext,
-        cleanup: &Cleanup,
+        cleanup: &LedgerCleanup,
         dialect: Dialect,
     ) -> Result<Vec<Guard>, Unavailable> {
         let (before, excess) = (cleanup.records_before, self.total_bytes() - share(context));
@@ -153,7 +153,7 @@ pub struct Reading {
 impl Reading {
     /// For the records that the lane of `context` wants.
     #[must_use]
-    pub fn new(context: &SinkContext, row: &Row, wanted: Wanted, dialect: Dialect) -> Self {
+    pub fn new(context: &SinkContext, row: &LaneLedgerRow, wanted: RecordRange, dialect: Dialect) -> Self {
         let mut key = key(context);
         [key[1], key[3], key[4]] = [row.epoch, row.generation, row.lane.into()].map(BindValue::Integer);
         let filter = format!("FROM {TABLE} WHERE {WHO} AND seq > {}", wanted.after);
@@ -161,7 +161,7 @@ impl Reading {
         Self { key, filter, needed, dialect }
     }
 
-    /// Selects the arguments of `Records::set_extent`.
+    /// Selects the arguments of `LoadedRecords::set_extent`.
     pub fn extent(&self) -> Result<Guard, Unavailable> {
         let integer = if matches!(self.dialect, Dialect::MySql(_)) { "SIGNED" } else { "bigint" };
         let sql = format!("SELECT min(previous_seq), CAST(sum(seq - previous_seq) AS {integer}) {}", self.filter);

@@ -3,20 +3,25 @@
 //! Called by every SQL destination, which runs them in one transaction. Invariant: a second run changes nothing.
 
 use litepost_core::{BindValue, Unavailable};
-use litepost_engine::sink::LedgerOf;
+use litepost_engine::sink::LedgerSelector;
 
 use super::{Guard, Text};
 use crate::dialect::Dialect;
 
 /// A query that returns a row if `from` has ledger rows, in any epoch.
-pub fn pending(from: &LedgerOf, dialect: Dialect) -> Result<Guard, Unavailable> {
+pub fn pending(from: &LedgerSelector, dialect: Dialect) -> Result<Guard, Unavailable> {
     let sql = "SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2";
     Ok(Text::new(sql, 2, dialect)?.guard(&names(from, &from.destination), None))
 }
 
 /// The writes, to be run only if [`pending`] has found a row. Rows that `to` has are from an earlier destination of that
 /// name, or have applied nothing.
-pub fn writes(from: &LedgerOf, to: &str, with_records: bool, dialect: Dialect) -> Result<Vec<Guard>, Unavailable> {
+pub fn writes(
+    from: &LedgerSelector,
+    to: &str,
+    with_records: bool,
+    dialect: Dialect,
+) -> Result<Vec<Guard>, Unavailable> {
     // Asked again, for a second command that has moved the rows since. The derived table is for MySQL.
     let still =
         "EXISTS (SELECT 1 FROM (SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2 LIMIT 1) one)";
@@ -39,6 +44,6 @@ pub fn writes(from: &LedgerOf, to: &str, with_records: bool, dialect: Dialect) -
     statements.iter().map(|(count, sql)| Ok(Text::new(sql, *count, dialect)?.guard(&values, None))).collect()
 }
 
-fn names(from: &LedgerOf, to: &str) -> [BindValue; 3] {
+fn names(from: &LedgerSelector, to: &str) -> [BindValue; 3] {
     [&*from.origin, &*from.destination, to].map(|text| BindValue::Text(text.to_owned()))
 }

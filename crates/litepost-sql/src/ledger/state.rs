@@ -7,8 +7,10 @@ use std::sync::atomic::Ordering;
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, BindValue, EventRef, Unavailable};
-use litepost_engine::out_of_order::Unrecorded;
-use litepost_engine::recovery::{self, Change, Conflict, Ledger, Mark, Progress, Record, STAMP_SEQ};
+use litepost_engine::out_of_order::UnrecordedOutcomes;
+use litepost_engine::recovery::{
+    self, Ledger, LedgerChange, LedgerConflict, LedgerMark, LedgerProgress, STAMP_SEQ, TransactionRecord,
+};
 use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
@@ -35,7 +37,7 @@ pub struct Claim {
 pub struct State {
     context: SinkContext,
     key: Vec<BindValue>,
-    progress: Progress,
+    progress: LedgerProgress,
     gauge: Arc<Gauge>,
     /// See [`State::take_cleanup`].
     cleanup: Vec<Guard>,
@@ -92,7 +94,7 @@ impl State {
 
     /// The lane's row, as the last transaction has left it.
     #[must_use]
-    pub fn mark(&self) -> &Mark {
+    pub fn mark(&self) -> &LedgerMark {
         self.progress.mark()
     }
 
@@ -124,7 +126,7 @@ impl State {
         self.progress.has_applied(event, order).map_err(|conflict| recovery::refuse(&self.context, &conflict))
     }
 
-    /// Selects the lane's row, for [`Mark::read`].
+    /// Selects the lane's row, for [`LedgerMark::read`].
     #[must_use]
     pub fn read(&self) -> Guard {
         self.read.guard(&self.key, None)
@@ -132,10 +134,14 @@ impl State {
 
     /// The error for a row that is no longer as it was left.
     #[must_use]
-    pub fn explain(&self, found: &Mark) -> Unavailable {
+    pub fn explain(&self, found: &LedgerMark) -> Unavailable {
         let (lane, remote, here) = (self.context.lane.index, found.token, self.context.token);
         // Otherwise an abandoned transaction has committed, or a copy of the outbox is at work. The next connection tells which.
-        if remote > here { Conflict::NewerToken { lane, remote, here }.error(&self.context) } else { super::changed() }
+        if remote > here {
+            LedgerConflict::NewerToken { lane, remote, here }.error(&self.context)
+        } else {
+            super::changed()
+        }
     }
 
     /// Fails the transaction unless the row is as it was left, for targets that do not count rows.
@@ -146,7 +152,7 @@ impl State {
 
     /// The ledger's part of a transaction that applies `events`.
     #[must_use]
-    pub fn after(&self, events: &[&EventRef], order: DeliveryOrder) -> (Vec<Guard>, Change) {
+    pub fn after(&self, events: &[&EventRef], order: DeliveryOrder) -> (Vec<Guard>, LedgerChange) {
         let now = clock::wall().0;
         let change = self.progress.change(events, order, &self.context.passed(), now);
         (self.writes(self.mark(), &change, now, &mut self.total_bytes()), change)
@@ -154,12 +160,12 @@ impl State {
 
     /// The same for consecutive transactions of `size` events in order; `None` if they must commit one by one.
     #[must_use]
-    pub fn after_each(&self, events: &[&EventRef], size: usize) -> Option<Vec<(Vec<Guard>, Change)>> {
+    pub fn after_each(&self, events: &[&EventRef], size: usize) -> Option<Vec<(Vec<Guard>, LedgerChange)>> {
         let (now, mut from, mut total_bytes) = (clock::wall().0, self.mark().clone(), self.total_bytes());
         let changes = self.progress.changes(events, size, &self.context.passed(), now)?;
-        let with_writes = |change: Change| {
+        let with_writes = |change: LedgerChange| {
             let writes = self.writes(&from, &change, now, &mut total_bytes);
-            if let Change::Advance { mark, .. } = &change {
+            if let LedgerChange::Advance { mark, .. } = &change {
                 from.clone_from(mark);
             }
             (writes, change)
@@ -167,17 +173,17 @@ impl State {
         Some(changes.into_iter().map(with_writes).collect())
     }
 
-    /// The only write of [`Change::Hold`].
+    /// The only write of [`LedgerChange::Hold`].
     #[must_use]
     pub fn hold(&self) -> Guard {
         self.hold.guard(&self.as_left(self.mark()), Some(1))
     }
 
     /// The transaction is committed.
-    pub fn committed(&mut self, change: Change) {
+    pub fn committed(&mut self, change: LedgerChange) {
         let bytes = record_of(&change).map_or(0, bytes_of);
         if let Some(transaction) = self.progress.committed(change) {
-            Unrecorded::of(&self.context).push(transaction);
+            UnrecordedOutcomes::of(&self.context).push(transaction);
         }
         self.gauge.advance(self.mark().seq, bytes);
     }
@@ -186,9 +192,9 @@ impl State {
         self.gauge.total_bytes.load(Ordering::Relaxed)
     }
 
-    fn writes(&self, from: &Mark, change: &Change, now: i64, total_bytes: &mut i64) -> Vec<Guard> {
+    fn writes(&self, from: &LedgerMark, change: &LedgerChange, now: i64, total_bytes: &mut i64) -> Vec<Guard> {
         let mut writes = match change {
-            Change::Advance { mark, .. } => {
+            LedgerChange::Advance { mark, .. } => {
                 let to = [
                     BindValue::Integer(mark.seq),
                     BindValue::Text(mark.last_hash.clone()),
@@ -196,8 +202,8 @@ impl State {
                 ];
                 vec![self.advance.guard(&[self.as_left(from), to.into()].concat(), Some(1))]
             }
-            Change::Retry { .. } => vec![self.hold(), self.delete_stamp.guard(&self.key, None)],
-            Change::Hold => vec![self.hold()],
+            LedgerChange::Retry { .. } => vec![self.hold(), self.delete_stamp.guard(&self.key, None)],
+            LedgerChange::Hold => vec![self.hold()],
         };
         let entries = change.entries();
         writes
@@ -212,7 +218,7 @@ impl State {
         writes
     }
 
-    fn as_left(&self, mark: &Mark) -> Vec<BindValue> {
+    fn as_left(&self, mark: &LedgerMark) -> Vec<BindValue> {
         self.with([self.context.token, mark.seq, mark.updated_at].map(BindValue::Integer))
     }
 
@@ -221,10 +227,10 @@ impl State {
     }
 }
 
-fn record_of(change: &Change) -> Option<&Record> {
-    if let Change::Advance { record, .. } = change { record.as_ref() } else { None }
+fn record_of(change: &LedgerChange) -> Option<&TransactionRecord> {
+    if let LedgerChange::Advance { record, .. } = change { record.as_ref() } else { None }
 }
 
-fn bytes_of(record: &Record) -> i64 {
+fn bytes_of(record: &TransactionRecord) -> i64 {
     records::ROW_BYTES.saturating_add_unsigned(record.events.len() as u64)
 }

@@ -7,8 +7,10 @@
 //!   signature, or its next transaction finds its row changed and it connects again.
 
 use litepost_core::{BindValue, Unavailable};
-use litepost_engine::recovery::{Cleanup, Entry, Ledger, Mark, Outbox, STAMP_SEQ, Stray};
-use litepost_engine::sink::{LedgerOf, SinkContext};
+use litepost_engine::recovery::{
+    Ledger, LedgerCleanup, LedgerEventRow, LedgerMark, OutboxEvidence, STAMP_SEQ, StrayLedgerEvent,
+};
+use litepost_engine::sink::{LedgerSelector, SinkContext};
 
 use super::{Guard, integer, once, text};
 use crate::dialect::Dialect;
@@ -22,12 +24,12 @@ pub(super) const INSERT_ENTRY: &str =
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
 
 /// Selects a destination's rows of all epochs. See [`litepost_engine::sink::SinkFactory::whole_ledger`].
-pub fn whole(owner: &LedgerOf, with_events: bool, dialect: Dialect) -> Result<Guard, Unavailable> {
+pub fn whole(owner: &LedgerSelector, with_events: bool, dialect: Dialect) -> Result<Guard, Unavailable> {
     select(owner, &if with_events { format!(" OR epoch = {}", owner.epoch) } else { String::new() }, dialect)
 }
 
 /// The rows, with their signatures, stamps and recoveries, the events of later epochs, and the entries that `more` adds.
-fn select(owner: &LedgerOf, more: &str, dialect: Dialect) -> Result<Guard, Unavailable> {
+fn select(owner: &LedgerSelector, more: &str, dialect: Dialect) -> Result<Guard, Unavailable> {
     let sql = format!(
         "SELECT epoch, generation, lane, lanes, seq, last_hash, updated_at, token FROM litepost_ledger \
          WHERE origin = ?1 AND destination = ?2 \
@@ -85,7 +87,8 @@ impl<'a> Statements<'a> {
     /// Selects the ledger under the outbox's first origin, while events from that time are pending.
     pub fn read_first_origin(&self) -> Result<Option<Guard>, Unavailable> {
         let first = self.context.lineage().first_origin.as_ref().filter(|(_, end)| end.head > self.context.acked);
-        let owner = first.map(|(origin, _)| LedgerOf { origin: origin.clone(), epoch: 0, ..self.context.ledger_of() });
+        let owner =
+            first.map(|(origin, _)| LedgerSelector { origin: origin.clone(), epoch: 0, ..self.context.ledger_of() });
         owner.map(|owner| select(&owner, " OR seq < 0", self.dialect)).transpose()
     }
 
@@ -93,7 +96,7 @@ impl<'a> Statements<'a> {
     pub fn insert(&self, now: i64) -> Result<Guard, Unavailable> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-        let mark = Mark::new(self.context.acked, self.context.token, now);
+        let mark = LedgerMark::new(self.context.acked, self.context.token, now);
         let numbers = [self.context.lane.count.into(), mark.seq, mark.token, mark.updated_at].map(BindValue::Integer);
         let values: Vec<BindValue> =
             key(self.context).into_iter().chain(numbers).chain([BindValue::Text(mark.last_hash)]).collect();
@@ -121,13 +124,13 @@ impl<'a> Statements<'a> {
     }
 
     /// Adds an entry to the lane's row.
-    pub fn add(&self, entry: &Entry, now: i64) -> Result<Guard, Unavailable> {
+    pub fn add(&self, entry: &LedgerEventRow, now: i64) -> Result<Guard, Unavailable> {
         once(INSERT_ENTRY, &[key(self.context), entry_values(entry, now).into()].concat(), self.dialect)
     }
 
     /// Deletes old entries. Of each row's events, the last one stays as a marker, so that a restored outbox can tell how much is
     /// forgotten.
-    pub(super) fn forget(&self, cleanup: &Cleanup, watermark: i64) -> Result<Vec<Guard>, Unavailable> {
+    pub(super) fn forget(&self, cleanup: &LedgerCleanup, watermark: i64) -> Result<Vec<Guard>, Unavailable> {
         let old = format!(
             "{WHOSE} AND seq > 0 AND applied_at < ?8 \
              AND ((generation = ?4 AND lane = ?5 AND seq <= ?6) OR (generation < ?4 AND seq <= ?7))"
@@ -158,7 +161,7 @@ impl<'a> Statements<'a> {
     /// Selects what the rows that a repair has lost track of have applied at the lane's pending positions.
     pub fn strays(&self) -> Result<Option<Guard>, Unavailable> {
         let context = self.context;
-        let Some(repair) = Outbox::of_lane(context).unfinished_repair() else { return Ok(None) };
+        let Some(repair) = OutboxEvidence::of_lane(context).unfinished_repair() else { return Ok(None) };
         let unknown = "(l.origin <> ?1 OR l.generation < ?5) AND l.destination = ?2";
         let sql = format!(
             "SELECT seq, last_hash, lane, lanes, generation FROM litepost_ledger l WHERE {unknown} AND seq > ?3 AND seq <= ?4 \
@@ -177,13 +180,13 @@ impl<'a> Statements<'a> {
     pub fn add_strays(ledger: &mut Ledger, rows: &[Vec<BindValue>]) {
         ledger.strays.extend(rows.iter().map(|row| {
             let [seq, lane, lanes, generation] = [0, 2, 3, 4].map(|at| integer(row.get(at)));
-            Stray { seq, hash: text(row.get(1)), generation, lane, lanes }
+            StrayLedgerEvent { seq, hash: text(row.get(1)), generation, lane, lanes }
         }));
     }
 }
 
 /// The last three values of [`INSERT_ENTRY`].
-pub(super) fn entry_values(entry: &Entry, now: i64) -> [BindValue; 3] {
+pub(super) fn entry_values(entry: &LedgerEventRow, now: i64) -> [BindValue; 3] {
     let (seq, text, applied_at) = entry.columns(now);
     [BindValue::Integer(seq), BindValue::Text(text), BindValue::Integer(applied_at)]
 }

@@ -16,7 +16,7 @@ use litepost_connect::defaults;
 use litepost_connect::hidden::SecretUrl;
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
 use litepost_core::Unavailable;
-use litepost_engine::inspect::Finding;
+use litepost_engine::inspect::InspectionFinding;
 use serde::Deserialize;
 
 pub use self::address::PostgresAddress;
@@ -88,8 +88,8 @@ impl Database {
 
 impl Connected {
     /// The same warning as a finding.
-    pub fn tls_finding(&self) -> Option<Finding> {
-        self.untrusted.then(|| Finding::weaker(UNTRUSTED, TRUST))
+    pub fn tls_finding(&self) -> Option<InspectionFinding> {
+        self.untrusted.then(|| InspectionFinding::weaker(UNTRUSTED, TRUST))
     }
 }
 

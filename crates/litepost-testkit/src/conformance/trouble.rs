@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use litepost::NewEvent;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 
 use super::cases::compare;
 use super::{Desk, Duplicates, Harness, Target, WRONG_PASSWORD, judge};
@@ -134,7 +134,7 @@ pub fn credentials_wrong(mut harness: impl Harness) {
     let mut desk = direct(&harness, IMPATIENT, Target::WrongCredentials);
     desk.write_many(10, 2);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(!error.contains(WRONG_PASSWORD), "{error}");
     assert_eq!(desk.delivered(), 0);
     nobody_was_blamed(&desk);

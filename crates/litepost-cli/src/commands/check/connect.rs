@@ -13,7 +13,7 @@ use litepost_relay::stores::Location;
 use litepost::schema::SchemaState;
 use litepost_core::Lane;
 use litepost_relay::config::{Config, Destination, OutboxFile, Start};
-use litepost_relay::inspect::{Finding, FindingKind};
+use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::replica::Progress;
 use litepost_relay::sink::{LogPeek, SinkContext};
 use litepost_store::status::FileStatus;
@@ -40,7 +40,7 @@ pub(super) struct Looked {
     /// Where an event could arrive twice.
     #[serde(skip_serializing_if = "Option::is_none")]
     duplicates: Option<&'static str>,
-    findings: Vec<Finding>,
+    findings: Vec<InspectionFinding>,
 }
 
 impl Looked {
@@ -61,7 +61,10 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
             reachable: true,
             acknowledged: None,
             duplicates: None,
-            findings: vec![Finding::broken("there is no destination", "add [app.NAME.sink.S] or [app.NAME.db.D]")],
+            findings: vec![InspectionFinding::broken(
+                "there is no destination",
+                "add [app.NAME.sink.S] or [app.NAME.db.D]",
+            )],
         });
     }
     let runtime = crate::hands::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
@@ -140,10 +143,10 @@ async fn target(destination: &Destination, context: &SinkContext, files: &[Outbo
             }
             (true, findings)
         }
-        Ok(Err(why)) => (false, vec![Finding::broken(output::harmless(&why.message), "")]),
+        Ok(Err(why)) => (false, vec![InspectionFinding::broken(output::harmless(&why.message), "")]),
         Err(_) => {
             let message = format!("no answer within {} ms", patience.as_millis());
-            (false, vec![Finding::broken(message, "check the destination, or raise timeout")])
+            (false, vec![InspectionFinding::broken(message, "check the destination, or raise timeout")])
         }
     };
     Looked {
@@ -167,17 +170,17 @@ fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Looked {
     if let Some(status) = status(&file.location()) {
         cursors(file, &status, &mut findings);
         if file.policy.max_pending.is_some() && file.policy.max_pending != status.max_pending {
-            findings.push(Finding::changes(format!(
+            findings.push(InspectionFinding::changes(format!(
                 "max_pending from {} to {}",
                 status.max_pending.map_or_else(|| "none".into(), |n| n.to_string()),
                 file.policy.max_pending.unwrap_or_default()
             )));
         }
     } else if outbox.file().is_some_and(is_old_queue) {
-        findings.push(Finding::creates("litepost's tables, beside sqloutbox's queue"));
+        findings.push(InspectionFinding::creates("litepost's tables, beside sqloutbox's queue"));
     }
     if !file.policy.durable_reads && outbox.file().is_some() {
-        findings.push(Finding::weaker(
+        findings.push(InspectionFinding::weaker(
             "durable_reads = false: where the application commits with synchronous = NORMAL, a power cut may undo an event \
              that has been delivered",
             "remove the durable_reads setting",
@@ -194,7 +197,7 @@ fn source(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Looked {
 }
 
 /// Cursors that would be made, split, or that nobody moves any more.
-fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) {
+fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<InspectionFinding>) {
     for (destination, policy) in &file.routes {
         let name = &destination.name;
         let Some(known) = status.destinations.iter().find(|known| *known.destination == **name) else {
@@ -206,12 +209,12 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
                     None => "the first event".to_owned(),
                 },
             };
-            findings.push(Finding::creates(format!("the cursor of {name}, which begins at {from}")));
+            findings.push(InspectionFinding::creates(format!("the cursor of {name}, which begins at {from}")));
             continue;
         };
         let lanes = policy.split().lanes;
         if known.lanes.len() != lanes as usize {
-            findings.push(Finding::changes(format!("{name} from {} to {lanes} lanes", known.lanes.len())));
+            findings.push(InspectionFinding::changes(format!("{name} from {} to {lanes} lanes", known.lanes.len())));
         }
     }
     let replicas = litepost_relay::replica::progress(&file.path).unwrap_or_default();
@@ -221,7 +224,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
         // `litepost replicate` needs no configuration.
         let is_served = has(&replicas, &known.destination) && !has(&unconsumed, &known.destination);
         if !is_served && !file.routes.iter().any(|(destination, _)| *destination.name == *known.destination) {
-            findings.push(Finding::weaker(
+            findings.push(InspectionFinding::weaker(
                 format!(
                     "{} has a cursor here and is not in this configuration: {} kept for it",
                     known.destination,

@@ -12,7 +12,7 @@ use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, StoreError, VerifyProblem, lanes, wal_sharing};
 use litepost_relay::config::{Config, OnCopy};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
-use litepost_relay::inspect::Finding;
+use litepost_relay::inspect::InspectionFinding;
 use litepost_relay::remote;
 use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
@@ -22,27 +22,28 @@ use litepost_store::routing::{ConfiguredDestination, DestinationProfile, check_r
 use crate::failure::Failure;
 use crate::{filesystem, store};
 
-fn broken(error: &StoreError) -> Finding {
-    Finding::broken(error.to_string(), error.hint())
+fn broken(error: &StoreError) -> InspectionFinding {
+    InspectionFinding::broken(error.to_string(), error.hint())
 }
 
 /// What is wrong with the file itself, or with its destinations' state in it.
-pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Vec<Finding> {
+pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool) -> Vec<InspectionFinding> {
     // A table's file is created by its first event.
     if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
         return Vec::new();
     }
     if file.location().file().is_none() {
-        return of_state(file, on_copy).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), error.hint())]);
+        return of_state(file, on_copy)
+            .unwrap_or_else(|error| vec![InspectionFinding::broken(error.to_string(), error.hint())]);
     }
     let mut findings = Vec::new();
     if !any_file_system && let Err(Failure::User { message, hint }) = filesystem::refuse_broken(&file.path) {
-        findings.push(Finding::broken(message, hint));
+        findings.push(InspectionFinding::broken(message, hint));
     }
     findings.extend(unwritable(&file.path));
     let opened = connection::open(&file.path, AccessMode::ReadOnly);
     if opened.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
-        findings.push(Finding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
+        findings.push(InspectionFinding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
     }
     match stored(file, on_copy) {
         Ok(obstacles) => findings.extend(obstacles),
@@ -51,7 +52,7 @@ pub(super) fn of_file(file: &OutboxFile, on_copy: OnCopy, any_file_system: bool)
     findings
 }
 
-fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreError> {
+fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let connection = connection::open(&file.path, AccessMode::ReadOnly)?;
     if sqloutbox::is_present(&connection)? {
         let folder = directory(&file.path);
@@ -65,7 +66,7 @@ fn stored(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreError
     }
     let has_replica = file.routes.iter().any(|(destination, _)| destination.is_replica());
     if has_replica && schema::version(&connection)? == SchemaState::Absent {
-        return Ok(vec![Finding::creates("litepost's tables")]);
+        return Ok(vec![InspectionFinding::creates("litepost's tables")]);
     }
     of_state(file, on_copy)
 }
@@ -76,20 +77,20 @@ pub(super) fn on_copy(config: &Config, file: &OutboxFile) -> OnCopy {
 }
 
 /// The obstacles that any store can have.
-fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<Finding>, StoreError> {
+fn of_state(file: &OutboxFile, on_copy: OnCopy) -> Result<Vec<InspectionFinding>, StoreError> {
     let mut obstacles = Vec::new();
     if file.location().store().read(|snapshot| Ok(snapshot.is_copy()))? {
         obstacles.push(match on_copy {
-            OnCopy::Continue => Finding::changes("this copy of the outbox, which is adopted"),
-            OnCopy::New => {
-                Finding::changes("this copy of the outbox, which becomes independent and skips its pending events")
-            }
+            OnCopy::Continue => InspectionFinding::changes("this copy of the outbox, which is adopted"),
+            OnCopy::New => InspectionFinding::changes(
+                "this copy of the outbox, which becomes independent and skips its pending events",
+            ),
             _ => broken(&StoreError::CopiedFile { path: file.path.clone() }),
         });
     }
     for (destination, policy) in &file.routes {
         for error in outlook(&file.location(), destination, policy)?.obstacles {
-            obstacles.push(Finding::broken(error.to_string(), error.hint_for(&destination.name)));
+            obstacles.push(InspectionFinding::broken(error.to_string(), error.hint_for(&destination.name)));
         }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
@@ -123,7 +124,7 @@ pub(super) fn outlook(
 }
 
 /// Asks the operating system: opening the database for writing could checkpoint it.
-fn unwritable(database: &Path) -> Option<Finding> {
+fn unwritable(database: &Path) -> Option<InspectionFinding> {
     let database = database.canonicalize().ok()?;
     let [wal, shm] = ["-wal", "-shm"].map(|suffix| beside(&database, suffix));
     let folder = directory(&database);
@@ -131,14 +132,15 @@ fn unwritable(database: &Path) -> Option<Finding> {
     let needed = [&*database, if wal.exists() { &wal } else { folder }, &shm];
     let denied = needed.into_iter().filter(|path| path.exists()).find_map(|path| {
         let error = litepost::platform::check_writable(path).err()?;
-        Some(Finding::broken(
+        Some(InspectionFinding::broken(
             format!("{} cannot be written, and the relay stores its progress there: {error}", path.display()),
             "run the relay, and this check, as a user who may write the database and its directory",
         ))
     });
     let is_full = litepost::platform::free_bytes(folder) == Some(0);
     denied.or_else(|| {
-        is_full.then(|| Finding::broken(format!("the disk of {} is full", folder.display()), "free some space"))
+        is_full
+            .then(|| InspectionFinding::broken(format!("the disk of {} is full", folder.display()), "free some space"))
     })
 }
 
@@ -148,7 +150,7 @@ pub(super) async fn of_ledger(
     files: &[OutboxFile],
     on_copy: OnCopy,
     timeout: Duration,
-) -> Vec<Finding> {
+) -> Vec<InspectionFinding> {
     let mut findings = Vec::new();
     for file in files {
         let routes = file.routes.iter().filter(|(routed, _)| routed.name == destination.name).cloned().collect();
@@ -165,7 +167,7 @@ pub(super) async fn of_ledger(
             Ok(Err(_)) => continue,
             Err(_) => {
                 let message = format!("the ledger was not read within {} ms", timeout.as_millis());
-                return vec![Finding::broken(message, "check the destination, or raise timeout")];
+                return vec![InspectionFinding::broken(message, "check the destination, or raise timeout")];
             }
         };
         for problem in problems {
@@ -181,7 +183,7 @@ pub(super) async fn of_ledger(
                 }
                 _ => problem.next_step(),
             };
-            findings.push(Finding::broken(format!("{}: {problem}", file.path.display()), hint));
+            findings.push(InspectionFinding::broken(format!("{}: {problem}", file.path.display()), hint));
         }
     }
     findings

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use litepost::connection::{self, AccessMode};
 use litepost_relay::config::{Config, Replica};
-use litepost_relay::relay::{Drained, Relay, RelayConfig, RunReport};
+use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
 use litepost_replicate::catalog::Skipped;
 use serde::Serialize;
@@ -34,7 +34,7 @@ struct Ended {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     diverged: Vec<String>,
     #[serde(flatten)]
-    drained: Drained,
+    drained: DrainOutcome,
     #[serde(flatten)]
     prepared: Prepared,
 }
@@ -216,7 +216,8 @@ fn conclude(
         let own: Vec<_> = lanes.iter().filter(|(_, name)| *name == replica.name).collect();
         let reports: Vec<_> = done.lanes.iter().filter(|lane| lane.destination == *replica.name).collect();
         for (at, lane) in own.iter().enumerate() {
-            results.insert(*lane, if reports.len() == own.len() { &reports[at].drained } else { &Drained::Stopped });
+            results
+                .insert(*lane, if reports.len() == own.len() { &reports[at].drained } else { &DrainOutcome::Stopped });
         }
     }
     let result = |file: &Replica| results.get(&(file.database.clone(), Arc::clone(&file.name))).copied();
@@ -224,18 +225,18 @@ fn conclude(
     // A file that has appeared meanwhile is left to the next run.
     files.retain(|file| file.source.is_none() || result(file).is_some());
     let ended = |replica: &Replica| {
-        let drained = result(replica).cloned().unwrap_or(Drained::Stopped);
-        if matches!(drained, Drained::Failed { .. }) {
+        let drained = result(replica).cloned().unwrap_or(DrainOutcome::Stopped);
+        if matches!(drained, DrainOutcome::Failed { .. }) {
             require_original(replica)?;
         }
         let own = replicas.iter().zip(prepared).find(|(other, _)| other.name == replica.name);
         let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
-        let tables = if drained == Drained::Everything && replica.source.is_none() {
+        let tables = if drained == DrainOutcome::Everything && replica.source.is_none() {
             verify::diverged(replica)?
         } else {
             Vec::new()
         };
-        let up_to_date = drained == Drained::Everything && tables.is_empty();
+        let up_to_date = drained == DrainOutcome::Everything && tables.is_empty();
         let diverged = tables.into_iter().map(|table| table.name).collect();
         Ok(Ended { replica: Arc::clone(&replica.name), up_to_date, diverged, drained, prepared })
     };
@@ -245,20 +246,20 @@ fn conclude(
 
 fn show(out: &mut Out, name: &str, ended: &Ended) -> Result<(), Failure> {
     let (why, hint) = match &ended.drained {
-        Drained::Everything if ended.up_to_date => return out.line(format_args!("{name}: up to date")),
-        Drained::Everything => {
+        DrainOutcome::Everything if ended.up_to_date => return out.line(format_args!("{name}: up to date")),
+        DrainOutcome::Everything => {
             let hint = "they keep their rows, which is right if the application runs on the target; to discard its writes, use \
                 --repair --overwrite, or after an earlier --overwrite, --remove the replica and use an empty database";
             let tables = harmless(&ended.diverged.join(", "));
             (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
         }
-        Drained::Unavailable { error } | Drained::Failed { error } => (harmless(error), String::new()),
-        Drained::Paused => ("it is paused".to_owned(), format!("run `litepost resume {}`", ended.replica)),
-        Drained::HeldElsewhere { by } => (
+        DrainOutcome::Unavailable { error } | DrainOutcome::Failed { error } => (harmless(error), String::new()),
+        DrainOutcome::Paused => ("it is paused".to_owned(), format!("run `litepost resume {}`", ended.replica)),
+        DrainOutcome::HeldElsewhere { by } => (
             format!("another process replicates it: {}", harmless(by)),
             format!("wait with `litepost drain {}`", ended.replica),
         ),
-        Drained::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
+        DrainOutcome::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
         _ => ("it cannot continue".to_owned(), "see `litepost status`".to_owned()),
     };
     report::error(&format!("{name} is not up to date: {why}"), &hint);

@@ -1,6 +1,6 @@
 //! Decides whether the final drain of `litepost run -- COMMAND` has left events behind.
 
-use litepost_relay::relay::{Drained, RunReport, SourceConfig};
+use litepost_relay::relay::{DrainOutcome, RunReport, SourceConfig};
 use litepost_store::StoreError;
 use litepost_store::lanes::holder_is_gone;
 use litepost_store::status::{self, DestinationStatus};
@@ -14,7 +14,9 @@ pub(super) fn has_events(sources: &[SourceConfig], done: &RunReport) -> bool {
     }
     // A sink is unregistered while another relay serves it under another name.
     let is_renamed = |name: &str| {
-        done.lanes.iter().any(|lane| lane.destination == name && matches!(lane.drained, Drained::HeldElsewhere { .. }))
+        done.lanes
+            .iter()
+            .any(|lane| lane.destination == name && matches!(lane.drained, DrainOutcome::HeldElsewhere { .. }))
     };
     sources.iter().any(|source| {
         match source.location().store().read(|state| status::read(state, litepost_store::clock::wall())) {

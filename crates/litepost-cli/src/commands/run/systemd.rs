@@ -6,7 +6,7 @@
 use std::sync::Once;
 use std::time::Duration;
 
-use litepost_relay::relay::Pulse;
+use litepost_relay::relay::RelayHeartbeats;
 use litepost_store::failpoint::timer_ms;
 
 use crate::platform;
@@ -42,7 +42,7 @@ fn say(what: &str) {
 }
 
 /// Tells the watchdog, when there is one, that the lanes turn; twice within the time that it allows.
-pub(crate) async fn watchdog(pulse: Pulse) {
+pub(crate) async fn watchdog(pulse: RelayHeartbeats) {
     let Some(allowed) = platform::watchdog_timeout() else { return };
     let mut tick = tokio::time::interval(allowed / 2);
     let mut told = false;

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost_core::{Event, Rejection};
 use litepost_relay::config::{self, Destination, OutboxFile};
-use litepost_relay::sink::Preview;
+use litepost_relay::sink::DeliveryPreview;
 use litepost_relay::stores::Location;
 use litepost_store::lanes::DestinationFilter;
 use serde_json::{Value, json};
@@ -72,7 +72,7 @@ impl<'a> Previewer<'a> {
         if json {
             return out.exact_line(&to_json(event, result).to_string());
         }
-        let Preview { target, headers, body } = match result {
+        let DeliveryPreview { target, headers, body } = match result {
             Ok(Some(preview)) => preview,
             Ok(None) => return out.line(format_args!("event {}: left out by `where`", event.seq)),
             Err(why) => return out.line(format_args!("event {}: rejected: {}", event.seq, harmless(&why.message))),
@@ -88,11 +88,11 @@ impl<'a> Previewer<'a> {
     }
 }
 
-fn to_json(event: &Event, result: Result<Option<Preview>, Rejection>) -> Value {
+fn to_json(event: &Event, result: Result<Option<DeliveryPreview>, Rejection>) -> Value {
     let mut object = match result {
         Ok(None) => json!({"action": "leave_out"}),
         Err(why) => json!({"action": "reject", "error_code": why.code, "error": why.message}),
-        Ok(Some(Preview { target, headers, body })) => {
+        Ok(Some(DeliveryPreview { target, headers, body })) => {
             let (name, body) = match String::from_utf8(body) {
                 Ok(text) => ("body", text),
                 Err(binary) => ("body_base64", BASE64.encode(binary.as_bytes())),

@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 use litepost_core::BindValue;
 
 use super::world::LANES;
-use crate::recovery::{Change, Cleanup, Entry, Ledger, Mark, Outbox, Record, STAMP_SEQ};
+use crate::recovery::{
+    Ledger, LedgerChange, LedgerCleanup, LedgerEventRow, LedgerMark, OutboxEvidence, STAMP_SEQ, TransactionRecord,
+};
 
 /// An epoch and a lane.
 pub(super) type Key = (i64, u32);
 
 #[derive(Default)]
 struct Lane {
-    mark: Mark,
+    mark: LedgerMark,
     /// `hash` and `applied_at`, by `seq`.
     entries: BTreeMap<i64, (String, i64)>,
     /// The records, each with the time at which it was written.
-    records: Vec<(Record, i64)>,
+    records: Vec<(TransactionRecord, i64)>,
 }
 
 #[derive(Default)]
@@ -24,7 +26,7 @@ pub(super) struct Tables(BTreeMap<Key, Lane>);
 
 impl Tables {
     /// The ledger, with the records that `outbox` asks for.
-    pub(super) fn read(&self, outbox: &Outbox<'_>) -> Ledger {
+    pub(super) fn read(&self, outbox: &OutboxEvidence<'_>) -> Ledger {
         let mut rows = Vec::new();
         for (&(epoch, index), Lane { mark, entries, .. }) in &self.0 {
             let row = |lanes, seq, text: &str, at, token| {
@@ -54,26 +56,26 @@ impl Tables {
         ledger
     }
 
-    pub(super) fn claim(&mut self, key: Key, new: Mark) {
+    pub(super) fn claim(&mut self, key: Key, new: LedgerMark) {
         let token = new.token;
         self.0.entry(key).or_insert(Lane { mark: new, ..Lane::default() }).mark.token = token;
     }
 
-    pub(super) fn add(&mut self, key: Key, entry: &Entry, now: i64) {
+    pub(super) fn add(&mut self, key: Key, entry: &LedgerEventRow, now: i64) {
         let (seq, text, at) = entry.columns(now);
         let replaced = self.0.get_mut(&key).unwrap().entries.insert(seq, (text, at));
         assert!(replaced.is_none() || seq == STAMP_SEQ, "{entry:?} violates the primary key");
     }
 
-    pub(super) fn commit(&mut self, key: Key, change: &Change, now: i64) {
+    pub(super) fn commit(&mut self, key: Key, change: &LedgerChange, now: i64) {
         change.entries().iter().for_each(|entry| self.add(key, entry, now));
-        if let (Change::Advance { mark, record, .. }, Some(lane)) = (change, self.0.get_mut(&key)) {
+        if let (LedgerChange::Advance { mark, record, .. }, Some(lane)) = (change, self.0.get_mut(&key)) {
             lane.mark = mark.clone();
             lane.records.extend(record.clone().map(|record| (record, now)));
         }
     }
 
-    pub(super) fn clean(&mut self, key: Key, cleanup: &Cleanup, keeps_records: bool) {
+    pub(super) fn clean(&mut self, key: Key, cleanup: &LedgerCleanup, keeps_records: bool) {
         let entries = &mut self.0.get_mut(&key).unwrap().entries;
         let is_old = |(_, at): &(String, i64)| *at < cleanup.entries_before;
         if let Some(up_to) = cleanup.events {

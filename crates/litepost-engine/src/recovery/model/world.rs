@@ -12,8 +12,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::tables::Tables;
 use crate::recovery::decide::comparisons;
 use crate::recovery::gaps::span;
-use crate::recovery::{Cleanup, Conflict, Lane, Log, Mark, Outbox, Progress, Verdict, decide};
-use crate::sink::Uncertain as _;
+use crate::recovery::{
+    LeasedLane, LedgerCleanup, LedgerConflict, LedgerMark, LedgerProgress, LogEvidence, OutboxEvidence,
+    RecoveryVerdict, decide,
+};
+use crate::sink::PossiblyAppliedEvents as _;
 
 pub(super) const HOUR: i64 = 3_600_000;
 pub(super) const DAY: i64 = 24 * HOUR;
@@ -100,7 +103,7 @@ impl Database {
 struct Connection {
     cursor: Cursor,
     passed: SeqRanges,
-    progress: Progress,
+    progress: LedgerProgress,
 }
 
 enum Fate {
@@ -110,7 +113,7 @@ enum Fate {
 }
 
 impl Connection {
-    fn fate(&self, event: &EventRef, order: DeliveryOrder) -> Result<Fate, Conflict> {
+    fn fate(&self, event: &EventRef, order: DeliveryOrder) -> Result<Fate, LedgerConflict> {
         if self.progress.inherited.contains(event, order) {
             return Ok(Fate::InDoubt);
         }
@@ -163,12 +166,12 @@ impl World {
     }
 
     /// The steps of `claim` and `admit`.
-    fn connect(&mut self, index: usize) -> Result<Connection, Conflict> {
+    fn connect(&mut self, index: usize) -> Result<Connection, LedgerConflict> {
         let database = &mut self.database;
         // A token that a restore has set back catches up by itself.
         database.token = self.now;
         let (cursor, key) = (database.cursors[index].clone(), (database.epoch(), u32::try_from(index).unwrap()));
-        let lane = Lane {
+        let lane = LeasedLane {
             index: key.1,
             count: LANES,
             generation: 0,
@@ -180,26 +183,27 @@ impl World {
             settled_by_all: database.cursors.iter().map(Cursor::settled).min().unwrap(),
             confirmed: cursor.reached,
         };
-        let outbox = Outbox { horizon: database.horizons[index], ..Outbox::new(key.0, &database.lineage, lane) };
-        if let Verdict::Stop(conflict, _) = decide(&outbox, &self.tables.read(&outbox), None) {
+        let outbox =
+            OutboxEvidence { horizon: database.horizons[index], ..OutboxEvidence::new(key.0, &database.lineage, lane) };
+        if let RecoveryVerdict::Stop(conflict, _) = decide(&outbox, &self.tables.read(&outbox), None) {
             return Err(conflict);
         }
-        self.tables.claim(key, Mark::new(lane.settled, lane.token, self.now));
+        self.tables.claim(key, LedgerMark::new(lane.settled, lane.token, self.now));
         let ledger = self.tables.read(&outbox);
         for entry in outbox.missing_entries(ledger.row(key.0, 0, key.1).unwrap()) {
             self.tables.add(key, &entry, self.now);
         }
-        let mut log = Log::new(Some(Seq(database.head())), Millis(self.now));
+        let mut log = LogEvidence::new(Some(Seq(database.head())), Millis(self.now));
         log.cursor = Some(Seq(cursor.acked));
         for (seq, _) in comparisons(&outbox, &ledger).into_iter().flatten() {
             log.insert(seq, (seq <= database.head() && !database.pruned.contains(&seq)).then(|| &*database.at(seq).0));
         }
         let mut progress = match decide(&outbox, &ledger, Some(&log)) {
-            Verdict::Stop(conflict, _) => return Err(conflict),
-            Verdict::Continue { progress, .. } => *progress,
+            RecoveryVerdict::Stop(conflict, _) => return Err(conflict),
+            RecoveryVerdict::Continue { progress, .. } => *progress,
         };
         progress.keep_records(self.period > 0);
-        let cleanup = Cleanup::plan(&outbox, &ledger, self.now, self.period);
+        let cleanup = LedgerCleanup::plan(&outbox, &ledger, self.now, self.period);
         database.horizons[index] = Some(cleanup.horizon);
         self.tables.clean(key, &cleanup, self.period > 0);
         Ok(Connection { passed: span(1, cursor.acked), cursor, progress })
@@ -215,7 +219,7 @@ impl World {
     }
 
     /// One transaction in log order. True if an event was passed, which must be saved before the next one.
-    fn deliver(&mut self, index: usize, lane: &mut Connection, trouble: f64) -> Result<bool, Conflict> {
+    fn deliver(&mut self, index: usize, lane: &mut Connection, trouble: f64) -> Result<bool, LedgerConflict> {
         let (size, mut batch, mut has_passed) = (self.below(3) + 1, Vec::new(), false);
         while lane.cursor.acked < self.database.head() && batch.len() < size && !has_passed {
             let seq = lane.cursor.acked + 1;
@@ -245,7 +249,7 @@ impl World {
     }
 
     /// One transaction out of log order.
-    fn retry(&mut self, index: usize, lane: &mut Connection, seq: i64) -> Result<(), Conflict> {
+    fn retry(&mut self, index: usize, lane: &mut Connection, seq: i64) -> Result<(), LedgerConflict> {
         let event = self.database.at(seq).0.clone();
         match lane.fate(&event, OutOfOrder)? {
             Fate::InDoubt => {
@@ -260,7 +264,7 @@ impl World {
     }
 
     /// One step of a lane. True if it had work.
-    fn step(&mut self, index: usize, trouble: f64) -> Result<bool, Conflict> {
+    fn step(&mut self, index: usize, trouble: f64) -> Result<bool, LedgerConflict> {
         let mut lane = self.connections[index].take().map_or_else(|| self.connect(index), Ok)?;
         let database = &self.database;
         let is_due = |seq: &i64| database.at(*seq).0.deliver_after.is_none_or(|due| due.0 <= self.now);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost::lanes::LaneDemand;
 use litepost_core::Millis;
-use litepost_engine::Coverage;
+use litepost_engine::TopicCoverage;
 use litepost_engine::log_scope::in_current_span;
 use tokio::sync::{Notify, Semaphore};
 
@@ -189,7 +189,7 @@ impl Source {
         seen.database?;
         let probe = Probe {
             path: self.config.path.clone(),
-            coverage: Coverage::default(),
+            coverage: TopicCoverage::default(),
             owner: self.owner.clone(),
             memory: self.memory.clone(),
             declaration: self.unrouted.changes(&self.config.path),

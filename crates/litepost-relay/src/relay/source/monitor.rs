@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use litepost::lanes::{HolderInfo, LaneDemand};
 use litepost_core::Millis;
-use litepost_engine::{Coverage, LaneMemory, WriterHandle};
+use litepost_engine::{LaneMemory, TopicCoverage, WriterHandle};
 use litepost_replicate::TOPIC;
 use litepost_store::failpoint::timer_ms;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +38,7 @@ pub(super) struct Monitor {
     pub(super) path: PathBuf,
     pub(super) file: Arc<OpenFile>,
     pub(super) writer: WriterHandle,
-    pub(super) coverage: Coverage,
+    pub(super) coverage: TopicCoverage,
     pub(super) memory: LaneMemory,
     pub(super) owner: String,
     pub(super) origin: Option<String>,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::lanes::LaneDemand;
-use litepost_engine::{Coverage, LaneMemory};
+use litepost_engine::{LaneMemory, TopicCoverage};
 use litepost_replicate::changes::Declaration;
 use litepost_replicate::{Backlogs, Capture};
 use tokio::sync::OwnedMutexGuard;
@@ -19,7 +19,7 @@ use crate::relay::connection::FileConnection;
 
 pub(super) struct Probe {
     pub(super) path: PathBuf,
-    pub(super) coverage: Coverage,
+    pub(super) coverage: TopicCoverage,
     pub(super) owner: String,
     pub(super) memory: LaneMemory,
     pub(super) declaration: Option<Declaration>,

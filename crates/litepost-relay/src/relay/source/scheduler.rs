@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::Millis;
-use litepost_engine::{Dispatcher, Drained, Outbox, explain};
+use litepost_engine::{Dispatcher, DrainOutcome, Outbox, explain};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -143,8 +143,9 @@ impl Scheduler {
             lanes.drain_again(|_| true).await;
         }
         let Some((name, error)) = error() else { return };
-        for report in lanes.reports().iter_mut().filter(|report| report.drained == Drained::Everything) {
-            report.drained = Drained::Failed { error: format!("cannot enqueue the recurring event {name}: {error}") };
+        for report in lanes.reports().iter_mut().filter(|report| report.drained == DrainOutcome::Everything) {
+            report.drained =
+                DrainOutcome::Failed { error: format!("cannot enqueue the recurring event {name}: {error}") };
         }
     }
 

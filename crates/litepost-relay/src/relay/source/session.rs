@@ -12,7 +12,7 @@ use litepost::write_lock::MigrationGuard;
 use litepost_core::Millis;
 use litepost_engine::extra::OnCopy;
 use litepost_engine::log_scope::in_current_span;
-use litepost_engine::{LaneReport, Unpruned, WithdrawnSinks, explain};
+use litepost_engine::{HousekeepingCarryover, LaneReport, WithdrawnSinks, explain};
 use tracing::Instrument as _;
 
 use super::Source;
@@ -47,7 +47,7 @@ pub(in crate::relay) struct Between {
     /// When the last turn with events ended.
     active_at: Option<Millis>,
     pub(super) applied: AppliedChanges,
-    pub(super) unpruned: Unpruned,
+    pub(super) unpruned: HousekeepingCarryover,
     pub(super) withdrawn: WithdrawnSinks,
     pub(super) migrations: Option<Arc<MigrationGuard>>,
 }
@@ -225,7 +225,7 @@ impl Source {
         };
         let (kept, unpruned) =
             tokio::task::spawn_blocking(in_current_span(close)).await.ok().flatten().unwrap_or_default();
-        self.between.unpruned = if may_keep { unpruned } else { Unpruned::default() };
+        self.between.unpruned = if may_keep { unpruned } else { HousekeepingCarryover::default() };
         self.between.warm = kept.map(|kept| Warm::start(kept, &self.notifier, clock::timer(self.between.warm_until)));
     }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use litepost_core::Millis;
-use litepost_engine::Coverage;
+use litepost_engine::TopicCoverage;
 use litepost_postgres::PostgresStore;
 use litepost_store::failpoint::timer_ms;
 use litepost_store::relays::{SleepAnnouncement, set_sleep};
@@ -26,7 +26,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn stop_when_idle(
     outbox: PostgresOutbox,
     store: PostgresStore,
-    coverage: Coverage,
+    coverage: TopicCoverage,
     scheduler: Scheduler,
     session: CancellationToken,
 ) -> Millis {

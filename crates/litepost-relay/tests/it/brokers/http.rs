@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost::NewEvent;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with,
 };
@@ -189,7 +189,7 @@ fn names_that_lead_inside_are_refused_when_they_are_resolved() {
     let mut desk = Desk::new("webhook", "", &format!("{{ url = \"{url}\" }}"));
     desk.write_many(3, 2);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("which is not a public address; set allow_private_addresses = true to allow it"), "{error}");
     assert_eq!((server.asked(), desk.dead()), (0, 0));
     // An address is refused before anything runs, in every spelling.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, EventRef, Lane, LogChunk, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::inspect::{Finding, FindingKind};
+use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::sink::{Batch, SinkContext, SinkFactory};
 use litepost_testkit::conformance::Desk;
 
@@ -21,7 +21,7 @@ fn with_factory<T>(desk: &Desk, run: impl AsyncFnOnce(&dyn SinkFactory, &SinkCon
     result
 }
 
-pub(crate) fn inspect(desk: &Desk) -> Result<Vec<Finding>, Unavailable> {
+pub(crate) fn inspect(desk: &Desk) -> Result<Vec<InspectionFinding>, Unavailable> {
     with_factory(desk, async |factory, context| factory.inspect(context).await)
 }
 

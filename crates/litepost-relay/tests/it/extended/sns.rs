@@ -2,7 +2,7 @@
 
 use litepost::NewEvent;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Harness as _, Target, WRONG_PASSWORD};
 use litepost_testkit::http::{HttpServer, Reply};
 
@@ -90,7 +90,7 @@ fn taken(id: &str) -> String {
 fn an_entry_that_fails_is_not_overtaken_by_the_next_of_its_key() {
     let (server, desk) = scripted(&[(200, &answer(&failed("0", "InternalError", false), &taken("1")))]);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("InternalError"), "{error}");
     let left = server.taken().iter().any(|taken| String::from_utf8_lossy(&taken.body).contains("e-000002"));
     assert!(!left && server.asked() > 0, "the last event has not left");
@@ -107,7 +107,7 @@ fn an_entry_that_fails_is_not_overtaken_by_the_next_of_its_key() {
 fn an_entry_without_an_answer_is_not_delivered() {
     let (_server, desk) = scripted(&[(200, &answer("", ""))]);
     let report = desk.drain();
-    assert!(matches!(report.lanes[0].drained, Drained::Unavailable { .. }), "{report:?}");
+    assert!(matches!(report.lanes[0].drained, DrainOutcome::Unavailable { .. }), "{report:?}");
     assert_eq!((desk.delivered(), desk.dead()), (0, 0));
 }
 
@@ -120,7 +120,7 @@ fn a_service_that_asks_to_slow_down_or_denies_costs_no_event_an_attempt() {
         let body = format!("<ErrorResponse>{error}<RequestId>r</RequestId></ErrorResponse>");
         let (server, desk) = scripted(&[(status, &body)]);
         let report = desk.drain();
-        let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+        let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
         assert!(error.contains(code) && error.contains("so it is") && !error.contains("a-secret-key"), "{error}");
         assert!(server.asked() > 0);
         assert_eq!((desk.delivered(), desk.dead()), (0, 0));

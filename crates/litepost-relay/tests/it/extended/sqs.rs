@@ -2,7 +2,7 @@
 
 use litepost::NewEvent;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Duplicates, Harness, Received, Target, Traits, WRONG_PASSWORD};
 use litepost_testkit::http::{HttpServer, Reply};
 use litepost_testkit::proxy::Proxy;
@@ -200,7 +200,7 @@ fn an_entry_that_fails_is_not_overtaken_by_the_next_of_its_key() {
     let (server, mut desk) = scripted(&[(200, &one_of_two_taken("InternalError", false))]);
     write_three(&mut desk);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("InternalError"), "{error}");
     let left = server.taken().iter().any(|taken| String::from_utf8_lossy(&taken.body).contains("e-000002"));
     assert!(!left && server.asked() > 0, "the last event has not left");
@@ -223,7 +223,7 @@ fn an_entry_without_an_answer_is_not_delivered() {
     let (_server, mut desk) = scripted(&[(200, "{\"Failed\":[],\"Successful\":[]}")]);
     write_three(&mut desk);
     let report = desk.drain();
-    assert!(matches!(report.lanes[0].drained, Drained::Unavailable { .. }), "{report:?}");
+    assert!(matches!(report.lanes[0].drained, DrainOutcome::Unavailable { .. }), "{report:?}");
     assert_eq!((desk.delivered(), desk.dead()), (0, 0));
 }
 
@@ -237,7 +237,7 @@ fn a_service_that_asks_to_slow_down_or_denies_costs_no_event_an_attempt() {
         let (server, mut desk) = scripted(&[(status, &format!("{{\"__type\":\"{code}\",\"message\":\"so it is\"}}"))]);
         write_three(&mut desk);
         let report = desk.drain();
-        let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+        let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
         assert!(error.contains(told) && error.contains("so it is") && !error.contains("a-secret-key"), "{error}");
         assert!(server.asked() > 0);
         assert_eq!((desk.delivered(), desk.dead()), (0, 0));
@@ -254,7 +254,7 @@ fn a_user_without_the_permission_is_told() {
     let mut desk = Desk::new("sqs", "", &format!("{{ queue_url = \"{url}\", {} }}", account.keys()));
     write_three(&mut desk);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     // (moto tells the code in a form that the protocol does not have; AWS tells AccessDenied.)
     assert!(error.contains("403") && !error.contains(account.secret()), "{error}");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_blocked"), 0);

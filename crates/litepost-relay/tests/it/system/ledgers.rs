@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::proxy::Proxy;
 
 use crate::desk::{Desk, only};
@@ -35,7 +35,7 @@ async fn a_changed_number_of_lanes_is_never_applied_silently() {
             desk.outbox.execute_batch("DELETE FROM litepost_cursor").unwrap();
             with_lanes(&target, &desk, lanes);
             let report = desk.drain().await;
-            let refused = |drained: &Drained| matches!(drained, Drained::Unavailable { error } if error.contains("written with lanes = 2"));
+            let refused = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.contains("written with lanes = 2"));
             assert!(!report.lanes.is_empty());
             assert!(report.lanes.iter().all(|lane| refused(&lane.drained)), "{}: {report:?}", target.kind());
             assert_eq!(target.rows(applied), "12|12", "{}: nothing is doubled", target.kind());
@@ -134,7 +134,7 @@ async fn no_event_touches_the_ledger() {
         assert_eq!(desk.text("SELECT count(*) || group_concat(DISTINCT reason) FROM litepost_dead"), "4permanent");
         assert_eq!(target.rows("SELECT id FROM stock"), "1", "{}", target.kind());
         let report = desk.drain().await;
-        assert!(matches!(only(&report), Drained::Everything), "{report:?}");
+        assert!(matches!(only(&report), DrainOutcome::Everything), "{report:?}");
     }
 }
 

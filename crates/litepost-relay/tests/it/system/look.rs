@@ -38,7 +38,7 @@ fn look(kind: &str, topics: &[&str], connection: &str) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let found = runtime.block_on(destination.factory.inspect(&context)).unwrap();
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
-    let line = |f: &litepost_relay::inspect::Finding| format!("{:?}: {}", f.kind, f.message);
+    let line = |f: &litepost_relay::inspect::InspectionFinding| format!("{:?}: {}", f.kind, f.message);
     found.iter().map(line).collect()
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
 use litepost_core::BindValue;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::MariaDb;
 use litepost_testkit::tls::Certificate;
@@ -285,7 +285,10 @@ async fn a_certificate_is_checked() {
     for trusted in ["tls = true".to_owned(), format!("tls_root_cert = \"{}\"", stranger.cert().display())] {
         trust(&desk, &trusted);
         let report = desk.drain().await;
-        assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("certificate")), "{report:?}");
+        assert!(
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("certificate")),
+            "{report:?}"
+        );
     }
     trust(&desk, &format!("tls_root_cert = \"{}\"", certificate.cert().display()));
     desk.drain_everything().await;
@@ -332,7 +335,10 @@ async fn a_table_that_cannot_be_rolled_back_is_refused_before_anything_is_writte
     let mut desk = desk(&server, &format!("{STOCK} ENGINE = MyISAM"), "");
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
     let report = desk.drain().await;
-    assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("engine MyISAM")), "{report:?}");
+    assert!(
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("engine MyISAM")),
+        "{report:?}"
+    );
     assert_eq!(rows(&server), "");
     server.sql("ALTER TABLE stock ENGINE = InnoDB");
     desk.drain_everything().await;
@@ -453,7 +459,7 @@ async fn a_restored_outbox_is_recognised_by_the_ledger_and_applies_nothing() {
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), Drained::Unavailable { error } if error.contains("restored from a backup or copied")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("restored from a backup or copied")),
         "{report:?}"
     );
     assert_eq!(rows(&server), "1=1 2=1", "the new event is neither applied nor taken for applied");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use litepost_core::BindValue;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_relay::remote;
 use litepost_testkit::servers::Postgres;
 use litepost_testkit::tls::Certificate;
@@ -129,7 +129,7 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
     );
     desk.values("INSERT INTO stock (t) VALUES (?)", vec![BindValue::Text("a\0b".into())]);
     let report = desk.drain().await;
-    assert!(matches!(only(&report), Drained::Everything | Drained::Blocked { .. }), "{report:?}");
+    assert!(matches!(only(&report), DrainOutcome::Everything | DrainOutcome::Blocked { .. }), "{report:?}");
     assert_eq!(server.psql("SELECT count(*) FROM stock").trim(), "1", "PostgreSQL has no NUL in text");
 }
 
@@ -251,7 +251,10 @@ async fn a_certificate_is_checked() {
     for trusted in [String::new(), format!(", tls_root_cert = \"{}\"", stranger.cert().display())] {
         trust(&desk, &trusted);
         let report = desk.drain().await;
-        assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains("certificate")), "{report:?}");
+        assert!(
+            matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("certificate")),
+            "{report:?}"
+        );
     }
     trust(&desk, &format!(", tls_root_cert = \"{}\"", certificate.cert().display()));
     desk.drain_everything().await;
@@ -276,7 +279,7 @@ async fn a_restored_file_is_recognised_by_its_mark_and_by_the_ledger_and_goes_on
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[3, 1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), Drained::Unavailable { error } if error.contains("`litepost adopt`")),
+        matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains("`litepost adopt`")),
         "{report:?}"
     );
     assert_eq!(rows(&server), "1=1 2=1");

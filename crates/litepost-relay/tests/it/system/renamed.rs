@@ -2,7 +2,7 @@
 
 use litepost::SqliteStore;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_relay::rename::{findings, rename};
 use litepost_store::operations::{AuditAttribution, Operator};
 
@@ -25,7 +25,7 @@ fn configure(desk: &Desk, target: &Target, name: &str, table: &str) -> Config {
 
 async fn stops_with(desk: &Desk, words: &str) {
     let report = desk.drain().await;
-    assert!(matches!(only(&report), Drained::Unavailable { error } if error.contains(words)), "{report:?}");
+    assert!(matches!(only(&report), DrainOutcome::Unavailable { error } if error.contains(words)), "{report:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +53,7 @@ async fn a_rename_applies_nothing_twice_even_if_it_is_interrupted() {
         operator.begin_rename("shop.wh", "store.warehouse").unwrap();
         stops_with(&desk, "is not finished").await;
         let origin = desk.text("SELECT value FROM litepost_meta WHERE name = 'origin'");
-        let old = litepost_relay::sink::LedgerOf { origin, epoch: 1, destination: "shop.wh".into() };
+        let old = litepost_relay::sink::LedgerSelector { origin, epoch: 1, destination: "shop.wh".into() };
         to.factory.rename_ledger(&old, &to.name).await.unwrap();
         stops_with(&desk, "is not finished").await;
         assert_eq!(target.rows("SELECT n FROM stock"), "1");

@@ -3,7 +3,7 @@
 use litepost::operate::OperationScope;
 use litepost_core::Seq;
 use litepost_relay::config::{Config, OutboxFile, Purpose};
-use litepost_relay::relay::{Drained, RunReport};
+use litepost_relay::relay::{DrainOutcome, RunReport};
 use litepost_relay::remote::{self, Loss};
 
 use crate::desk::{Desk, errors, only};
@@ -49,7 +49,7 @@ async fn a_target_that_was_restored_from_its_backup_is_noticed_and_gets_what_it_
         target.sql("INSERT INTO litepost_ledger SELECT * FROM backup");
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[5]);
         let lost = |report: &RunReport, remembers: &str| match only(report) {
-            Drained::Unavailable { error } => {
+            DrainOutcome::Unavailable { error } => {
                 assert!(error.contains("up to position 4, but its ledger records"), "{error}");
                 assert!(error.contains(remembers), "{error}");
             }
@@ -137,7 +137,7 @@ async fn what_several_lanes_have_lost_is_applied_again_and_nothing_twice() {
             write(&mut desk, 41..=45);
             for _ in 0..2 {
                 let report = desk.drain().await;
-                let lost = |drained: &Drained| matches!(drained, Drained::Unavailable { error } if error.contains("has lost data"));
+                let lost = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.contains("has lost data"));
                 assert!(report.lanes.iter().any(|lane| lost(&lane.drained)), "{}: {report:?}", target.kind());
             }
             apply_what_is_lost(&desk).await;

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use litepost::NewEvent;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::Desk;
 use litepost_testkit::proxy::Proxy;
 use rusqlite::Connection;
@@ -74,11 +74,11 @@ fn exchange(receiver: &Receiver, desk: &mut Desk) {
     }
     desk.configure("webhook", "timeout = \"2s\"", &connection(proxy.port(), "[]"));
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("401") && desk.delivered() == 0, "{error}");
     let other = "[\"whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD\"]";
     desk.configure("webhook", "timeout = \"2s\"", &connection(proxy.port(), other));
-    assert!(matches!(desk.drain().lanes[0].drained, Drained::Unavailable { .. }), "another's secret");
+    assert!(matches!(desk.drain().lanes[0].drained, DrainOutcome::Unavailable { .. }), "another's secret");
 
     desk.configure("webhook", "timeout = \"2s\"", &connection(proxy.port(), &format!("[\"{SECRET}\"]")));
     proxy.swallow_replies(true);

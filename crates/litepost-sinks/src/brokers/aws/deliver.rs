@@ -15,10 +15,10 @@ use super::credentials::Chain;
 use super::errors::Failure;
 use super::keys::{ENTRIES_MAX, Settings, keeps_order};
 use super::message::Entry;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::message::Mapping;
 use crate::shared::windows::Windows;
-use crate::sink::{Batch, Preview, Sink, SinkContext, SinkFactory};
+use crate::sink::{Batch, DeliveryPreview, Sink, SinkContext, SinkFactory};
 
 /// What becomes of each entry of a request, in its order.
 pub(super) type Answers = Vec<Result<(), Failure>>;
@@ -29,7 +29,7 @@ pub(super) trait Service: Send + Sync {
     fn send<'a>(&'a self, target: &'a str, entries: &'a [Entry]) -> BoxFuture<'a, Result<Answers, Failure>>;
 
     /// What it says of the queue or topic `target`, which stays as it is.
-    fn look<'a>(&'a self, target: &'a str) -> BoxFuture<'a, Result<Vec<Finding>, Failure>>;
+    fn look<'a>(&'a self, target: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Failure>>;
 }
 
 /// Makes the connections of a destination: all share one client.
@@ -66,7 +66,7 @@ impl Factory {
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         self.settings.messages.preview(&self.settings.target, event, origin)
     }
 
@@ -77,7 +77,7 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move { super::inspect::look(&self.settings, &*self.client().await?.service, context).await })
     }
 }

@@ -4,14 +4,14 @@ use litepost_core::{Outcome, Unavailable};
 
 use super::deliver::Service;
 use super::keys::Settings;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
 pub(super) async fn look(
     settings: &Settings,
     service: &dyn Service,
     context: &SinkContext,
-) -> Result<Vec<Finding>, Unavailable> {
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     let Settings { what, shown, .. } = *settings;
     let targets = settings.target.names(&context.topics);
     // Only events name the targets. Asking for a made-up one still checks the endpoint and the login.
@@ -28,7 +28,7 @@ pub(super) async fn look(
             Ok(found) => all.extend(found),
             Err(failure) => match failure.outcome(shown) {
                 Outcome::Unavailable(trouble) => return Err(trouble),
-                Outcome::Rejected(why) => all.push(Finding::broken(
+                Outcome::Rejected(why) => all.push(InspectionFinding::broken(
                     format!("the {what} {target}: {}", why.message),
                     "create it; its events stay pending until it exists",
                 )),

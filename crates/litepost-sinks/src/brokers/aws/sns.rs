@@ -79,7 +79,7 @@ mod live {
     use crate::brokers::aws::errors::Failure;
     use crate::brokers::aws::keys::keeps_order;
     use crate::brokers::aws::message::Entry;
-    use crate::inspect::Finding;
+    use crate::inspect::InspectionFinding;
 
     pub(super) struct Topics(pub(super) Client);
 
@@ -98,21 +98,21 @@ mod live {
             })
         }
 
-        fn look<'a>(&'a self, arn: &'a str) -> BoxFuture<'a, Result<Vec<Finding>, Failure>> {
+        fn look<'a>(&'a self, arn: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Failure>> {
             Box::pin(async move {
                 let asked = self.0.get_topic_attributes().topic_arn(arn).send().await;
                 let answer = asked.map_err(|error| connection::failure(&error))?;
                 let mut found = vec![if keeps_order(arn) {
-                    Finding::found(format!("the topic {arn}"))
+                    InspectionFinding::found(format!("the topic {arn}"))
                 } else {
-                    Finding::weaker(
+                    InspectionFinding::weaker(
                         format!("the topic {arn} is a standard topic: it may reorder and duplicate messages"),
                         "use a topic whose name ends in .fifo if order matters",
                     )
                 }];
                 let subscriptions = answer.attributes().and_then(|known| known.get("SubscriptionsConfirmed"));
                 if subscriptions.is_some_and(|count| count == "0") {
-                    found.push(Finding::weaker(
+                    found.push(InspectionFinding::weaker(
                         format!("the topic {arn} has no subscriptions: its messages are discarded"),
                         "subscribe a queue to it before starting the relay",
                     ));

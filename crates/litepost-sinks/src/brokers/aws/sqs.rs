@@ -80,7 +80,7 @@ mod live {
     use crate::brokers::aws::errors::Failure;
     use crate::brokers::aws::keys::keeps_order;
     use crate::brokers::aws::message::Entry;
-    use crate::inspect::Finding;
+    use crate::inspect::InspectionFinding;
 
     pub(super) struct Queues(pub(super) Client);
 
@@ -99,15 +99,15 @@ mod live {
             })
         }
 
-        fn look<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<Vec<Finding>, Failure>> {
+        fn look<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Failure>> {
             Box::pin(async move {
                 let asked = self.0.get_queue_attributes().queue_url(url);
                 let asked = asked.attribute_names(QueueAttributeName::QueueArn).send().await;
                 asked.map_err(|error| connection::failure(&error))?;
                 Ok(vec![if keeps_order(url) {
-                    Finding::found(format!("the queue {url}"))
+                    InspectionFinding::found(format!("the queue {url}"))
                 } else {
-                    Finding::weaker(
+                    InspectionFinding::weaker(
                         format!("the queue {url} is a standard queue: it may reorder and duplicate messages"),
                         "use a queue whose name ends in .fifo if order matters",
                     )

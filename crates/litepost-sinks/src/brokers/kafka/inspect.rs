@@ -13,7 +13,7 @@ use rdkafka::producer::Producer as _;
 
 use super::connection::{Complaints, Producer};
 use super::{Keyless, Settings, errors};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 
 /// A topic as the cluster's metadata has it.
 struct Topic {
@@ -25,7 +25,7 @@ struct Topic {
 }
 
 /// Looks.
-pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<Vec<Finding>, Unavailable> {
+pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<Vec<InspectionFinding>, Unavailable> {
     let producer = Producer::connect(Arc::clone(settings)).await?;
     let there = metadata(settings, &producer).await?;
     let mut found = Vec::new();
@@ -44,7 +44,7 @@ pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<
         }
     }
     if settings.keyless == Keyless::Any {
-        found.push(Finding::weaker(
+        found.push(InspectionFinding::weaker(
             "keyless = \"any\": events without a key are spread over partitions and lose their order",
             "set keyless = \"one_partition\" to preserve their order",
         ));
@@ -75,7 +75,7 @@ async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<Topic>
 }
 
 /// Which topics there are for a template that only an event can fill.
-fn by_pattern<'a>(settings: &Settings, there: &'a [Topic], found: &mut Vec<Finding>) -> Vec<&'a Topic> {
+fn by_pattern<'a>(settings: &Settings, there: &'a [Topic], found: &mut Vec<InspectionFinding>) -> Vec<&'a Topic> {
     let pattern = settings.topic.with_every_value("*");
     let fits = TopicPattern::parse(&pattern);
     let matching: Vec<&Topic> = there
@@ -85,72 +85,77 @@ fn by_pattern<'a>(settings: &Settings, there: &'a [Topic], found: &mut Vec<Findi
     let names: Vec<&str> = matching.iter().map(|topic| topic.name.as_str()).collect();
     if names.is_empty() {
         let message = format!("no topic matches {pattern}: events stay pending until their topic exists");
-        found.push(Finding::broken(message, "create the topics; list exact names in topics to check each one"));
+        found.push(InspectionFinding::broken(
+            message,
+            "create the topics; list exact names in topics to check each one",
+        ));
     } else {
-        found.push(Finding::found(format!("topics matching {pattern}: {}", names.join(", "))));
+        found.push(InspectionFinding::found(format!("topics matching {pattern}: {}", names.join(", "))));
     }
     matching
 }
 
-fn missing(settings: &Settings, name: &str, found: &mut Vec<Finding>) {
+fn missing(settings: &Settings, name: &str, found: &mut Vec<InspectionFinding>) {
     let automatic = settings.config.get("allow.auto.create.topics") == Some("true");
     found.push(if automatic {
-        Finding::creates(format!(
+        InspectionFinding::creates(format!(
             "the topic {name}, with the broker's defaults, if the broker has auto.create.topics.enable set"
         ))
     } else {
         // Kafka omits the topics that a user may not describe.
-        Finding::broken(
+        InspectionFinding::broken(
             format!("there is no topic {name} that this user can see: its events stay pending"),
             "create the topic, or allow the user to write to it",
         )
     });
 }
 
-async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<Finding>) {
+async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<InspectionFinding>) {
     let name = &topic.name;
     if let Some(error) = topic.error {
         let message = format!("the topic {name} cannot be used: {}", errors::told(error));
-        found.push(Finding::broken(message, "check the topic and its permissions"));
+        found.push(InspectionFinding::broken(message, "check the topic and its permissions"));
         return;
     }
     let described = describe(settings, &[topic]).await;
     let needed = setting(described.get(name), "min.insync.replicas")
         .map_or_else(String::new, |n| format!(", acks=all requires {n} in sync"));
     let (partitions, copies) = (topic.partitions, topic.copies);
-    found.push(Finding::found(format!("the topic {name}: partitions {partitions}, replicas {copies}{needed}")));
+    found.push(InspectionFinding::found(format!(
+        "the topic {name}: partitions {partitions}, replicas {copies}{needed}"
+    )));
     losses(topic, described.get(name), found);
 }
 
-fn losses(topic: &Topic, config: Option<&ConfigResource>, found: &mut Vec<Finding>) {
+fn losses(topic: &Topic, config: Option<&ConfigResource>, found: &mut Vec<InspectionFinding>) {
     let name = &topic.name;
     if topic.copies < 2 {
         let message = format!("the topic {name} has one replica: losing its broker loses acknowledged events");
-        found.push(Finding::weaker(message, "give it a replication factor of 3"));
+        found.push(InspectionFinding::weaker(message, "give it a replication factor of 3"));
     } else if setting(config, "min.insync.replicas") == Some("1") {
         let message = format!(
             "min.insync.replicas = 1 for the topic {name}: a record may be acknowledged while only one \
                 replica has it"
         );
-        found.push(Finding::weaker(message, "set min.insync.replicas to 2"));
+        found.push(InspectionFinding::weaker(message, "set min.insync.replicas to 2"));
     }
     if setting(config, "unclean.leader.election.enable") == Some("true") {
         let message = format!(
             "unclean.leader.election.enable is set for the topic {name}: a lagging replica may become leader \
                 and lose records"
         );
-        found.push(Finding::weaker(message, "set unclean.leader.election.enable to false"));
+        found.push(InspectionFinding::weaker(message, "set unclean.leader.election.enable to false"));
     }
     if setting(config, "cleanup.policy").is_some_and(|policy| policy.contains("compact")) {
         let message = format!("the topic {name} is compacted: a consumer that lags gets only the last event of a key");
-        found.push(Finding::weaker(message, "set cleanup.policy to delete if every event matters"));
+        found.push(InspectionFinding::weaker(message, "set cleanup.policy to delete if every event matters"));
     }
     if setting(config, "retention.bytes").is_some_and(|bytes| !bytes.starts_with('-')) {
         let message = format!("the topic {name} has retention.bytes: a full partition discards even unconsumed events");
-        found.push(Finding::weaker(message, "set retention.bytes to -1, or above the largest backlog"));
+        found.push(InspectionFinding::weaker(message, "set retention.bytes to -1, or above the largest backlog"));
     }
     if config.is_none_or(|config| config.entries.is_empty()) {
-        found.push(Finding::found(format!(
+        found.push(InspectionFinding::found(format!(
             "the topic {name}, whose settings were not checked: the broker must allow DescribeConfigs on it"
         )));
     }

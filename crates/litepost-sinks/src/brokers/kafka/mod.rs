@@ -23,10 +23,10 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use self::security::Brokers;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "kafka",
@@ -295,11 +295,11 @@ fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<()
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         self.settings.messages.preview(&self.settings.topic, event, origin)
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(inspect::look(&self.settings, &context.topics))
     }
 

@@ -4,12 +4,12 @@ use litepost_core::Unavailable;
 
 use super::connection::{negotiate, reach};
 use super::{NoSubscriber, Settings, Version, v3};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
 /// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
 /// broker makes them as they are published to.
-pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
+pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<InspectionFinding>, Unavailable> {
     let is_3_1_1 = if settings.exact_client_id.is_some() {
         // Any login could end the relay's connection, because some brokers derive the client ID from the credentials.
         reach(settings).await?;
@@ -22,18 +22,18 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
         true
     };
     let word = if settings.exactly_once { "PUBCOMP (qos 2)" } else { "PUBACK (qos 1)" };
-    let mut found = vec![Finding::found(format!("acknowledged by {word}; topics need not be created"))];
+    let mut found = vec![InspectionFinding::found(format!("acknowledged by {word}; topics need not be created"))];
     if settings.exact_client_id.is_some() {
-        found.push(Finding::found(
+        found.push(InspectionFinding::found(
             "the login was not tested, because with exact_client_id it would disconnect a running relay",
         ));
     }
     match (settings.no_subscriber, settings.exactly_once) {
-        (NoSubscriber::Accept, _) => found.push(Finding::weaker(
+        (NoSubscriber::Accept, _) => found.push(InspectionFinding::weaker(
             "no_subscriber = \"accept\": an event with no current subscriber counts as delivered",
             "set no_subscriber = \"hold\" with qos 1, or give every consumer a persistent session",
         )),
-        (NoSubscriber::Hold, true) => found.push(Finding::weaker(
+        (NoSubscriber::Hold, true) => found.push(InspectionFinding::weaker(
             "no_subscriber = \"hold\" with qos 2: some brokers, such as Mosquitto, drop the event without reporting \
              that it has no subscriber",
             "set qos = 1 and deduplicate by litepost-id",
@@ -41,7 +41,7 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
         (NoSubscriber::Hold, false) => {}
     }
     if settings.width.depth > 1 {
-        found.push(Finding::weaker(
+        found.push(InspectionFinding::weaker(
             format!(
                 "per_key_in_flight = {}: if the broker rejects a message, later messages with the same key may \
                 arrive first",
@@ -51,14 +51,14 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
         ));
     }
     if is_3_1_1 {
-        found.push(Finding::weaker(
+        found.push(InspectionFinding::weaker(
             "over MQTT 3.1.1, a broker may acknowledge and drop a message that is too large or not authorised",
             "use version = \"5\", or check packet_bytes_max and the user's permissions against the broker's settings",
         ));
     }
-    found.push(Finding {
+    found.push(InspectionFinding {
         hint: "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/deliver-events/mqtt.md".into(),
-        ..Finding::found(
+        ..InspectionFinding::found(
             "a broker acknowledges and drops messages when a subscriber's queue is full (Mosquitto: 1,000 by default), and \
              MQTT does not show that limit",
         )

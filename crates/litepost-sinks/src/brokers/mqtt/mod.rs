@@ -23,12 +23,12 @@ use secrecy::SecretString;
 use serde::Deserialize;
 
 use self::address::Address;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::lines::Width;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "mqtt",
@@ -316,16 +316,16 @@ fn fits_3_1_1(
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         let Settings { messages, topic, version, .. } = &*self.settings;
         if *version == Version::V3 {
             let body = messages.mapping(origin).body(event).0.into();
-            return Ok(Preview { target: Some(topic.render(event)?), headers: Vec::new(), body });
+            return Ok(DeliveryPreview { target: Some(topic.render(event)?), headers: Vec::new(), body });
         }
         messages.preview(topic, event, origin)
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(inspect::look(&self.settings, context))
     }
 

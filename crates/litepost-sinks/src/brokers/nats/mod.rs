@@ -24,12 +24,12 @@ use secrecy::SecretString;
 use serde::Deserialize;
 
 use self::deliver::NatsSink;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::lines::Width;
 use crate::shared::message::{self, Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "nats",
@@ -272,7 +272,7 @@ fn credentials(
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         self.settings.messages.preview(&self.settings.subject, event, origin)
     }
 
@@ -286,7 +286,7 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(inspect::look(&self.settings, &context.topics))
     }
 }

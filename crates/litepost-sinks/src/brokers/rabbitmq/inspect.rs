@@ -9,18 +9,18 @@ use lapin::{BasicProperties, Channel, Connection, ErrorKind, ExchangeKind};
 use litepost_core::Unavailable;
 
 use super::{Settings, Unroutable, errors};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 
 /// Looks.
 pub(super) async fn look(
     settings: &Settings,
     connection: &Connection,
     topics: &[String],
-) -> Result<Vec<Finding>, Unavailable> {
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     let failed = |error: lapin::Error| errors::unavailable(settings, &error);
     let channel = connection.create_channel().await.map_err(failed)?;
     channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(failed)?;
-    let mut found = vec![Finding::found("publisher confirms")];
+    let mut found = vec![InspectionFinding::found("publisher confirms")];
     match &settings.exchange {
         None => {
             queues(settings, connection, topics, &mut found).await?;
@@ -29,7 +29,7 @@ pub(super) async fn look(
         Some(template) => {
             let names = template.names(topics);
             if names.is_empty() {
-                found.push(Finding::found("exchange names depend on the event and were not checked"));
+                found.push(InspectionFinding::found("exchange names depend on the event and were not checked"));
             }
             for name in names {
                 exchange(settings, connection, &name, &mut found).await?;
@@ -37,7 +37,7 @@ pub(super) async fn look(
         }
     }
     if !settings.persistent {
-        found.push(Finding::weaker(
+        found.push(InspectionFinding::weaker(
             "persistent = false: a broker restart loses acknowledged events",
             "set persistent = true",
         ));
@@ -47,9 +47,9 @@ pub(super) async fn look(
             "per_key_in_flight = {}: if a queue rejects a message, later messages with the same key may arrive first",
             settings.per_key_in_flight
         );
-        found.push(Finding::weaker(message, "set per_key_in_flight = 1"));
+        found.push(InspectionFinding::weaker(message, "set per_key_in_flight = 1"));
     }
-    found.push(Finding::found(
+    found.push(InspectionFinding::found(
         "queue settings were not checked: a queue drops acknowledged events if it is not durable, has a message TTL, or \
          has a length limit without overflow = reject-publish",
     ));
@@ -61,11 +61,11 @@ async fn queues(
     settings: &Settings,
     connection: &Connection,
     topics: &[String],
-    found: &mut Vec<Finding>,
+    found: &mut Vec<InspectionFinding>,
 ) -> Result<(), Unavailable> {
     let names = settings.routing_key.names(topics);
     if names.is_empty() {
-        found.push(Finding::found("queue names depend on the event and were not checked"));
+        found.push(InspectionFinding::found("queue names depend on the event and were not checked"));
     }
     for name in names {
         let channel = connection.create_channel().await.map_err(|e| errors::unavailable(settings, &e))?;
@@ -73,7 +73,9 @@ async fn queues(
         match channel.queue_declare(name.as_str().into(), options, FieldTable::default()).await {
             Ok(queue) => {
                 let (waiting, consumers) = (queue.message_count(), queue.consumer_count());
-                found.push(Finding::found(format!("the queue {name}: messages {waiting}, consumers {consumers}")));
+                found.push(InspectionFinding::found(format!(
+                    "the queue {name}: messages {waiting}, consumers {consumers}"
+                )));
                 close(&channel).await;
             }
             Err(error) => found.push(absent(settings, &error, "queue", &name)?),
@@ -86,7 +88,7 @@ async fn exchange(
     settings: &Settings,
     connection: &Connection,
     name: &str,
-    found: &mut Vec<Finding>,
+    found: &mut Vec<InspectionFinding>,
 ) -> Result<(), Unavailable> {
     let channel = connection.create_channel().await.map_err(|e| errors::unavailable(settings, &e))?;
     let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
@@ -94,7 +96,7 @@ async fn exchange(
     match channel.exchange_declare(name.into(), ExchangeKind::Direct, options, FieldTable::default()).await {
         Ok(()) => {
             let message = format!("the exchange {name} (AMQP cannot list its bindings)");
-            found.push(Finding::found(message));
+            found.push(InspectionFinding::found(message));
             close(&channel).await;
             found.extend(write_refusal(settings, connection, name).await);
         }
@@ -104,7 +106,7 @@ async fn exchange(
 }
 
 /// Whether the user may publish to the exchange.
-async fn write_refusal(settings: &Settings, connection: &Connection, exchange: &str) -> Option<Finding> {
+async fn write_refusal(settings: &Settings, connection: &Connection, exchange: &str) -> Option<InspectionFinding> {
     const ATTEMPTS: u32 = 20;
     for _ in 0..ATTEMPTS {
         let error = try_publish(connection, exchange).await?;
@@ -116,9 +118,12 @@ async fn write_refusal(settings: &Settings, connection: &Connection, exchange: &
         // Topic permissions depend on the routing key, and this one is not an event's.
         let refused =
             matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) && !text.contains("to topic");
-        return refused.then(|| Finding::broken(text, "give the user write permission on the exchange"));
+        return refused.then(|| InspectionFinding::broken(text, "give the user write permission on the exchange"));
     }
-    Some(Finding::weaker("the broker closed the channel after a test message", "check the user's write permission"))
+    Some(InspectionFinding::weaker(
+        "the broker closed the channel after a test message",
+        "check the user's write permission",
+    ))
 }
 
 /// The error of a test message. The broker checks permissions when it receives a message, and routes the message only at a
@@ -138,7 +143,7 @@ async fn close(channel: &Channel) {
 }
 
 /// What the broker says of a name that is not there, or is not for this user.
-fn absent(settings: &Settings, error: &lapin::Error, what: &str, name: &str) -> Result<Finding, Unavailable> {
+fn absent(settings: &Settings, error: &lapin::Error, what: &str, name: &str) -> Result<InspectionFinding, Unavailable> {
     let code = match error.kind() {
         ErrorKind::ProtocolError(e) => e.get_id(),
         _ => 0,
@@ -150,11 +155,12 @@ fn absent(settings: &Settings, error: &lapin::Error, what: &str, name: &str) -> 
             } else {
                 "its events stay pending until it exists"
             };
-            Ok(Finding::broken(format!("there is no {what} {name}: {fate}"), format!("declare the {what}")))
+            Ok(InspectionFinding::broken(format!("there is no {what} {name}: {fate}"), format!("declare the {what}")))
         }
-        403 => {
-            Ok(Finding::broken(errors::describe(settings, error), "give the user permission to configure or write it"))
-        }
+        403 => Ok(InspectionFinding::broken(
+            errors::describe(settings, error),
+            "give the user permission to configure or write it",
+        )),
         _ => Err(errors::unavailable(settings, error)),
     }
 }

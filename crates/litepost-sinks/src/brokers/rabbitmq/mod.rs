@@ -21,11 +21,11 @@ use litepost_connect::{defaults, settings};
 use litepost_core::{EventRef, Rejection, Unavailable};
 use serde::Deserialize;
 
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "rabbitmq",
@@ -199,7 +199,7 @@ fn uri(url: &str) -> Option<AMQPUri> {
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         let mut preview = self.settings.messages.preview(&self.settings.routing_key, event, origin)?;
         if let (Some(exchange), Some(routing_key)) = (&self.settings.exchange, &mut preview.target) {
             *routing_key = format!("{} {routing_key}", exchange.render(event)?);
@@ -207,7 +207,7 @@ impl SinkFactory for Factory {
         Ok(preview)
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let connection = connection::open(&self.settings).await?;
             let found = inspect::look(&self.settings, &connection, &context.topics).await;

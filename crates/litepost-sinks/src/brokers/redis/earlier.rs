@@ -3,7 +3,9 @@
 //! Invariant: a lane has no state in a later epoch before it has passed this check.
 
 use litepost_core::Unavailable;
-use litepost_engine::recovery::{Conflict, Ledger, Mark, Outbox, Row, Verdict, decide};
+use litepost_engine::recovery::{
+    LaneLedgerRow, Ledger, LedgerConflict, LedgerMark, OutboxEvidence, RecoveryVerdict, decide,
+};
 use redis::aio::ConnectionLike;
 
 use super::Settings;
@@ -25,12 +27,17 @@ pub(super) async fn loss(
     let mut rows = Vec::new();
     for (epoch, generation, lane) in lanes {
         let reached = position(settings, connection, &state(epoch, generation, lane)).await?;
-        rows.extend(reached.map(|seq| Row::new(epoch, generation, lane, Mark { seq, ..Mark::default() })));
+        rows.extend(
+            reached.map(|seq| LaneLedgerRow::new(epoch, generation, lane, LedgerMark { seq, ..LedgerMark::default() })),
+        );
     }
     // Only a copy of the outbox may deliver to a new server.
     let ledger = Ledger { is_partial: true, is_known: !lineage.is_copy_since(earlier.epoch), ..Ledger::new(rows) };
-    let outbox = Outbox { carried_over: Some(earlier), confirmed: Vec::new(), ..Outbox::of_lane(context) };
-    let Verdict::Stop(Conflict::LostWatermark { lane, confirmed: expected }, _) = decide(&outbox, &ledger, None) else {
+    let outbox =
+        OutboxEvidence { carried_over: Some(earlier), confirmed: Vec::new(), ..OutboxEvidence::of_lane(context) };
+    let RecoveryVerdict::Stop(LedgerConflict::LostWatermark { lane, confirmed: expected }, _) =
+        decide(&outbox, &ledger, None)
+    else {
         return Ok(None);
     };
     let state = state(earlier.epoch, lane.generation, lane.lane);

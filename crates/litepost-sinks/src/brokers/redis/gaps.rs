@@ -5,7 +5,7 @@
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Seq, SeqRanges, Unavailable};
-use litepost_engine::recovery::{self, Conflict};
+use litepost_engine::recovery::{self, LedgerConflict};
 use redis::aio::ConnectionLike;
 use redis::cmd;
 
@@ -88,7 +88,7 @@ pub(super) async fn before_batch(
             let is_added = claim.alone.contains(&seq) || claim.former.added(event, batch.order);
             let counts = seq > exact_after || context.lineage().failed_over_in(context.epoch);
             if counts && !is_added && claim.gaps.ranges.contains(seq) {
-                return Err(recovery::refuse(context, &Conflict::Passed { seq: seq.0 }));
+                return Err(recovery::refuse(context, &LedgerConflict::Passed { seq: seq.0 }));
             }
             continue;
         }

@@ -31,11 +31,11 @@ use serde::Deserialize;
 use self::cluster::ClusterSink;
 use self::deliver::RedisSink;
 use self::topology::{Connected, Servers};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
-use crate::sink::{Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "redis",
@@ -218,7 +218,7 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkC
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         self.settings.messages.preview(&self.settings.stream, event, origin)
     }
 
@@ -237,7 +237,7 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(inspect::inspect(&self.settings, context))
     }
 

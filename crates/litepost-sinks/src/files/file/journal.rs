@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use litepost::location::directory;
 use litepost::platform::sync_directory;
 use litepost_core::{Seq, Unavailable};
-use litepost_engine::saved::Saved;
+use litepost_engine::saved::SettledEvents;
 
 use super::place::Place;
 use super::recent::{Identity, LINES_MAX, Writer, digest};
@@ -182,7 +182,7 @@ impl Journal {
     }
 
     /// Forgets the older lines that the writer's outbox will not send again.
-    pub(super) fn forget(&mut self, writer: Writer, saved: &Saved) {
+    pub(super) fn forget(&mut self, writer: Writer, saved: &SettledEvents) {
         self.reported.insert(writer.lane);
         let is_settled = |line: &Identity| match line.writer {
             of if of.lane == writer.lane => saved.is_settled(line.seq, line.group),
@@ -309,7 +309,7 @@ mod tests {
         let mut journal = open(&path);
         for seq in 5..100 {
             if journal.asks(north) {
-                journal.forget(north, &Saved::new(&state, Seq(2)));
+                journal.forget(north, &SettledEvents::new(&state, Seq(2)));
             }
             write(&mut journal, event(north, seq, "a"));
             state.acked = Seq(seq);

@@ -26,9 +26,11 @@ use serde::Deserialize;
 use self::journal::Journal;
 use self::recent::{Identity, Writer, fingerprint};
 use self::writer::EventFile;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, LogPeek, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{
+    Batch, DeliveryPreview, LogPeek, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
+};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "file",
@@ -99,7 +101,7 @@ fn shared(path: &Path, destination: &Arc<str>) -> Arc<Shared> {
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         Ok(encode::preview(event, self.format, origin))
     }
 
@@ -137,7 +139,7 @@ impl SinkFactory for Factory {
     }
 
     /// Looks at the file and its folder; taking the file would cut a torn line off.
-    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(std::future::ready(Ok(inspect::look(&self.path, self.sync))))
     }
 

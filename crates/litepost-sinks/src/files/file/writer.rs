@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use litepost::location::directory;
 use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
-use litepost_engine::saved::Saved;
+use litepost_engine::saved::SettledEvents;
 use litepost_store::failpoint::{self, Failpoint};
 
 use super::journal::Journal;
@@ -101,7 +101,7 @@ impl EventFile {
         self.journal.as_ref().is_some_and(|journal| journal.asks(writer))
     }
 
-    pub(super) fn forget(&mut self, writer: Writer, saved: &Saved) {
+    pub(super) fn forget(&mut self, writer: Writer, saved: &SettledEvents) {
         if let Some(journal) = &mut self.journal {
             journal.forget(writer, saved);
         }

@@ -17,8 +17,8 @@ use serde::Deserialize;
 use self::claim::{ClaimCheck, Store, Upload};
 use self::encrypt::{Encryption, Sealer};
 use crate::clock;
-use crate::inspect::Finding;
-use crate::sink::{Batch, Preview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::inspect::InspectionFinding;
+use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 /// Connection keys shared by all event destinations.
 #[derive(Default, Deserialize, schemars::JsonSchema)]
@@ -85,7 +85,7 @@ struct Factory {
 }
 
 impl SinkFactory for Factory {
-    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<Preview, Rejection> {
+    fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
         let (event, _) =
             self.stages.prepare(event, origin).map_err(|why| Rejection::hold("encryption", why.message))?;
         self.inner.preview(&event, origin)
@@ -103,13 +103,13 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let mut found = self.inner.inspect(context).await?;
             if let Some(store) = &self.stages.store
                 && let Err(trouble) = store.inspect().await
             {
-                found.push(Finding::broken(
+                found.push(InspectionFinding::broken(
                     trouble.message,
                     "fix access to the store; large payloads cannot be delivered without it",
                 ));

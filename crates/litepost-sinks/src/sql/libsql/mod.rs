@@ -18,7 +18,7 @@ use litepost_sql::libsql::{Connection, Database};
 
 use self::session::HranaSession;
 use super::shared::{self, Options, Server, Session as _, within};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const LIBSQL: SinkType = SinkType {
@@ -65,26 +65,31 @@ impl Server for LibSql {
             .map(|client| HranaSession::new(client, self.allows_affinity))
     }
 
-    async fn inspect(&self, _: &SinkContext, _: &Options) -> Result<(HranaSession, Vec<Finding>), Unavailable> {
+    async fn inspect(
+        &self,
+        _: &SinkContext,
+        _: &Options,
+    ) -> Result<(HranaSession, Vec<InspectionFinding>), Unavailable> {
         let mut session = self.session(true).await?;
         let hint = "use a token with write access, and check that the database is not blocked or over its quota";
         let refusal = session.refuses_writes().await;
-        let found = refusal.map(|why| Finding::broken(format!("the server refuses writes: {}", why.message), hint));
+        let found =
+            refusal.map(|why| InspectionFinding::broken(format!("the server refuses writes: {}", why.message), hint));
         let found = found.into_iter().chain(durability(&mut session).await).collect();
         Ok((session, found))
     }
 }
 
 /// Reports a server that acknowledges commits before it syncs them. sqld does by default, and does not let a client change that.
-async fn durability(session: &mut HranaSession) -> Option<Finding> {
+async fn durability(session: &mut HranaSession) -> Option<InspectionFinding> {
     match session.query("PRAGMA synchronous", &[]).await.ok().as_ref().and_then(|rows| rows.first()?.first()) {
         Some(BindValue::Integer(2..)) => None,
-        Some(BindValue::Integer(_)) => Some(Finding::weaker(
+        Some(BindValue::Integer(_)) => Some(InspectionFinding::weaker(
             "the server runs with synchronous below FULL: a host crash may lose acknowledged statements",
             "set durability_mode to \"strong\" through sqld's admin API, after every start of sqld",
         )),
-        _ => {
-            Some(Finding::found("whether the server syncs its commits was not checked: it does not show that setting"))
-        }
+        _ => Some(InspectionFinding::found(
+            "whether the server syncs its commits was not checked: it does not show that setting",
+        )),
     }
 }

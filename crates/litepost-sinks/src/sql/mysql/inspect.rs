@@ -10,7 +10,7 @@ use litepost_sql::{Fault, ledger};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
 
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sql::shared::Options;
 
 const DIALECT: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
@@ -22,16 +22,19 @@ const DENIED: [u16; 3] = [1044, 1142, 1143];
 const NO_SUCH_TABLE: u16 = 1146;
 
 /// What would keep a relay from writing.
-pub(super) async fn writes(conn: &mut Conn, options: &Options) -> Result<Vec<Finding>, Unavailable> {
+pub(super) async fn writes(conn: &mut Conn, options: &Options) -> Result<Vec<InspectionFinding>, Unavailable> {
     let grant = "grant the privilege to the user in connection.url";
     let nothing = conn.query_drop("UPDATE litepost_ledger SET token = token WHERE 1 = 0").await;
     let mut statements = Vec::new();
     match refusal(nothing)? {
         Some((code, message)) if READ_ONLY.contains(&code) => {
-            return Ok(vec![Finding::broken(message, "point connection.url at the primary, or make it writable")]);
+            return Ok(vec![InspectionFinding::broken(
+                message,
+                "point connection.url at the primary, or make it writable",
+            )]);
         }
         _ if !options.keeps_ledger() => {}
-        Some((code, message)) if DENIED.contains(&code) => return Ok(vec![Finding::broken(message, grant)]),
+        Some((code, message)) if DENIED.contains(&code) => return Ok(vec![InspectionFinding::broken(message, grant)]),
         Some((NO_SUCH_TABLE, _)) if options.may_create_ledger() => {
             statements.extend(ledger::schema(DIALECT).split_terminator(";\n").map(str::to_owned));
         }
@@ -43,7 +46,7 @@ pub(super) async fn writes(conn: &mut Conn, options: &Options) -> Result<Vec<Fin
     }
     let mut found = Vec::new();
     for sql in statements {
-        found.extend(denied(conn, &sql).await?.map(|message| Finding::broken(message, grant)));
+        found.extend(denied(conn, &sql).await?.map(|message| InspectionFinding::broken(message, grant)));
     }
     for table in options.tables().filter_map(|table| DIALECT.quote_path(table).ok()) {
         // The privilege on the table is checked before the column is looked up.
@@ -53,7 +56,7 @@ pub(super) async fn writes(conn: &mut Conn, options: &Options) -> Result<Vec<Fin
             refusals.extend(denied(conn, &sql).await?);
         }
         if let [first, _, _] = &refusals[..] {
-            found.push(Finding::broken(format!("no statement can write to {table}: {first}"), grant));
+            found.push(InspectionFinding::broken(format!("no statement can write to {table}: {first}"), grant));
         }
     }
     Ok(found)

@@ -23,7 +23,7 @@ use litepost_sql::{TimeLimits, ledger};
 
 use self::session::MySqlSession;
 use super::shared::{self, Options, Server, within};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -89,15 +89,19 @@ impl Server for MySql {
         Ok(session)
     }
 
-    async fn inspect(&self, _: &SinkContext, options: &Options) -> Result<(MySqlSession, Vec<Finding>), Unavailable> {
+    async fn inspect(
+        &self,
+        _: &SinkContext,
+        options: &Options,
+    ) -> Result<(MySqlSession, Vec<InspectionFinding>), Unavailable> {
         let mut session = self.session(true).await?;
         let unsafe_table = self.refuse_unsafe_tables(&mut session).await;
         let mut found = Vec::from_iter(inspect::writes(session.conn().map_err(shared::unavailable)?, options).await?);
         match unsafe_table {
             Ok(()) => {}
             Err(why) if why.kind != UnavailableKind::Denied => return Err(why),
-            Err(why) if options.keeps_ledger() => found.push(Finding::broken(why.message, "")),
-            Err(why) => found.push(Finding::weaker(why.message, "")),
+            Err(why) if options.keeps_ledger() => found.push(InspectionFinding::broken(why.message, "")),
+            Err(why) => found.push(InspectionFinding::weaker(why.message, "")),
         }
         Ok((session, found))
     }

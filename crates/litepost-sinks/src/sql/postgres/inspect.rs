@@ -7,7 +7,7 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::{Fault, ledger};
 
 use super::session::PostgresSession;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sql::shared::{Options, Session as _, unavailable};
 
 const READ_ONLY: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN 'the server is a read-only standby'
@@ -32,10 +32,10 @@ pub(super) async fn obstacles(
     session: &mut PostgresSession,
     destination: &str,
     options: &Options,
-) -> Result<Vec<Finding>, Unavailable> {
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     if let Some(why) = text(session, READ_ONLY, &[]).await? {
         let hint = "connect to a writable primary; with several hosts, add target_session_attrs=read-write";
-        return Ok(vec![Finding::broken(format!("{why}: nothing can be written"), hint)]);
+        return Ok(vec![InspectionFinding::broken(format!("{why}: nothing can be written"), hint)]);
     }
     let (mut found, mut creates) = (Vec::new(), false);
     for (table, needed) in ledger::TABLES.into_iter().zip(LEDGER_PRIVILEGES).filter(|_| options.keeps_ledger()) {
@@ -43,7 +43,7 @@ pub(super) async fn obstacles(
             None => creates = options.may_create_ledger(),
             Some(lacks) if lacks.is_empty() => {}
             Some(lacks) => {
-                found.push(Finding::broken(
+                found.push(InspectionFinding::broken(
                     format!("the user lacks {lacks} on {table}"),
                     format!("grant {needed} on it"),
                 ));
@@ -54,7 +54,7 @@ pub(super) async fn obstacles(
         let hint = format!(
             "grant CREATE on the schema, or have its owner run the SQL from `litepost schema --target {destination}`"
         );
-        found.push(Finding::broken(format!("the ledger cannot be created: {why}"), hint));
+        found.push(InspectionFinding::broken(format!("the ledger cannot be created: {why}"), hint));
     }
     for table in options.tables() {
         let names = [
@@ -70,7 +70,7 @@ pub(super) async fn obstacles(
         }
         if lacks.as_deref() == Some(WRITES) {
             let hint = "grant the privileges that its statements need";
-            found.push(Finding::broken(format!("the user lacks {WRITES} on {table}"), hint));
+            found.push(InspectionFinding::broken(format!("the user lacks {WRITES} on {table}"), hint));
         }
     }
     found.extend(events_table(session, options).await?);
@@ -78,7 +78,10 @@ pub(super) async fn obstacles(
 }
 
 /// The privilege that storing events lacks, if any.
-async fn events_table(session: &mut PostgresSession, options: &Options) -> Result<Option<Finding>, Unavailable> {
+async fn events_table(
+    session: &mut PostgresSession,
+    options: &Options,
+) -> Result<Option<InspectionFinding>, Unavailable> {
     let Some(table) = &options.events_table else { return Ok(None) };
     let quoted = Dialect::Postgres.quote_path(table).unwrap_or_default();
     let message = match text(session, LACKS, &[&quoted, "INSERT"]).await? {
@@ -88,7 +91,7 @@ async fn events_table(session: &mut PostgresSession, options: &Options) -> Resul
         }
         None => None,
     };
-    Ok(message.map(|message| Finding::broken(message, "grant the privilege")))
+    Ok(message.map(|message| InspectionFinding::broken(message, "grant the privilege")))
 }
 
 /// The first value of a query; `None` also when the server rejects a name in it.

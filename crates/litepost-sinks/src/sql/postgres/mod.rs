@@ -21,7 +21,7 @@ use litepost_sql::postgres::{Connected, Connection, Database, errors, vanished};
 
 use self::session::PostgresSession;
 use super::shared::{self, Options, Server, within};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 const LATE: &str = "the server accepted the login but did not answer in time";
@@ -87,7 +87,7 @@ impl Server for Database {
         &self,
         context: &SinkContext,
         options: &Options,
-    ) -> Result<(PostgresSession, Vec<Finding>), Unavailable> {
+    ) -> Result<(PostgresSession, Vec<InspectionFinding>), Unavailable> {
         let connected = self.address.open(self.limits.connect).await?;
         let tls = connected.tls_finding();
         let mut session = start(self, connected, true, None).await?;

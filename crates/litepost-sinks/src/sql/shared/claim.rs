@@ -3,7 +3,7 @@
 //! Invariant: nothing is written to a ledger that contradicts the outbox, as far as that shows without the log.
 
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
-use litepost_engine::recovery::{self, Ledger, Outbox};
+use litepost_engine::recovery::{self, Ledger, OutboxEvidence};
 use litepost_sql::Fault;
 use litepost_sql::ledger::records::{Kept, probes};
 use litepost_sql::ledger::{self, Claim, Guard, Statements};
@@ -11,7 +11,7 @@ use litepost_sql::ledger::{self, Claim, Guard, Statements};
 use super::session::{Request, Rows};
 use super::{Options, Speak, records, unavailable};
 use crate::clock;
-use crate::sink::{LedgerOf, SinkContext};
+use crate::sink::{LedgerSelector, SinkContext};
 
 /// Afterwards no older lease can commit.
 pub(crate) async fn claim(
@@ -20,7 +20,7 @@ pub(crate) async fn claim(
     options: &Options,
 ) -> Result<Claim, Unavailable> {
     let (statements, outbox, now) =
-        (Statements::new(context, target.dialect()), Outbox::of_lane(context), clock::wall().0);
+        (Statements::new(context, target.dialect()), OutboxEvidence::of_lane(context), clock::wall().0);
     let with_records = read_with_records(target, context, options).await?;
     let has_records = with_records.is_some();
     let before = match with_records {
@@ -82,7 +82,7 @@ pub(crate) async fn clean_up(
 /// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
 pub(crate) async fn read_ledger(
     target: &mut impl Speak,
-    owner: &LedgerOf,
+    owner: &LedgerSelector,
     with_events: bool,
 ) -> Result<Ledger, Unavailable> {
     let query = ledger::whole(owner, with_events, target.dialect())?;

@@ -18,7 +18,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{
     AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
 };
-use litepost_engine::recovery::Mark;
+use litepost_engine::recovery::LedgerMark;
 use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Failpoint};
 
@@ -172,7 +172,12 @@ impl<S: Session> SqlSink<S> {
     async fn explain_guard(&mut self) -> Unavailable {
         let Some(state) = &self.ledger else { return late(self.deadline) };
         let read = state.read();
-        match self.session.query(&read.sql, &read.values).await.map(|rows| rows.first().map(|row| Mark::read(row))) {
+        match self
+            .session
+            .query(&read.sql, &read.values)
+            .await
+            .map(|rows| rows.first().map(|row| LedgerMark::read(row)))
+        {
             Ok(Some(mark)) => state.explain(&mark),
             Ok(None) => Unavailable::new(
                 UnavailableKind::Denied,

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use litepost_core::{BindValue, RetryHint, Unavailable};
-use litepost_engine::recovery::{Conflict, Ledger, Outbox, decide};
+use litepost_engine::recovery::{Ledger, LedgerConflict, OutboxEvidence, decide};
 use litepost_sql::Fault;
 use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
 
@@ -15,7 +15,7 @@ use super::options::Options;
 use super::outbox_seq::{self, Speak};
 use super::session::Session;
 use super::unavailable;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
 /// Looks through a session that is used for nothing else, within the deadline, and closes it.
@@ -24,7 +24,7 @@ pub(crate) async fn inspect<S: Session>(
     context: &SinkContext,
     options: &Options,
     deadline: Duration,
-) -> Result<Vec<Finding>, Unavailable> {
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     let looked = tokio::time::timeout(deadline, findings(&mut session, context, options)).await;
     session.close().await;
     looked.unwrap_or_else(|_| Err(late(deadline)))
@@ -35,12 +35,12 @@ pub(crate) async fn findings(
     target: &mut impl Speak,
     context: &SinkContext,
     options: &Options,
-) -> Result<Vec<Finding>, Unavailable> {
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     let mut found = Vec::new();
     if options.keeps_ledger() {
         ledger_of(target, context, options, &mut found).await?;
     } else {
-        found.push(Finding::weaker(
+        found.push(InspectionFinding::weaker(
             "dedupe = \"none\": a crash repeats the statements sent since the cursor was last saved",
             "set dedupe = \"ledger\" to apply every statement exactly once",
         ));
@@ -59,7 +59,7 @@ async fn ledger_of(
     target: &mut impl Speak,
     context: &SinkContext,
     options: &Options,
-    found: &mut Vec<Finding>,
+    found: &mut Vec<InspectionFinding>,
 ) -> Result<(), Unavailable> {
     let mut missing = Vec::new();
     for table in ledger::TABLES {
@@ -71,9 +71,9 @@ async fn ledger_of(
     if !missing.is_empty() {
         missing.extend(records.map(|_| ledger::records::TABLE));
         found.push(if options.may_create_ledger() {
-            Finding::creates(format!("the ledger: {}", missing.join(", ")))
+            InspectionFinding::creates(format!("the ledger: {}", missing.join(", ")))
         } else {
-            Finding::broken(
+            InspectionFinding::broken(
                 format!("the destination has no ledger ({} missing), and auto_schema = false", missing.join(", ")),
                 format!(
                     "run the SQL from `litepost schema --target {}`, or set auto_schema = true",
@@ -88,17 +88,18 @@ async fn ledger_of(
     match target.ask(&query.sql, &query.values).await {
         Ok(rows) => {
             // The other conflicts depend on the outbox's history, which a look does not have.
-            let is_about_lanes =
-                |conflict: &Conflict| matches!(conflict, Conflict::OtherLanes { .. } | Conflict::NewerLanes { .. });
-            let conflicts = decide(&Outbox::of_lane(context), &Ledger::read(&rows), None).conflicts();
+            let is_about_lanes = |conflict: &LedgerConflict| {
+                matches!(conflict, LedgerConflict::OtherLanes { .. } | LedgerConflict::NewerLanes { .. })
+            };
+            let conflicts = decide(&OutboxEvidence::of_lane(context), &Ledger::read(&rows), None).conflicts();
             found.extend(
                 conflicts
                     .into_iter()
                     .find(is_about_lanes)
-                    .map(|conflict| Finding::broken(conflict.error(context).message, "")),
+                    .map(|conflict| InspectionFinding::broken(conflict.error(context).message, "")),
             );
         }
-        Err(Fault::Rejected(r)) => found.push(Finding::broken(
+        Err(Fault::Rejected(r)) => found.push(InspectionFinding::broken(
             format!("the destination's ledger does not have the schema that this version expects: {}", r.message),
             format!("compare it with the output of `litepost schema --target {}`", context.destination),
         )),
@@ -108,7 +109,7 @@ async fn ledger_of(
 }
 
 /// A server that forgets what it has confirmed.
-async fn durability(target: &mut impl Speak, found: &mut Vec<Finding>) -> Result<(), Unavailable> {
+async fn durability(target: &mut impl Speak, found: &mut Vec<InspectionFinding>) -> Result<(), Unavailable> {
     let (sql, weak, what, hint): (_, &[&str], _, _) = match target.dialect() {
         Dialect::Postgres => (
             "SELECT current_setting('fsync')",
@@ -127,9 +128,11 @@ async fn durability(target: &mut impl Speak, found: &mut Vec<Finding>) -> Result
     };
     // Not every server shows its settings to everybody.
     match target.ask(sql, &[]).await.ok().as_ref().and_then(|rows| rows.first()?.first()) {
-        Some(BindValue::Text(value)) if weak.contains(&value.as_str()) => found.push(Finding::weaker(what, hint)),
+        Some(BindValue::Text(value)) if weak.contains(&value.as_str()) => {
+            found.push(InspectionFinding::weaker(what, hint));
+        }
         Some(BindValue::Text(_)) => {}
-        _ => found.push(Finding::found(
+        _ => found.push(InspectionFinding::found(
             "whether the server syncs its commits was not checked: it does not show that setting",
         )),
     }
@@ -140,10 +143,10 @@ async fn table_of(
     target: &mut impl Speak,
     table: &str,
     options: &Options,
-    found: &mut Vec<Finding>,
+    found: &mut Vec<InspectionFinding>,
 ) -> Result<(), Unavailable> {
     if !exists(target, table).await? {
-        found.push(Finding::broken(
+        found.push(InspectionFinding::broken(
             format!("the destination has no table {table}: its statements stay pending until it exists"),
             "create it, or remove it from tables",
         ));
@@ -161,9 +164,9 @@ async fn table_of(
     }
     let what = format!("the table {table}: the columns {} and an index on them", missing.join(", "));
     found.push(if auto_schema {
-        Finding::changes(what)
+        InspectionFinding::changes(what)
     } else {
-        Finding::broken(
+        InspectionFinding::broken(
             format!("dedupe = \"outbox_seq\" requires a change to {what}, but auto_schema = false"),
             "add them (docs/switch-to-litepost/outbox-seq.md has the SQL), or set auto_schema = true",
         )

@@ -3,14 +3,14 @@
 //! Invariant: a missing table or privilege never stops delivery.
 
 use litepost_core::{BindValue, Unavailable, UnavailableKind};
-use litepost_engine::recovery::{Ledger, Outbox, Records};
+use litepost_engine::recovery::{Ledger, LoadedRecords, OutboxEvidence};
 use litepost_sql::Fault;
 use litepost_sql::ledger::records::{self, Kept, Reading};
 use litepost_sql::ledger::{integer, text};
 
 use super::claim::run;
 use super::{Options, Speak};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
 /// A page of records has about this many bytes of events, and at most this many rows.
@@ -59,7 +59,7 @@ pub(super) async fn read(
     context: &SinkContext,
     ledger: &mut Ledger,
 ) -> Result<(), Unavailable> {
-    for wanted in Outbox::of_lane(context).wanted_records(ledger) {
+    for wanted in OutboxEvidence::of_lane(context).wanted_records(ledger) {
         let row = &mut ledger.rows[wanted.row];
         let reading = Reading::new(context, row, wanted, target.dialect());
         match read_row(target, &reading).await? {
@@ -70,8 +70,8 @@ pub(super) async fn read(
     Ok(())
 }
 
-async fn read_row(target: &mut impl Speak, reading: &Reading) -> Result<Option<Records>, Unavailable> {
-    let (mut records, mut after, mut limit) = (Records::default(), 0, 16);
+async fn read_row(target: &mut impl Speak, reading: &Reading) -> Result<Option<LoadedRecords>, Unavailable> {
+    let (mut records, mut after, mut limit) = (LoadedRecords::default(), 0, 16);
     let Some(extent) = unless_refused(run(target, &[], &[reading.extent()?]).await)? else { return Ok(None) };
     let Some([BindValue::Integer(first), BindValue::Integer(positions)]) = extent.first().map(Vec::as_slice) else {
         return Ok(Some(records));
@@ -95,7 +95,10 @@ async fn read_row(target: &mut impl Speak, reading: &Reading) -> Result<Option<R
 }
 
 /// What `check --connect` says about the table. It is no weakness that `--strict` refuses, because earlier releases had none.
-pub(super) async fn inspect(target: &mut impl Speak, options: &Options) -> Result<Option<Finding>, Unavailable> {
+pub(super) async fn inspect(
+    target: &mut impl Speak,
+    options: &Options,
+) -> Result<Option<InspectionFinding>, Unavailable> {
     let table = records::TABLE;
     if options.retain_ledger_ms == 0
         || unless_refused(target.ask(&format!("SELECT 1 FROM {table} WHERE 1 = 0"), &[]).await)?.is_some()
@@ -107,8 +110,8 @@ pub(super) async fn inspect(target: &mut impl Speak, options: &Options) -> Resul
         "without it, a restored outbox may leave events to check by hand. Run this, and grant SELECT, INSERT and DELETE on it: {ddl}"
     );
     Ok(Some(if options.may_create_ledger() {
-        Finding::creates(format!("the table {table}, if it may; {advice}"))
+        InspectionFinding::creates(format!("the table {table}, if it may; {advice}"))
     } else {
-        Finding::found(format!("no usable table {table}; {advice}"))
+        InspectionFinding::found(format!("no usable table {table}; {advice}"))
     }))
 }

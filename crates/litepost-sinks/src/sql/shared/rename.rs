@@ -14,12 +14,12 @@ use super::ledger::rename::{pending, writes};
 use super::records::unless_refused;
 use super::session::{Failure, Session, Work};
 use super::unavailable;
-use crate::sink::LedgerOf;
+use crate::sink::LedgerSelector;
 
 /// Moves the rows within the deadline, and closes the session.
 pub(crate) async fn rename<S: Session>(
     mut session: S,
-    from: &LedgerOf,
+    from: &LedgerSelector,
     to: &str,
     deadline: Duration,
 ) -> Result<(), Unavailable> {

@@ -10,8 +10,8 @@ use litepost_engine::recovery::Ledger;
 use litepost_sql::TimeLimits;
 
 use super::{Options, Session, Timeouts, engine, inspect, read_ledger, rename};
-use crate::inspect::Finding;
-use crate::sink::{LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
+use crate::inspect::InspectionFinding;
+use crate::sink::{LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
 
 /// What differs between database servers.
 pub(crate) trait Server: Send + Sync + 'static {
@@ -38,7 +38,7 @@ pub(crate) trait Server: Send + Sync + 'static {
         &self,
         context: &SinkContext,
         options: &Options,
-    ) -> impl Future<Output = Result<(Self::Session, Vec<Finding>), Unavailable>> + Send;
+    ) -> impl Future<Output = Result<(Self::Session, Vec<InspectionFinding>), Unavailable>> + Send;
 }
 
 /// Runs `work`, and reports a timeout with `message` after `limit`.
@@ -71,7 +71,7 @@ impl<S: Server> SinkFactory for Factory<S> {
 
     fn whole_ledger<'a>(
         &'a self,
-        who: &'a LedgerOf,
+        who: &'a LedgerSelector,
         with_events: bool,
     ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
@@ -85,11 +85,11 @@ impl<S: Server> SinkFactory for Factory<S> {
         })
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
         Box::pin(async move { Ok(self.whole_ledger(who, true).await?.map(|ledger| ledger.summary(who.epoch))) })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let (session, particular) = self.server.inspect(context, &self.options).await?;
             let mut found = inspect::inspect(session, context, &self.options, self.timeout).await?;
@@ -98,7 +98,7 @@ impl<S: Server> SinkFactory for Factory<S> {
         })
     }
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
         Box::pin(async move { rename::rename(self.server.session(false).await?, from, to, self.timeout).await })
     }
 

@@ -12,17 +12,17 @@ use litepost_sql::sqlite::errors;
 
 use super::numbers::{Direct, finish};
 use super::{TargetSettings, session};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 use crate::sql::shared;
 
 /// What is found.
-pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
+pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Result<Vec<InspectionFinding>, Unavailable> {
     let shown = settings.database.path.display();
     if !settings.database.path.exists() {
-        let mut found = vec![Finding::creates(format!("the file {shown}, without any of your tables"))];
+        let mut found = vec![InspectionFinding::creates(format!("the file {shown}, without any of your tables"))];
         if !settings.database.create {
-            found = vec![Finding::broken(
+            found = vec![InspectionFinding::broken(
                 format!("{shown} does not exist"),
                 "create it with its tables, or set connection.create = true",
             )];
@@ -42,7 +42,7 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
     // The journal and the WAL are created in the file's directory.
     found.extend(unwritable(&settings.database.path).or_else(|| unwritable(directory(&settings.database.path))));
     if mode == "off" || mode == "memory" {
-        found.push(Finding::weaker(
+        found.push(InspectionFinding::weaker(
             format!("{shown} is in journal mode {mode}: a crash may leave a partial transaction"),
             "run `PRAGMA journal_mode = WAL` once",
         ));
@@ -51,8 +51,8 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
 }
 
 /// The finding for a path that this process cannot write.
-fn unwritable(path: &Path) -> Option<Finding> {
+fn unwritable(path: &Path) -> Option<InspectionFinding> {
     let error = litepost::platform::check_writable(path).err()?;
     let hint = "create it if it is missing, and give the relay's user write permission";
-    Some(Finding::broken(format!("{} is not writable: {error}", path.display()), hint))
+    Some(InspectionFinding::broken(format!("{} is not writable: {error}", path.display()), hint))
 }

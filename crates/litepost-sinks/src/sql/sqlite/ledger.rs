@@ -13,7 +13,7 @@ use rusqlite::types::{Value as Sqlite, ValueRef};
 use rusqlite::{Connection, Row, TransactionBehavior, params_from_iter};
 
 use super::session::wait_for_lock;
-use crate::sink::LedgerOf;
+use crate::sink::LedgerSelector;
 
 fn bound(values: &[BindValue]) -> impl Iterator<Item = Sqlite> + '_ {
     values.iter().map(|value| match value {
@@ -46,7 +46,7 @@ pub(super) fn guard(db: &Connection, guard: &Guard) -> rusqlite::Result<bool> {
 }
 
 /// Moves the ledger rows of `from` to the name `to`, in one transaction.
-pub(super) fn rename(path: &Path, from: &LedgerOf, to: &str) -> Result<(), Unavailable> {
+pub(super) fn rename(path: &Path, from: &LedgerSelector, to: &str) -> Result<(), Unavailable> {
     let [without_records, with_records] =
         [false, true].map(|records| rename::writes(from, to, records, Dialect::Sqlite));
     let (without_records, with_records) = (without_records?, with_records?);

@@ -28,9 +28,9 @@ use self::session::Target;
 use self::worker::Worker;
 use super::shared::timeouts::{LaneTimeouts, trial_limit, was_stopped};
 use super::shared::{Options, Timeouts};
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sink::{
-    Batch, LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
+    Batch, LedgerRow, LedgerSelector, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
 };
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -82,7 +82,7 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let (settings, context) = (self.settings.clone(), context.clone());
             blocking(move || inspect::inspect(&settings, &context)).await
@@ -94,7 +94,7 @@ impl SinkFactory for Factory {
         true
     }
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerSelector, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
         let (path, from, to) = (self.settings.database.path.clone(), from.clone(), to.to_owned());
         Box::pin(async move { blocking(move || ledger::rename(&path, &from, &to)).await })
     }
@@ -105,7 +105,7 @@ impl SinkFactory for Factory {
 
     fn whole_ledger<'a>(
         &'a self,
-        who: &'a LedgerOf,
+        who: &'a LedgerSelector,
         with_events: bool,
     ) -> BoxFuture<'a, Result<Option<Ledger>, Unavailable>> {
         Box::pin(async move {
@@ -120,7 +120,7 @@ impl SinkFactory for Factory {
         })
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+    fn ledger<'a>(&'a self, who: &'a LedgerSelector) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
         Box::pin(async move { Ok(self.whole_ledger(who, true).await?.map(|ledger| ledger.summary(who.epoch))) })
     }
 }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use litepost::connection::open_to_read;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, Unavailable, UnavailableKind};
-use litepost_engine::recovery::{Change, Ledger, Mark};
+use litepost_engine::recovery::{Ledger, LedgerChange, LedgerMark};
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::records::Gauge;
@@ -27,7 +27,7 @@ use super::guard::Guard;
 use super::numbers::{Direct, finish};
 use super::speaker::Speaker;
 use super::{TargetSettings, ledger as statements, numbers};
-use crate::sink::{LedgerOf, SinkContext};
+use crate::sink::{LedgerSelector, SinkContext};
 use crate::sql::shared::{self, Beginnings, EventsTable, Numbers, Options, Planner, statement_of, timeouts};
 
 /// An open target.
@@ -63,7 +63,7 @@ enum Run {
 }
 
 /// See [`crate::sink::SinkFactory::whole_ledger`].
-pub(super) fn read_ledger(path: &Path, owner: &LedgerOf, with_events: bool) -> Result<Ledger, Unavailable> {
+pub(super) fn read_ledger(path: &Path, owner: &LedgerSelector, with_events: bool) -> Result<Ledger, Unavailable> {
     let read = || {
         let db = open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?;
         finish(shared::read_ledger(&mut Direct(&db), owner, with_events))?
@@ -273,7 +273,7 @@ impl Target {
         order: DeliveryOrder,
         events: &[EventRef],
         poison: &BTreeMap<usize, Rejection>,
-    ) -> Result<(Run, Option<Change>), Unavailable> {
+    ) -> Result<(Run, Option<LedgerChange>), Unavailable> {
         self.must_be_as_left()?;
         let mut applied: Vec<&EventRef> = Vec::with_capacity(events.len());
         let run = self.execute_all(order, events, poison, &mut applied)?;
@@ -343,7 +343,7 @@ impl Target {
     }
 
     /// Notes in the ledger what the transaction has applied.
-    fn write_ledger(&self, order: DeliveryOrder, applied: &[&EventRef]) -> Result<Option<Change>, Unavailable> {
+    fn write_ledger(&self, order: DeliveryOrder, applied: &[&EventRef]) -> Result<Option<LedgerChange>, Unavailable> {
         let Some(state) = &self.ledger else { return Ok(None) };
         let (guards, change) = state.after(applied, order);
         for guard in &guards {
@@ -359,7 +359,7 @@ impl Target {
         let Some(state) = &self.ledger else { return Ok(()) };
         let read = state.read();
         let rows = statements::query(&self.db, (&read.sql, read.values)).map_err(|e| errors::unavailable(&e))?;
-        let found = rows.first().map(|row| Mark::read(row)).unwrap_or_default();
+        let found = rows.first().map(|row| LedgerMark::read(row)).unwrap_or_default();
         if found == *state.mark() { Ok(()) } else { Err(state.explain(&found)) }
     }
 

@@ -2,7 +2,7 @@
 //! confluent-kafka.
 
 use litepost::NewEvent;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
 };
@@ -312,7 +312,7 @@ fn over_tls_the_certificate_is_checked() {
     let run = |what: &str| consume_with(SCRIPT, &[&brokers, what, READY, &trusted]);
     run("make");
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("nobody knows it: {report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("nobody knows it: {report:?}") };
     assert!(error.contains("certificate verify failed"), "{error}");
     desk.configure("kafka", "", &connection(&format!(", \"ssl.ca.location\" = {trusted:?}")));
     desk.drain_everything();
@@ -348,7 +348,9 @@ impl Door<'_> {
         for (user, password) in impostors {
             desk.configure("kafka", "", &self.connection(user, password));
             let report = desk.drain();
-            let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("nobody asked: {report:?}") };
+            let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else {
+                panic!("nobody asked: {report:?}")
+            };
             assert!(error.contains("SASL authentication error") && !error.contains(password), "{error}");
             assert_eq!((desk.dead(), desk.delivered()), (0, 0));
         }

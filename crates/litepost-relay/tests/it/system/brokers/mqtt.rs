@@ -4,7 +4,7 @@ use std::process::Command;
 
 use litepost::NewEvent;
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
 };
@@ -172,7 +172,7 @@ fn over_tls_the_certificate_is_checked() {
     desk.configure("mqtt", "", &format!("{{ {}, tls_root_cert = \"{cert}\" }}", with(WRONG_PASSWORD)));
     crate::brokers::probe::assert_login_is_refused(&desk);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.to_lowercase().contains("auth") && !error.contains(WRONG_PASSWORD), "{error}");
     desk.configure("mqtt", "", &format!("{{ {connection}, tls_root_cert = \"{cert}\" }}"));
     desk.drain_everything();

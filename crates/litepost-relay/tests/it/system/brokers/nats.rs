@@ -1,7 +1,7 @@
 //! NATS JetStream, on a real server, consumed by nats-py.
 
 use litepost::NewEvent;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
 };
@@ -179,7 +179,7 @@ fn a_stream_is_made_when_that_is_wanted() {
 }
 
 /// Delivers to a server with these lines in its configuration and these keys in the connection.
-fn deliver_with(lines: &str, scheme: &str, keys: &str) -> Drained {
+fn deliver_with(lines: &str, scheme: &str, keys: &str) -> DrainOutcome {
     let server = Nats::start_with(lines);
     let connection =
         format!("{{ url = \"{scheme}://127.0.0.1:{}\", stream = \"S\", create_stream = true, {keys} }}", server.port());
@@ -191,20 +191,20 @@ fn deliver_with(lines: &str, scheme: &str, keys: &str) -> Drained {
 #[test]
 fn tokens_nkeys_and_certificates() {
     let token = "authorization { token: \"t0ken\" }";
-    assert_eq!(deliver_with(token, "nats", "token = \"t0ken\""), Drained::Everything);
-    let Drained::Unavailable { error } = deliver_with(token, "nats", "token = \"wrong-t0ken\"") else { panic!() };
+    assert_eq!(deliver_with(token, "nats", "token = \"t0ken\""), DrainOutcome::Everything);
+    let DrainOutcome::Unavailable { error } = deliver_with(token, "nats", "token = \"wrong-t0ken\"") else { panic!() };
     assert!(error.contains("authorization violation") && !error.contains("wrong-t0ken"), "{error}");
 
     let nkey = "authorization { users: [ { nkey: UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4 } ] }";
     let seed = "nkey_secret = \"SUACSSL3UAHUDXKFSNVUZRF5UHPMWZ6BFDTJ7M6USDXIEDNPPQYYYCU3VY\"";
-    assert_eq!(deliver_with(nkey, "nats", seed), Drained::Everything);
+    assert_eq!(deliver_with(nkey, "nats", seed), DrainOutcome::Everything);
 
     let certificate = Certificate::new();
     let (cert, key) = (certificate.cert(), certificate.key());
     let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?} }}");
-    assert_eq!(deliver_with(&tls, "tls", &format!("tls_root_cert = {cert:?}")), Drained::Everything);
+    assert_eq!(deliver_with(&tls, "tls", &format!("tls_root_cert = {cert:?}")), DrainOutcome::Everything);
     assert!(
-        matches!(deliver_with(&tls, "tls", "tls_required = true"), Drained::Unavailable { .. }),
+        matches!(deliver_with(&tls, "tls", "tls_required = true"), DrainOutcome::Unavailable { .. }),
         "nobody trusts it"
     );
 
@@ -212,8 +212,8 @@ fn tokens_nkeys_and_certificates() {
     let trusted = |password: &str| {
         deliver_with(&both, "tls", &format!("tls_root_cert = {cert:?}, user = \"u\", password = \"{password}\""))
     };
-    assert_eq!(trusted("s3cret-in-tls"), Drained::Everything);
-    let Drained::Unavailable { error } = trusted(WRONG_PASSWORD) else { panic!() };
+    assert_eq!(trusted("s3cret-in-tls"), DrainOutcome::Everything);
+    let DrainOutcome::Unavailable { error } = trusted(WRONG_PASSWORD) else { panic!() };
     assert!(error.contains("authorization violation") && !error.contains(WRONG_PASSWORD), "{error}");
 }
 
@@ -222,7 +222,7 @@ fn a_user_without_the_permission_is_told_and_costs_no_event_an_attempt() {
     let lines =
         "authorization { users: [ { user: u, password: p, permissions: { publish: [\"$JS.>\", \"_INBOX.>\"] } } ] }";
     let drained = deliver_with(lines, "nats", "user = \"u\", password = \"p\"");
-    let Drained::Unavailable { error } = drained else { panic!("{drained:?}") };
+    let DrainOutcome::Unavailable { error } = drained else { panic!("{drained:?}") };
     assert!(error.to_lowercase().contains("permissions violation"), "{error}");
 }
 

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Once};
 
 use litepost::NewEvent;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Duplicates, consume_with, judge};
 use litepost_testkit::servers::{Nats, free_port};
 
@@ -18,7 +18,7 @@ fn desk(url: &str, keys: &str) -> Desk {
 
 fn outage(desk: &Desk) -> String {
     match desk.drain().lanes.swap_remove(0).drained {
-        Drained::Unavailable { error } => error,
+        DrainOutcome::Unavailable { error } => error,
         other => panic!("{other:?}"),
     }
 }

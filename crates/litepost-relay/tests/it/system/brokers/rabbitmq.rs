@@ -1,7 +1,7 @@
 //! RabbitMQ, on a real server, consumed by pika.
 
 use litepost::NewEvent;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
 };
@@ -237,7 +237,7 @@ fn over_tls_the_certificate_is_checked() {
     desk.configure("rabbitmq", "", &with(WRONG_PASSWORD, &format!(", tls_root_cert = \"{cert}\"")));
     crate::brokers::probe::assert_login_is_refused(&desk);
     let report = desk.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("ACCESS_REFUSED") && !error.contains(WRONG_PASSWORD), "{error}");
     desk.configure("rabbitmq", "", &connection(&format!(", tls_root_cert = \"{cert}\"")));
     desk.drain_everything();

@@ -2,7 +2,7 @@
 
 use litepost::NewEvent;
 use litepost::operate::{AuditAttribution, Operator};
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
 };
@@ -177,7 +177,7 @@ fn a_loss_is_noticed_by_a_relay_that_starts_after_it_and_as_often_as_it_looks() 
         desk.write_many(10, 5);
         for _ in 0..2 {
             let report = desk.drain();
-            let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+            let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
             assert!(error.contains("up to position 50, but now records") && error.contains("on_loss"), "{error}");
             assert_eq!(desk.delivered(), 50);
         }
@@ -224,7 +224,7 @@ fn a_loss_is_noticed_when_the_number_of_lanes_changes_with_it() {
         desk.configure("redis", "lanes = 2", &connection);
         for _ in 0..2 {
             let report = desk.drain();
-            let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+            let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
             assert!(error.contains("up to position 50, but now records"), "{error}");
             assert_eq!(desk.delivered(), 50);
         }
@@ -301,7 +301,7 @@ fn a_restored_outbox_is_recognised() {
     older.outbox().execute("UPDATE litepost_meta SET value = ?1 WHERE name = 'origin'", [origin]).unwrap();
     older.write(NewEvent::new("orders", "1").header("x", "y"), Some("k"), b"1");
     let report = older.drain();
-    let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
+    let DrainOutcome::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("restored from a backup or copied"), "{error}");
     assert_eq!(older.delivered(), 0);
 }
@@ -318,9 +318,9 @@ fn tls_with_a_certificate_that_is_trusted_and_with_none() {
         desk.drain().lanes.swap_remove(0).drained
     };
     let trusted = format!(", tls_root_cert = {:?}", certificate.cert());
-    assert_eq!(deliver(Redis::PASSWORD, &trusted), Drained::Everything);
-    assert!(matches!(deliver(Redis::PASSWORD, ""), Drained::Unavailable { .. }), "nobody trusts it");
-    let Drained::Unavailable { error } = deliver(WRONG_PASSWORD, &trusted) else { panic!("another password") };
+    assert_eq!(deliver(Redis::PASSWORD, &trusted), DrainOutcome::Everything);
+    assert!(matches!(deliver(Redis::PASSWORD, ""), DrainOutcome::Unavailable { .. }), "nobody trusts it");
+    let DrainOutcome::Unavailable { error } = deliver(WRONG_PASSWORD, &trusted) else { panic!("another password") };
     assert!(error.to_lowercase().contains("auth") && !error.contains(WRONG_PASSWORD), "{error}");
 }
 

@@ -3,7 +3,7 @@
 use litepost::NewEvent;
 use litepost::operate::{AuditAttribution, Operator, RewindTo};
 use litepost_core::Seq;
-use litepost_relay::relay::Drained;
+use litepost_relay::relay::DrainOutcome;
 use litepost_testkit::conformance::{Desk, Duplicates, consume_with, judge};
 use litepost_testkit::servers::{Redis, RedisCluster, free_port};
 
@@ -114,8 +114,7 @@ fn a_node_that_fails_between_the_two_steps_repeats_nothing_and_lost_entries_are_
     }
     desk.write_many(6, 6);
     let report = desk.drain();
-    let noticed =
-        |drained: &Drained| matches!(drained, Drained::Unavailable { error } if error.contains("has lost data"));
+    let noticed = |drained: &DrainOutcome| matches!(drained, DrainOutcome::Unavailable { error } if error.contains("has lost data"));
     assert!(report.lanes.iter().any(|lane| noticed(&lane.drained)), "{report:?}");
     desk.configure("redis", "lanes = 2", &connection(&cluster, ", on_loss = \"continue\""));
     desk.drain_everything();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{BindValue, Event, EventRef, Lane, LogChunk, Outcome, Seq, Statement, Unavailable};
 use litepost_relay::config::{Config, Purpose};
-use litepost_relay::inspect::{Finding, FindingKind};
+use litepost_relay::inspect::{FindingKind, InspectionFinding};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 
 use crate::desk::Desk;
@@ -39,7 +39,7 @@ fn factory(url: &str) -> Arc<dyn SinkFactory> {
 
 /// The messages of the findings of one kind.
 async fn findings(url: &str, kind: FindingKind) -> Result<Vec<String>, Unavailable> {
-    let found: Vec<Finding> = factory(url).inspect(&context(0, Lane::ONLY, 1, &[])).await?;
+    let found: Vec<InspectionFinding> = factory(url).inspect(&context(0, Lane::ONLY, 1, &[])).await?;
     Ok(found.into_iter().filter(|finding| finding.kind == kind).map(|finding| finding.message).collect())
 }
 

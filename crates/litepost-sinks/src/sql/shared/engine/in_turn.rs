@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use litepost_core::{EventRef, Unavailable, UnavailableKind};
-use litepost_engine::recovery::Change;
+use litepost_engine::recovery::LedgerChange;
 use litepost_store::failpoint::{self, Failpoint};
 
 use super::{SqlSink, late};
@@ -60,7 +60,7 @@ impl<S: Session> SqlSink<S> {
         let work = Work { steps: &[], guards: &guards };
         match tokio::time::timeout(self.deadline, self.session.apply(&work)).await {
             Ok(Ok(())) => {
-                state.committed(Change::Hold);
+                state.committed(LedgerChange::Hold);
                 Ok(())
             }
             Ok(Err(failure)) => Err(self.explain_ledger_failure(failure).await),

@@ -9,7 +9,7 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{integer, text};
 
 use super::EventsTable;
-use crate::inspect::Finding;
+use crate::inspect::InspectionFinding;
 use crate::sql::shared::Speak;
 
 /// A column's type in each database, and the types that an existing table may have instead.
@@ -115,29 +115,29 @@ impl EventsTable {
                 (Ok(()), columns) => found = columns?,
             }
         }
-        self.obstacle(&found).map_or(Ok(()), |Finding { message, hint, .. }| {
+        self.obstacle(&found).map_or(Ok(()), |InspectionFinding { message, hint, .. }| {
             Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")))
         })
     }
 
     /// What [`Self::prepare`] would do.
-    pub(crate) async fn inspect(&self, target: &mut impl Speak) -> Result<Finding, Unavailable> {
+    pub(crate) async fn inspect(&self, target: &mut impl Speak) -> Result<InspectionFinding, Unavailable> {
         let found = self.columns(target).await?;
-        let usable = || Finding::found(format!("the events table {}", self.name));
+        let usable = || InspectionFinding::found(format!("the events table {}", self.name));
         Ok(if found.is_empty() { self.when_missing() } else { self.obstacle(&found).unwrap_or_else(usable) })
     }
 
     /// The finding for a database without the table.
-    pub(crate) fn when_missing(&self) -> Finding {
+    pub(crate) fn when_missing(&self) -> InspectionFinding {
         let columns = COLUMNS.map(|column| column.name).join(", ");
-        let creates = || Finding::creates(format!("the events table {} ({columns})", self.name));
+        let creates = || InspectionFinding::creates(format!("the events table {} ({columns})", self.name));
         self.obstacle(&[]).filter(|_| !self.auto_schema).unwrap_or_else(creates)
     }
 
-    fn obstacle(&self, found: &[Found]) -> Option<Finding> {
+    fn obstacle(&self, found: &[Found]) -> Option<InspectionFinding> {
         if found.is_empty() {
             let hint = format!("set auto_schema = true, or run: {}", self.ddl());
-            return Some(Finding::broken(format!("the events table {} does not exist", self.name), hint));
+            return Some(InspectionFinding::broken(format!("the events table {} does not exist", self.name), hint));
         }
         let mut faults = Vec::new();
         for column in &COLUMNS {
@@ -156,7 +156,7 @@ impl EventsTable {
         faults.extend(required.map(|other| format!("{} needs a default", other.name)));
         (!faults.is_empty()).then(|| {
             let message = format!("the table {} cannot store events: {}", self.name, faults.join(", "));
-            Finding::broken(message, "change its columns, or set events_table to another name")
+            InspectionFinding::broken(message, "change its columns, or set events_table to another name")
         })
     }
 

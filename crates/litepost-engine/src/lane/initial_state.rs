@@ -10,13 +10,13 @@ use litepost_store::lanes::{FormerAssignment, Lease};
 use litepost_store::lineage::OutboxLineage;
 
 use super::{LaneTask, RESTORED_REMEDY};
-use crate::out_of_order::Unrecorded;
-use crate::reader::Identity;
-use crate::sink::Passed;
+use crate::out_of_order::UnrecordedOutcomes;
+use crate::reader::EpochIdentity;
+use crate::sink::PassedPositions;
 use crate::{clock, slot};
 
-/// The stored state of a lane at the time its lease was taken.
-pub(crate) struct Standing {
+/// The stored state of a lane when its lease was acquired.
+pub(crate) struct InitialLaneState {
     /// Every event of the lane up to this position is settled.
     pub(super) settled: Seq,
     pub(super) settled_by_all: Seq,
@@ -24,8 +24,8 @@ pub(crate) struct Standing {
     pub(super) state_name: Arc<str>,
     pub(super) restarts: i64,
     pub(super) lineage: Arc<OutboxLineage>,
-    pub(super) passed: Passed,
-    pub(crate) unrecorded: Unrecorded,
+    pub(super) passed: PassedPositions,
+    pub(crate) unrecorded: UnrecordedOutcomes,
     pub(super) former: Arc<[FormerAssignment]>,
     /// The highest position that the destination has confirmed, if it stores positions itself.
     pub(crate) reached: Seq,
@@ -43,7 +43,7 @@ pub(crate) struct Standing {
     pub(super) operation: Option<(i64, Millis)>,
 }
 
-impl Standing {
+impl InitialLaneState {
     /// Tells the destination's connections which events the next delivery passes.
     pub(super) fn share_passed(&self, pipeline: &mut Pipeline) {
         let mut passed = pipeline.passed_after(self.reached).clone();
@@ -56,7 +56,7 @@ impl Standing {
 
 impl LaneTask {
     /// Loads the lane's stored state, and syncs it.
-    pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
+    pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, EpochIdentity, InitialLaneState), String> {
         let destination = Arc::clone(&self.destination);
         let (may_leave_out, shares) = (!self.config.statements_only, self.turns.shares());
         let names = self.writer.call(move |store| {
@@ -79,15 +79,15 @@ impl LaneTask {
             );
             return Err(Unavailable::stopped(StopReason::OutboxBehind, &cause, RESTORED_REMEDY).message);
         }
-        let standing = Standing {
+        let standing = InitialLaneState {
             settled,
             settled_by_all: row.settled_by_all,
             generation: row.generation,
             state_name: state_name.into(),
             restarts,
             lineage: Arc::new(OutboxLineage { is_local: self.outbox.is_local(), ..lineage }),
-            passed: Passed::default(),
-            unrecorded: Unrecorded::default(),
+            passed: PassedPositions::default(),
+            unrecorded: UnrecordedOutcomes::default(),
             former: row.former,
             reached: row.reached,
             head,
