@@ -17,7 +17,7 @@
 
 use litepost::{Cancellation, EnqueueError, NewEvent};
 pub use litepost_postgres::contract::Enqueued;
-use litepost_postgres::contract::{self, CANCEL, ENQUEUE, Row};
+use litepost_postgres::contract::{self, CANCEL, ENQUEUE, OutboxInsert};
 use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
@@ -26,7 +26,7 @@ use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 /// still usable after a refusal. If you drop the future before it completes, roll the transaction back.
 pub async fn enqueue(tx: &mut Transaction<'_, Postgres>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     control(tx, SAVEPOINT).await?;
-    let written = write(tx, Row::new(event)).await;
+    let written = write(tx, OutboxInsert::new(event)).await;
     finish(tx, written).await
 }
 
@@ -38,7 +38,7 @@ pub async fn enqueue_many<'e>(
     control(tx, SAVEPOINT).await?;
     let mut written = Vec::new();
     for event in events {
-        match write(tx, Row::new(event)).await {
+        match write(tx, OutboxInsert::new(event)).await {
             Ok(one) => written.push(one),
             Err(error) => return finish(tx, Err(error)).await,
         }
@@ -74,7 +74,7 @@ async fn control(connection: &mut PgConnection, sql: &'static str) -> Result<(),
     connection.execute(sqlx::raw_sql(sql)).await.map(drop).map_err(|error| explain(&error))
 }
 
-async fn write(connection: &mut PgConnection, row: Row) -> Result<Enqueued, EnqueueError> {
+async fn write(connection: &mut PgConnection, row: OutboxInsert) -> Result<Enqueued, EnqueueError> {
     litepost::contract::check_topic(&row.topic)?;
     let query = sqlx::query::<Postgres>(ENQUEUE)
         .persistent(false)

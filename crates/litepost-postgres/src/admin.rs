@@ -14,9 +14,9 @@ use litepost_store::operations::AuditAttribution;
 use litepost_store::{Snapshot, StoreError, clock};
 use serde_json::Value as Json;
 
-use crate::db::{Columns as _, Db, Params};
+use crate::db::{Db, Params, RowColumns as _};
 use crate::lanes::clean;
-use crate::snapshot::{Conditions, PostgresSnapshot};
+use crate::snapshot::{PostgresSnapshot, SqlConditions};
 use crate::{PostgresStore, lock, schema};
 
 const TAKING: &str = "acquiring a destination's lanes";
@@ -44,7 +44,7 @@ impl AdminConnection for PostgresAdmin {
     /// Keeps 16 bytes for each dead letter: a cursor that outlived its transaction would not work behind a pooler.
     fn select_dead(&self, filter: &DeadFilter) -> Result<(SelectedDeadLetters, i64), StoreError> {
         const DOING: &str = "listing the selected dead letters";
-        let (selected, limit) = (Conditions::of_dead(filter), filter.limit);
+        let (selected, limit) = (SqlConditions::of_dead(filter), filter.limit);
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
         let sql = format!("SELECT dead_id, seq FROM litepost_dead WHERE {selected} ORDER BY {order} LIMIT {limit}");
         let mut letters: Vec<(i64, Seq)> = Vec::new();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use litepost_core::{LogChunk, Seq};
 use litepost_store::StoreError;
 
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 use crate::log::{self, columns, range};
 use crate::{PostgresStore, identity, sequencer};
 
@@ -14,19 +14,19 @@ const DOING: &str = "reading the log";
 
 /// A connection that reads the log without the identity check of a relay.
 #[derive(Debug)]
-pub struct Browser {
+pub struct LogBrowser {
     db: Db,
     dedup_keys: BTreeMap<Seq, String>,
 }
 
 impl PostgresStore {
     /// Connects. Fails unless the schema is complete and supported.
-    pub fn browse(&self) -> Result<Browser, StoreError> {
-        Ok(Browser { db: self.migrated_db()?, dedup_keys: BTreeMap::new() })
+    pub fn browse(&self) -> Result<LogBrowser, StoreError> {
+        Ok(LogBrowser { db: self.migrated_db()?, dedup_keys: BTreeMap::new() })
     }
 }
 
-impl Browser {
+impl LogBrowser {
     /// Gives a position to every committed event; that needs no right to write if all have one. Does nothing in a copy, where
     /// `fast-forward` must not pass the events that were committed after the failover.
     pub fn sequence(&self) -> Result<(), StoreError> {
@@ -58,7 +58,7 @@ impl Browser {
         Ok(chunk)
     }
 
-    /// The `dedup_key` of an event that the last [`Browser::read_after`] returned.
+    /// The `dedup_key` of an event that the last [`LogBrowser::read_after`] returned.
     #[must_use]
     pub fn dedup_key(&self, seq: Seq) -> Option<&str> {
         self.dedup_keys.get(&seq).map(String::as_str)

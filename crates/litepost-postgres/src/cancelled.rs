@@ -6,8 +6,8 @@ use litepost_core::{Millis, Seq};
 use litepost_store::StoreError;
 use litepost_store::snapshot::CancelledRead;
 
-use crate::db::{Columns as _, Db};
-use crate::lock::{self, Durability};
+use crate::db::{Db, RowColumns as _};
+use crate::lock::{self, CommitDurability};
 use crate::snapshot::PostgresSnapshot;
 
 const DOING: &str = "checking for cancelled events";
@@ -43,7 +43,7 @@ pub(crate) fn claim(db: &Db, destination: &str, seqs: &[Seq]) -> Result<Option<V
         return Ok(Some(Vec::new()));
     }
     let seqs: Vec<i64> = seqs.iter().map(|seq| seq.0).collect();
-    let rows = lock::run(db, DOING, Durability::Lazy, "SELECT litepost_claim($1, $2)", &[&destination, &seqs])?;
+    let rows = lock::run(db, DOING, CommitDurability::Lazy, "SELECT litepost_claim($1, $2)", &[&destination, &seqs])?;
     let cancelled = rows.first().map(|row| row.column::<Option<Vec<i64>>>(0)).transpose()?.flatten();
     Ok(cancelled.map(|seqs| seqs.into_iter().map(Seq).collect()))
 }

@@ -5,7 +5,11 @@
 use litepost::contract::InsertValue;
 use litepost::{EnqueueError, NewEvent};
 
-/// Takes the fields of [`Row`] in order, and returns one row for [`Enqueued::from_row`].
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::OutboxInsert as Row;
+
+/// Takes the fields of [`OutboxInsert`] in order, and returns one row for [`Enqueued::from_row`].
 pub const ENQUEUE: &str = "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, \
     $4::text, $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)";
 
@@ -17,7 +21,7 @@ pub const CANCEL: &str =
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the fields are the columns of litepost_outbox")]
-pub struct Row {
+pub struct OutboxInsert {
     pub topic: String,
     pub payload: Vec<u8>,
     pub is_binary: bool,
@@ -33,7 +37,7 @@ pub struct Row {
     pub id: String,
 }
 
-impl Row {
+impl OutboxInsert {
     /// Gives `event` an id unless it has one.
     pub fn new(event: &NewEvent) -> Self {
         let row = litepost::contract::OutboxInsert::new(event);

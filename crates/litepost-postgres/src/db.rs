@@ -20,13 +20,13 @@ use tokio_postgres::error::{Severity, SqlState};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Error, Row, SimpleQueryMessage};
 
-pub(crate) use self::access::Access;
-use self::connection::Connection;
-pub(crate) use self::pool::Purpose;
-use self::pool::{Loan, SILENT};
+pub(crate) use self::access::DatabaseAccess;
+use self::connection::ServerConnection;
+pub(crate) use self::pool::ConnectionPurpose;
+use self::pool::{BorrowedConnection, SILENT};
 
 /// Opens a connection and spawns its task on the current runtime. The error must contain no secret.
-pub type Connect = Arc<dyn Fn() -> BoxFuture<'static, Result<Client, String>> + Send + Sync>;
+pub type ConnectFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Client, String>> + Send + Sync>;
 
 /// The server ends the transaction if its client is silent, so that a frozen process keeps no lock.
 const BEGIN_WRITE: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '5s'";
@@ -74,10 +74,10 @@ pub(crate) type TextRow = Vec<Option<String>>;
 /// Runs one statement or transaction at a time.
 pub(crate) struct Db {
     name: String,
-    access: Arc<Access>,
-    purpose: Purpose,
+    access: Arc<DatabaseAccess>,
+    purpose: ConnectionPurpose,
     /// The connection of the open transaction, unless it is lost.
-    loan: RefCell<Option<Loan>>,
+    loan: RefCell<Option<BorrowedConnection>>,
     in_transaction: Cell<bool>,
     /// Whether [`Db::call`] tries [`Db::call_in_batch`] first.
     pub(crate) batches_calls: Cell<bool>,
@@ -97,7 +97,11 @@ impl Drop for Db {
 
 impl Db {
     /// Fails if no connection can be had.
-    pub(crate) fn open(access: &Arc<Access>, name: &str, purpose: Purpose) -> Result<Self, StoreError> {
+    pub(crate) fn open(
+        access: &Arc<DatabaseAccess>,
+        name: &str,
+        purpose: ConnectionPurpose,
+    ) -> Result<Self, StoreError> {
         access.pool.add_handle(access.login, purpose);
         let db = Self {
             name: name.to_owned(),
@@ -116,7 +120,7 @@ impl Db {
         &self.name
     }
 
-    pub(crate) fn access(&self) -> &Access {
+    pub(crate) fn access(&self) -> &DatabaseAccess {
         &self.access
     }
 
@@ -261,7 +265,7 @@ impl Db {
         &self,
         doing: &'static str,
         setup: &str,
-        send: impl AsyncFnOnce(&Connection) -> Result<T, Error>,
+        send: impl AsyncFnOnce(&ServerConnection) -> Result<T, Error>,
     ) -> Result<T, StoreError> {
         if self.in_transaction.get() {
             return self.run(doing, send);
@@ -275,18 +279,18 @@ impl Db {
         })
     }
 
-    fn borrow_connection(&self, doing: &'static str) -> Result<Loan, StoreError> {
+    fn borrow_connection(&self, doing: &'static str) -> Result<BorrowedConnection, StoreError> {
         if self.in_transaction.get() {
             return self.loan.take().ok_or_else(|| unavailable(doing, CLOSED));
         }
-        let Access { pool, login, connect, .. } = &*self.access;
+        let DatabaseAccess { pool, login, connect, .. } = &*self.access;
         pool.lend(*login, self.purpose, connect).map_err(|reason| unavailable(doing, reason))
     }
 
     fn run<T>(
         &self,
         doing: &'static str,
-        send: impl AsyncFnOnce(&Connection) -> Result<T, Error>,
+        send: impl AsyncFnOnce(&ServerConnection) -> Result<T, Error>,
     ) -> Result<T, StoreError> {
         let mut loan = self.borrow_connection(doing)?;
         loan.is_reusable = false;
@@ -346,7 +350,7 @@ impl Drop for Tx<'_> {
 }
 
 /// Reads columns without panicking on an unexpected type.
-pub(crate) trait Columns {
+pub(crate) trait RowColumns {
     fn column<'a, T: FromSql<'a>>(&'a self, index: usize) -> Result<T, StoreError>;
 
     fn seq(&self, index: usize) -> Result<Seq, StoreError> {
@@ -371,7 +375,7 @@ pub(crate) trait Columns {
     }
 }
 
-impl Columns for Row {
+impl RowColumns for Row {
     fn column<'a, T: FromSql<'a>>(&'a self, index: usize) -> Result<T, StoreError> {
         self.try_get(index).map_err(|error| StoreError::Server { doing: "reading a row", message: describe(&error) })
     }

@@ -5,7 +5,7 @@
 use litepost::{Cancellation, EnqueueError, NewEvent};
 use tokio_postgres::Transaction;
 
-use crate::contract::{CANCEL, ENQUEUE, Enqueued, Row, explain};
+use crate::contract::{CANCEL, ENQUEUE, Enqueued, OutboxInsert, explain};
 use crate::db::{Param, typed};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
@@ -25,7 +25,7 @@ use crate::db::{Param, typed};
 /// ```
 pub async fn enqueue(tx: &Transaction<'_>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     litepost::contract::check_topic(event.topic())?;
-    let row = Row::new(event);
+    let row = OutboxInsert::new(event);
     let values = values(&row);
     let values = typed(&values);
     outcome(&tx.query_typed(ENQUEUE, &values).await.map_err(|error| refusal(&error))?)
@@ -61,7 +61,7 @@ pub async fn cancel(tx: &Transaction<'_>, cancellation: &Cancellation) -> Result
     Ok(tx.execute_typed(CANCEL, &values).await.map_err(|error| refusal(&error))? > 0)
 }
 
-fn values(row: &Row) -> [&dyn Param; 13] {
+fn values(row: &OutboxInsert) -> [&dyn Param; 13] {
     [
         &row.topic,
         &row.payload,

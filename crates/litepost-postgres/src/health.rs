@@ -5,7 +5,7 @@
 use litepost_store::StoreError;
 
 use crate::PostgresStore;
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 use crate::log;
 
 const DOING: &str = "checking the server";
@@ -62,7 +62,7 @@ pub struct OldTransaction {
 /// The state of the server and the outbox's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Health {
+pub struct ServerHealth {
     /// What holds back vacuum the most.
     pub oldest_transaction: Option<OldTransaction>,
     /// Committed events that have no position yet.
@@ -98,7 +98,7 @@ pub struct Health {
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Finding {
+pub struct ServerFinding {
     /// A stable name.
     pub check: &'static str,
     /// Whether an operator should act.
@@ -112,11 +112,11 @@ pub struct Finding {
 impl PostgresStore {
     /// Inspects the server and the outbox's tables.
     #[doc(hidden)]
-    pub fn health(&self) -> Result<Health, StoreError> {
+    pub fn health(&self) -> Result<ServerHealth, StoreError> {
         let db = self.migrated_db()?;
         let row = db.first(DOING, FACTS, &[])?.ok_or_else(log::no_head)?;
         let intake_bytes: i64 = row.column(2)?;
-        Ok(Health {
+        Ok(ServerHealth {
             oldest_transaction: oldest_transaction(&db)?,
             unsequenced: row.column(0)?,
             unsequenced_age_ms: row.column(4)?,
@@ -142,10 +142,10 @@ fn oldest_transaction(db: &Db) -> Result<Option<OldTransaction>, StoreError> {
     Ok(Some(OldTransaction { what: row.column(0)?, age_ms: row.column(1)?, age_transactions: row.column(2)? }))
 }
 
-impl Health {
+impl ServerHealth {
     /// One finding for each check, including those that passed.
-    pub fn findings(&self) -> Vec<Finding> {
-        let finding = |check, problem, message, hint| Finding { check, problem, message, hint };
+    pub fn findings(&self) -> Vec<ServerFinding> {
+        let finding = |check, problem, message, hint| ServerFinding { check, problem, message, hint };
         let on_off = |on| if on { "on" } else { "off" };
         vec![
             self.transactions(),
@@ -204,7 +204,7 @@ impl Health {
         ]
     }
 
-    fn transactions(&self) -> Finding {
+    fn transactions(&self) -> ServerFinding {
         let oldest = self.oldest_transaction.as_ref();
         let message = match oldest {
             None => "no open transaction holds back vacuum".to_owned(),
@@ -215,7 +215,7 @@ impl Health {
                 format!("{what} is {age_transactions} transactions old")
             }
         };
-        Finding {
+        ServerFinding {
             check: "old_transaction",
             problem: oldest.is_some_and(|old| {
                 old.age_ms >= Some(OLD_TRANSACTION_MS) || old.age_transactions >= OLD_TRANSACTION_XIDS
@@ -225,12 +225,12 @@ impl Health {
         }
     }
 
-    fn sequencing(&self) -> Finding {
+    fn sequencing(&self) -> ServerFinding {
         let last = self.sequenced_ago_ms.map_or_else(
             || "no relay has sequenced any yet".to_owned(),
             |ago| format!("the last batch was sequenced {} s ago", ago / 1_000),
         );
-        Finding {
+        ServerFinding {
             check: "sequencer",
             problem: self.unsequenced_age_ms >= Some(UNSEQUENCED_MS)
                 && self.sequenced_ago_ms.is_none_or(|ago| ago >= UNSEQUENCED_MS),

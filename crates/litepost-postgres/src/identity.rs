@@ -9,7 +9,7 @@ mod addresses;
 use litepost_core::Seq;
 use litepost_store::{StoreError, lineage};
 
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 use crate::{PostgresStore, lock, log, sequencer};
 
 const READING: &str = "reading the outbox's identity";
@@ -31,7 +31,7 @@ const INHERITED_HEAD: &str = "SELECT CASE WHEN hint_mark = litepost_mark() THEN 
 
 /// How the server relates to the one that was delivered from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum ServerRelation {
     /// No relay has opened the outbox.
     Unclaimed,
     Original,
@@ -55,19 +55,19 @@ impl PostgresStore {
     }
 }
 
-fn standing(db: &Db) -> Result<Standing, StoreError> {
+fn server_relation(db: &Db) -> Result<ServerRelation, StoreError> {
     let row = db.first(READING, COMPARE, &[])?.ok_or_else(log::no_head)?;
     let [is_standby, is_stopped, is_claimed, is_same, has_same_tables] =
         [0, 1, 2, 3, 4].map(|at| row.column::<bool>(at));
     let (is_claimed, is_same, has_same_tables) = (is_claimed?, is_same?, has_same_tables?);
     if is_standby? {
-        return Ok(Standing::Standby);
+        return Ok(ServerRelation::Standby);
     }
     if is_same || !has_same_tables {
         return Ok(match (is_claimed, is_same) {
-            (false, _) => Standing::Unclaimed,
-            (true, true) => Standing::Original,
-            (true, false) => Standing::Copy,
+            (false, _) => ServerRelation::Unclaimed,
+            (true, true) => ServerRelation::Original,
+            (true, false) => ServerRelation::Copy,
         });
     }
     // A clone that is older than the first relay cannot know that the original was delivered from.
@@ -77,24 +77,24 @@ fn standing(db: &Db) -> Result<Standing, StoreError> {
         Some(false) => db.value(READING, HAS_OLDER_EVENTS, &[])? == Some(false),
         None => true,
     };
-    Ok(if is_successor { Standing::Successor } else { Standing::Copy })
+    Ok(if is_successor { ServerRelation::Successor } else { ServerRelation::Copy })
 }
 
 fn claim(db: &Db) -> Result<(), StoreError> {
-    match standing(db)? {
-        Standing::Original if addresses::is_known(db)? == Some(true) => return Ok(()),
-        Standing::Standby | Standing::Copy => return Err(refusal(db, db.name())),
+    match server_relation(db)? {
+        ServerRelation::Original if addresses::is_known(db)? == Some(true) => return Ok(()),
+        ServerRelation::Standby | ServerRelation::Copy => return Err(refusal(db, db.name())),
         _ => {}
     }
     let tx = lock::begin(db, RECORDING)?;
-    let found = standing(db)?;
+    let found = server_relation(db)?;
     match found {
-        Standing::Standby | Standing::Copy => return Err(refusal(db, db.name())),
-        Standing::Successor => begin_term(db, true)?,
-        Standing::Unclaimed | Standing::Original => mark(db)?,
+        ServerRelation::Standby | ServerRelation::Copy => return Err(refusal(db, db.name())),
+        ServerRelation::Successor => begin_term(db, true)?,
+        ServerRelation::Unclaimed | ServerRelation::Original => mark(db)?,
     }
     tx.commit()?;
-    if found == Standing::Successor {
+    if found == ServerRelation::Successor {
         tracing::info!(outbox = db.name(), "the server was restarted or failed over; resuming");
     }
     Ok(())
@@ -102,18 +102,18 @@ fn claim(db: &Db) -> Result<(), StoreError> {
 
 /// Whether the log may be extended. After a restart or a failover, this resumes first.
 pub(crate) fn may_sequence(db: &Db) -> Result<bool, StoreError> {
-    match standing(db)? {
-        Standing::Successor => claim(db).map(|()| true),
-        found => Ok(matches!(found, Standing::Unclaimed | Standing::Original)),
+    match server_relation(db)? {
+        ServerRelation::Successor => claim(db).map(|()| true),
+        found => Ok(matches!(found, ServerRelation::Unclaimed | ServerRelation::Original)),
     }
 }
 
 pub(crate) fn is_copy(db: &Db) -> Result<bool, StoreError> {
-    Ok(matches!(standing(db)?, Standing::Standby | Standing::Copy))
+    Ok(matches!(server_relation(db)?, ServerRelation::Standby | ServerRelation::Copy))
 }
 
 pub(crate) fn is_original(db: &Db) -> Result<bool, StoreError> {
-    Ok(matches!(standing(db)?, Standing::Unclaimed | Standing::Original))
+    Ok(matches!(server_relation(db)?, ServerRelation::Unclaimed | ServerRelation::Original))
 }
 
 /// Whether the stored mark is not the server's, so that no lease holds.
@@ -122,7 +122,7 @@ pub(crate) fn is_stopped(db: &Db) -> Result<bool, StoreError> {
 }
 
 pub(crate) fn has_failed_over(db: &Db) -> Result<bool, StoreError> {
-    Ok(standing(db)? == Standing::Successor || lineage::has_failed_over(db)?)
+    Ok(server_relation(db)? == ServerRelation::Successor || lineage::has_failed_over(db)?)
 }
 
 /// Records where a migration ran, unless an address is known already.
@@ -135,10 +135,10 @@ pub(crate) fn note_installation(db: &Db) -> Result<(), StoreError> {
 
 /// Makes this the original, whatever it was. Only for the transaction that starts a new epoch, before it does so.
 pub(crate) fn adopt(db: &Db) -> Result<(), StoreError> {
-    match standing(db)? {
-        Standing::Unclaimed | Standing::Original => mark(db),
-        Standing::Successor => begin_term(db, true),
-        Standing::Standby | Standing::Copy => addresses::clear(db).and_then(|()| begin_term(db, false)),
+    match server_relation(db)? {
+        ServerRelation::Unclaimed | ServerRelation::Original => mark(db),
+        ServerRelation::Successor => begin_term(db, true),
+        ServerRelation::Standby | ServerRelation::Copy => addresses::clear(db).and_then(|()| begin_term(db, false)),
     }
 }
 
@@ -162,11 +162,11 @@ fn begin_term(db: &Db, is_failover: bool) -> Result<(), StoreError> {
 
 /// Why no lease holds. Only a copy needs an operator: a standby's address may lead to the primary again.
 pub(crate) fn refusal(db: &Db, name: &str) -> StoreError {
-    match standing(db) {
-        Ok(Standing::Standby) => {
+    match server_relation(db) {
+        Ok(ServerRelation::Standby) => {
             StoreError::Unavailable { doing: READING, reason: "the server is a standby".to_owned() }
         }
-        Ok(Standing::Copy) => StoreError::CopiedFile { path: name.into() },
+        Ok(ServerRelation::Copy) => StoreError::CopiedFile { path: name.into() },
         Ok(_) => StoreError::ServerChanged,
         Err(error) => error,
     }

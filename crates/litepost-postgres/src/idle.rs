@@ -9,8 +9,8 @@ use litepost_core::Millis;
 use litepost_store::{StoreError, clock};
 
 use crate::PostgresStore;
-use crate::db::Columns as _;
-use crate::lanes::Leases;
+use crate::db::RowColumns as _;
+use crate::lanes::StoredLeases;
 
 /// When the destinations `$1` next have work: 0 for now, NULL for never. A held key waits for a repair, not for a time.
 const NEXT_WORK: &str = "WITH active AS (SELECT destination FROM unnest($1) destination \
@@ -22,20 +22,20 @@ const NEXT_WORK: &str = "WITH active AS (SELECT destination FROM unnest($1) dest
 
 /// What the sequencer shares with the other handles.
 #[derive(Debug, Default)]
-pub(crate) struct Idle(Mutex<State>);
+pub(crate) struct IdleCache(Mutex<IdleCacheState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct IdleCacheState {
     /// The start of the current idle period, and until when it is confirmed.
     period: Option<(Instant, Instant)>,
     /// Whether a lane that stands by has asked for the leases since the last poll.
     wants_leases: bool,
     /// When the last poll began, and the leases that it read.
-    leases: Option<(Instant, Leases)>,
+    leases: Option<(Instant, StoredLeases)>,
 }
 
-impl Idle {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl IdleCache {
+    fn state(&self) -> MutexGuard<'_, IdleCacheState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -49,7 +49,7 @@ impl Idle {
     }
 
     /// While the outbox is idle: the leases, if the last poll read them and began after `after`. The next poll reads them again.
-    pub(crate) fn leases(&self, after: Instant) -> Option<Leases> {
+    pub(crate) fn leases(&self, after: Instant) -> Option<StoredLeases> {
         self.since()?;
         let mut state = self.state();
         state.wants_leases = true;
@@ -61,22 +61,22 @@ impl Idle {
         std::mem::take(&mut self.state().wants_leases)
     }
 
-    pub(crate) fn set_leases(&self, leases: Option<(Instant, Leases)>) {
+    pub(crate) fn set_leases(&self, leases: Option<(Instant, StoredLeases)>) {
         self.state().leases = leases;
     }
 }
 
-/// An answer of the server that is used again within one idle period.
+/// A query's result, reused within one idle period.
 #[derive(Debug)]
-pub(crate) struct Remembered<T>(Option<(Instant, Instant, T)>);
+pub(crate) struct CachedResult<T>(Option<(Instant, Instant, T)>);
 
-impl<T: Clone> Remembered<T> {
+impl<T: Clone> CachedResult<T> {
     pub(crate) const NOTHING: Self = Self(None);
 
     /// Calls `read`, unless that was done in this idle period and less than `max_age` ago.
     pub(crate) fn get(
         &mut self,
-        idle: &Idle,
+        idle: &IdleCache,
         max_age: std::time::Duration,
         read: impl FnOnce() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {

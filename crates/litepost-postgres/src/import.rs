@@ -9,7 +9,7 @@ use litepost_store::transfer::{TABLES, TransferredRow};
 use litepost_store::{StoreError, StoredValue};
 use serde_json::Value as Json;
 
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 use crate::{PostgresStore, identity, lanes, lock};
 
 const DOING: &str = "moving the outbox";
@@ -43,7 +43,7 @@ impl PostgresStore {
     pub fn import(
         &self,
         origin: &str,
-        fill: impl FnOnce(&mut Import<'_>) -> Result<(), StoreError>,
+        fill: impl FnOnce(&mut OutboxImport<'_>) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.migrate()?;
         let db = self.migrated_db()?;
@@ -61,7 +61,8 @@ impl PostgresStore {
             let kept = if table == "meta" { "name ^@ 'min_producer_version_'" } else { "false" };
             tx.batch(DOING, &format!("DELETE FROM litepost_{table} WHERE NOT {kept}"))?;
         }
-        let mut import = Import { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, is_normalized: false };
+        let mut import =
+            OutboxImport { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, is_normalized: false };
         fill(&mut import)?;
         tx.commit()
     }
@@ -79,7 +80,7 @@ fn has_imported(db: &Db, origin: &str) -> Result<bool, StoreError> {
 
 /// An import in progress.
 #[derive(Debug)]
-pub struct Import<'a> {
+pub struct OutboxImport<'a> {
     db: &'a Db,
     /// The table of `rows`.
     table: &'static str,
@@ -91,8 +92,8 @@ pub struct Import<'a> {
     is_normalized: bool,
 }
 
-impl Import<'_> {
-    /// Fails if [`Import::add`] would refuse the row.
+impl OutboxImport<'_> {
+    /// Fails if [`OutboxImport::add`] would refuse the row.
     pub fn check(table: &str, row: &TransferredRow) -> Result<(), StoreError> {
         let unfit = row.iter().find(|(column, value)| !fits(column, value));
         let (Some((column, _)), Some(StoredValue::Integer(seq))) = (unfit, row.get("seq")) else { return Ok(()) };

@@ -33,15 +33,14 @@ use tokio_postgres::Row;
 
 pub(crate) use self::aside::restore;
 pub(crate) use self::events::{each_envelope, envelope, hashes};
-pub(crate) use self::lease::{Leases, decode_leases, leases_sql, wishes};
+pub(crate) use self::lease::{StoredLeases, decode_leases, leases_sql, wishes};
 pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, split};
 pub(crate) use self::settle::block;
 use crate::PostgresStore;
-use crate::db::{Columns as _, Db, Purpose};
-use crate::idle::{Idle, Remembered};
+use crate::db::{ConnectionPurpose, Db, RowColumns as _};
+use crate::idle::{CachedResult, IdleCache};
 
-/// A relay's writing handle.
-struct Lanes {
+struct PostgresLaneWriter {
     db: Db,
     /// Names the outbox in errors.
     name: String,
@@ -53,17 +52,17 @@ struct Lanes {
     inspected_upto: i64,
     /// When, and with which settings, pruning last reached the events that retention keeps.
     caught_up: Option<(Millis, RetentionPolicy)>,
-    idle: Arc<Idle>,
+    idle: Arc<IdleCache>,
     /// Leases that were read after this time show this handle's changes. `None` directly after a change.
     leases_written_by: Option<Instant>,
-    newest: Remembered<i64>,
+    newest: CachedResult<i64>,
 }
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
-    let db = store.delivery_db(Purpose::Delivery)?;
+    let db = store.delivery_db(ConnectionPurpose::Delivery)?;
     let is_utf8 = db.value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
     let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
-    Ok(Box::new(Lanes {
+    Ok(Box::new(PostgresLaneWriter {
         db,
         name: store.id(),
         charset,
@@ -73,7 +72,7 @@ pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreErr
         caught_up: None,
         idle: Arc::clone(&store.idle),
         leases_written_by: None,
-        newest: Remembered::NOTHING,
+        newest: CachedResult::NOTHING,
     }))
 }
 
@@ -115,7 +114,7 @@ fn small(row: &Row, at: usize, table: &'static str, column: &'static str) -> Res
     u32::try_from(row.column::<i64>(at)?).map_err(|_| StoreError::BadState { table, column })
 }
 
-impl LaneWrite for Lanes {
+impl LaneWrite for PostgresLaneWriter {
     fn stored(&self) -> &dyn StoredState {
         &self.db
     }
@@ -203,7 +202,7 @@ impl LaneWrite for Lanes {
     }
 
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<AsideCleanupReport, StoreError> {
-        aside::tend(self, steps, now_wall)
+        aside::clean_up(self, steps, now_wall)
     }
 
     fn data_version(&mut self) -> Result<i64, StoreError> {

@@ -35,11 +35,11 @@ mod upkeep;
 mod visibility;
 
 #[doc(hidden)]
-pub use browse::Browser;
+pub use browse::LogBrowser;
 #[doc(hidden)]
-pub use db::Connect;
+pub use db::ConnectFn;
 #[doc(hidden)]
-pub use import::Import;
+pub use import::OutboxImport;
 #[doc(hidden)]
 pub use store::PostgresStore;
 
@@ -48,9 +48,18 @@ pub use contract::Enqueued;
 pub use enqueue::refusal;
 pub use enqueue::{cancel, enqueue, enqueue_many};
 #[doc(hidden)]
-pub use health::{Finding, Health, OldTransaction};
-pub use limits::Limit;
+pub use health::{OldTransaction, ServerFinding, ServerHealth};
+pub use limits::EnqueueLimit;
 pub use litepost::{Cancellation, EnqueueError, NewEvent, NewPayload};
-pub use schema::{Migrated, SchemaState};
+pub use schema::{MigrationReport, SchemaState};
 #[doc(hidden)]
-pub use sequencer::{Backlog, Sequencer};
+pub use sequencer::{IntakeBacklog, Sequencer};
+
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::{
+    ConnectFn as Connect, IntakeBacklog as Backlog, LogBrowser as Browser, OutboxImport as Import,
+    ServerFinding as Finding, ServerHealth as Health,
+};
+#[doc(no_inline)]
+pub use self::{EnqueueLimit as Limit, MigrationReport as Migrated};

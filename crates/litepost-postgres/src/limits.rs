@@ -17,7 +17,7 @@ const BYTES_MIN: i64 = 1024;
 /// A limit on new events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Limit {
+pub enum EnqueueLimit {
     /// `max_pending`: the number of pending events.
     Pending,
     /// `max_pending_bytes`: the payloads and headers of all pending events.
@@ -28,7 +28,7 @@ pub enum Limit {
     Headers,
 }
 
-impl Limit {
+impl EnqueueLimit {
     fn name(self) -> &'static str {
         match self {
             Self::Pending => meta::MAX_PENDING,
@@ -50,9 +50,9 @@ impl Limit {
 
 impl PostgresStore {
     /// Sets a limit; `None` removes it.
-    pub fn set_limit(&self, limit: Limit, value: Option<i64>) -> Result<(), StoreError> {
+    pub fn set_limit(&self, limit: EnqueueLimit, value: Option<i64>) -> Result<(), StoreError> {
         let (least, rule) =
-            if limit == Limit::Pending { (1, "at least 1") } else { (BYTES_MIN, "at least 1024 bytes") };
+            if limit == EnqueueLimit::Pending { (1, "at least 1") } else { (BYTES_MIN, "at least 1024 bytes") };
         if value.is_some_and(|value| value < least) {
             return Err(StoreError::BadSetting { setting: limit.name(), rule });
         }
@@ -75,18 +75,18 @@ impl PostgresStore {
     }
 
     /// The limit in force; `None` if there is none.
-    pub fn limit(&self, limit: Limit) -> Result<Option<i64>, StoreError> {
+    pub fn limit(&self, limit: EnqueueLimit) -> Result<Option<i64>, StoreError> {
         get(&self.producer_db()?, limit)
     }
 }
 
-pub(crate) fn get(db: &Db, limit: Limit) -> Result<Option<i64>, StoreError> {
+pub(crate) fn get(db: &Db, limit: EnqueueLimit) -> Result<Option<i64>, StoreError> {
     let value = db.value(READING, "SELECT litepost_setting($1, $2)", &[&limit.name(), &limit.initial()])?;
     Ok(value.filter(|value| *value != i64::MAX))
 }
 
 /// `max_pending_bytes` minus the pending bytes; `None` without that limit.
 pub(crate) fn free_bytes(db: &Db) -> Result<Option<i64>, StoreError> {
-    let Some(limit) = get(db, Limit::PendingBytes)? else { return Ok(None) };
+    let Some(limit) = get(db, EnqueueLimit::PendingBytes)? else { return Ok(None) };
     db.value(READING, "SELECT $1 - bytes FROM litepost_pending()", &[&limit])
 }

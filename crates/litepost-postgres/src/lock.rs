@@ -17,7 +17,7 @@ pub(crate) const PLANNER: &str = "SET LOCAL jit = off; SET LOCAL seq_page_cost =
 
 /// When a commit returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Durability {
+pub(crate) enum CommitDurability {
     /// Once it is on the disk, and on standbys if the server is configured so.
     Synced,
     /// At once. A server crash may undo it, together with everything after it.
@@ -25,35 +25,35 @@ pub(crate) enum Durability {
 }
 
 /// Waits longer than for other locks, because an operator's transaction may have this one.
-fn acquire(durability: Durability) -> String {
+fn acquire(durability: CommitDurability) -> String {
     let commit = match durability {
-        Durability::Synced => {
+        CommitDurability::Synced => {
             "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
         }
-        Durability::Lazy => LAZY,
+        CommitDurability::Lazy => LAZY,
     };
     format!("{commit}; {PLANNER}; SET LOCAL lock_timeout = '20s'; {LOCK}")
 }
 
-fn setup(db: &Db, durability: Durability) -> String {
+fn setup(db: &Db, durability: CommitDurability) -> String {
     format!("{}; {}", acquire(durability), db.access().lock_timeout())
 }
 
 /// Takes the lock in an operator's open transaction, which keeps the longer timeout, and makes its commit durable.
 pub(crate) fn state(tx: &Db) -> Result<(), StoreError> {
-    tx.batch("locking the delivery state", &acquire(Durability::Synced))
+    tx.batch("locking the delivery state", &acquire(CommitDurability::Synced))
 }
 
 /// Begins a durable transaction that has the lock.
 pub(crate) fn begin<'a>(db: &'a Db, doing: &'static str) -> Result<Tx<'a>, StoreError> {
-    db.write_with(doing, &setup(db, Durability::Synced))
+    db.write_with(doing, &setup(db, CommitDurability::Synced))
 }
 
 /// Runs one statement under the lock, see [`Db::atomically`].
 pub(crate) fn run(
     db: &Db,
     doing: &'static str,
-    durability: Durability,
+    durability: CommitDurability,
     sql: &str,
     params: Params<'_>,
 ) -> Result<Vec<Row>, StoreError> {

@@ -17,8 +17,8 @@ use litepost_store::meta;
 use litepost_store::{LogRead, Store as _, StoreError};
 
 pub(crate) use self::decode::{columns, decode, only_for};
-use crate::db::{Columns as _, Db, Purpose};
-use crate::idle::{Idle, Remembered};
+use crate::db::{ConnectionPurpose, Db, RowColumns as _};
+use crate::idle::{CachedResult, IdleCache};
 use crate::{PostgresStore, identity};
 
 const DOING: &str = "reading the log";
@@ -60,17 +60,17 @@ impl PostgresStore {
     /// Opens the log. Events without a `source` are read with `default_source`.
     #[doc(hidden)]
     pub fn log_with_source(&self, default_source: Option<&str>) -> Result<Box<dyn LogRead>, StoreError> {
-        let db = self.delivery_db(Purpose::Delivery)?;
-        let history = look(&db, None)?.history;
-        Ok(Box::new(Log {
+        let db = self.delivery_db(ConnectionPurpose::Delivery)?;
+        let history = poll_log(&db, None)?.history;
+        Ok(Box::new(PostgresLogReader {
             db,
             name: self.id(),
             default_source: default_source.map(Box::from),
             history,
             newest: None,
             idle: Arc::clone(&self.idle),
-            version: RefCell::new(Remembered::NOTHING),
-            cancelled: RefCell::new(Remembered::NOTHING),
+            version: RefCell::new(CachedResult::NOTHING),
+            cancelled: RefCell::new(CachedResult::NOTHING),
         }))
     }
 
@@ -80,7 +80,7 @@ impl PostgresStore {
     }
 }
 
-struct Log {
+struct PostgresLogReader {
     db: Db,
     name: String,
     default_source: Option<Box<str>>,
@@ -88,14 +88,14 @@ struct Log {
     history: String,
     /// The position and the id of the newest event that was read.
     newest: Option<(Seq, InlineStr)>,
-    idle: Arc<Idle>,
-    version: RefCell<Remembered<i64>>,
-    cancelled: RefCell<Remembered<(u16, Vec<Seq>)>>,
+    idle: Arc<IdleCache>,
+    version: RefCell<CachedResult<i64>>,
+    cancelled: RefCell<CachedResult<(u16, Vec<Seq>)>>,
 }
 
 /// The result of `litepost_look`.
 #[derive(Hash)]
-struct Look {
+struct LogPollResult {
     head: i64,
     history: String,
     is_copy: bool,
@@ -103,9 +103,9 @@ struct Look {
     event_id: Option<String>,
 }
 
-fn look(db: &Db, at: Option<Seq>) -> Result<Look, StoreError> {
+fn poll_log(db: &Db, at: Option<Seq>) -> Result<LogPollResult, StoreError> {
     let row = db.first(DOING, "SELECT * FROM litepost_look($1)", &[&at.map(|seq| seq.0)])?.ok_or_else(no_head)?;
-    Ok(Look {
+    Ok(LogPollResult {
         head: row.column(0)?,
         history: row.column(1)?,
         is_copy: row.column(2)?,
@@ -114,7 +114,7 @@ fn look(db: &Db, at: Option<Seq>) -> Result<Look, StoreError> {
     })
 }
 
-impl Log {
+impl PostgresLogReader {
     fn range(&self, sql: &str, after: Seq, max_events: usize, max_bytes: usize) -> Result<Vec<Event>, StoreError> {
         let [events, bytes] = [max_events, max_bytes.max(1)].map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         decode::events(&self.db.query(DOING, sql, &[&after.0, &events, &bytes])?)
@@ -133,7 +133,7 @@ impl Log {
     }
 }
 
-impl LogRead for Log {
+impl LogRead for PostgresLogReader {
     fn read_stored_after(
         &mut self,
         after: Seq,
@@ -187,7 +187,7 @@ impl LogRead for Log {
     /// Fails once with `Restored` or `ServerChanged`, so that the caller discards what it has read, and then until the outbox
     /// is resumed or adopted.
     fn recognise(&mut self) -> Result<(), StoreError> {
-        let now = look(&self.db, self.newest.as_ref().map(|(seq, _)| *seq))?;
+        let now = poll_log(&self.db, self.newest.as_ref().map(|(seq, _)| *seq))?;
         // The mark is the history without its last part, which also changes when the original begins a new epoch.
         let moved =
             now.history.rsplit_once('/').map(|parts| parts.0) != self.history.rsplit_once('/').map(|parts| parts.0);
@@ -214,7 +214,7 @@ impl LogRead for Log {
     fn data_version(&self) -> Result<i64, StoreError> {
         self.version.borrow_mut().get(&self.idle, VERSION_MAX_AGE, || {
             let mut hasher = DefaultHasher::new();
-            look(&self.db, None)?.hash(&mut hasher);
+            poll_log(&self.db, None)?.hash(&mut hasher);
             Ok(i64::from_ne_bytes(hasher.finish().to_ne_bytes()))
         })
     }

@@ -7,7 +7,11 @@ use litepost_store::StoreError;
 use litepost_store::meta;
 
 use crate::PostgresStore;
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::MigrationReport as Migrated;
 
 /// The schema version that [`PostgresStore::migrate`] produces.
 pub const VERSION: u32 = 2;
@@ -125,7 +129,7 @@ pub enum SchemaState {
 /// What [`PostgresStore::migrate`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Migrated {
+pub struct MigrationReport {
     /// The version before; `None` if there was no outbox.
     pub from: Option<u32>,
     /// The version now.
@@ -148,7 +152,7 @@ fn routines(migrations: &[Migration]) -> impl Iterator<Item = &'static str> {
 impl PostgresStore {
     /// Creates or upgrades the outbox, and repairs functions and triggers, a renamed schema and emptied tables. A newer outbox
     /// stays as it is, and is refused only if the producer's contract has changed.
-    pub fn migrate(&self) -> Result<Migrated, StoreError> {
+    pub fn migrate(&self) -> Result<MigrationReport, StoreError> {
         let db = self.db()?;
         let tx = db.write_with(MIGRATING, "SET LOCAL lock_timeout TO DEFAULT")?;
         // The client libraries take the same lock.
@@ -183,7 +187,7 @@ impl PostgresStore {
             tx.batch(MIGRATING, PASS_EMPTIED_LOG)?;
         }
         tx.commit()?;
-        Ok(Migrated { from, to })
+        Ok(MigrationReport { from, to })
     }
 
     /// Inspects the schema, and changes nothing.

@@ -14,8 +14,8 @@ use litepost_store::lanes::HolderInfo;
 use litepost_store::quote::postgres_literal;
 use litepost_store::{Store as _, StoreError, clock};
 
-use crate::db::{Db, Purpose};
-use crate::idle::Idle;
+use crate::db::{ConnectionPurpose, Db};
+use crate::idle::IdleCache;
 use crate::{PostgresStore, identity, lanes, log, schema, upkeep, visibility};
 
 const DOING: &str = "sequencing events";
@@ -98,8 +98,8 @@ impl PostgresStore {
     ) -> Result<Sequencer, StoreError> {
         // Every version of the head row repeats this, so it has only what `doctor` shows.
         let HolderInfo { host, pid, .. } = HolderInfo::current();
-        let mut worker = Worker {
-            db: self.delivery_db(Purpose::Sequencing)?,
+        let mut worker = SequencerWorker {
+            db: self.delivery_db(ConnectionPurpose::Sequencing)?,
             idle: Arc::clone(&self.idle),
             name: self.id(),
             holder: postgres_literal(&serde_json::json!({ "host": host, "pid": pid }).to_string()),
@@ -127,20 +127,20 @@ impl PostgresStore {
 
     /// The committed events that have no position yet; `None` if there are none.
     #[doc(hidden)]
-    pub fn backlog(&self) -> Result<Option<Backlog>, StoreError> {
+    pub fn backlog(&self) -> Result<Option<IntakeBacklog>, StoreError> {
         let db = self.migrated_db()?;
-        Ok(last_arrival(&db)?.map(|last| Backlog { db, last }))
+        Ok(last_arrival(&db)?.map(|last| IntakeBacklog { db, last }))
     }
 }
 
 /// The events that were in the intake at one moment.
 #[derive(Debug)]
-pub struct Backlog {
+pub struct IntakeBacklog {
     db: Db,
     last: i64,
 }
 
-impl Backlog {
+impl IntakeBacklog {
     /// Sequences one batch, regardless of the lease, unless the log already ends after `read` or nothing is left.
     pub fn sequence_after(&self, read: Seq) -> Result<(), StoreError> {
         let sql = format!("{} AND (SELECT seq FROM litepost_head WHERE one) <= {}", move_batch(self.last), read.0);
@@ -169,7 +169,7 @@ pub(crate) fn sequence_all(db: &Db) -> Result<Seq, StoreError> {
     log::head(db)
 }
 
-struct Worker {
+struct SequencerWorker {
     db: Db,
     name: String,
     /// An SQL literal.
@@ -177,9 +177,9 @@ struct Worker {
     token: Option<i64>,
     /// The head at the last poll, and its history.
     seen: Option<(Seq, String)>,
-    idle: Arc<Idle>,
+    idle: Arc<IdleCache>,
     /// The last poll that `on_change` knows of.
-    reported: Option<Polled>,
+    reported: Option<PolledOutboxState>,
     changed_at: Instant,
     /// Polls that have failed in a row.
     failures: u32,
@@ -192,14 +192,14 @@ struct Worker {
 
 /// What the other threads of a relay wait for.
 #[derive(PartialEq, Eq)]
-struct Polled {
+struct PolledOutboxState {
     head: Seq,
     history: String,
     origin: Option<String>,
     wishes: Option<String>,
 }
 
-impl Worker {
+impl SequencerWorker {
     /// Polls once, and returns the pause before the next poll.
     fn step(&mut self, on_change: &mut impl FnMut(Result<Seq, &StoreError>)) -> Duration {
         let (polled, more) = match self.poll() {
@@ -242,7 +242,7 @@ impl Worker {
     }
 
     /// Also returns whether the batch was full.
-    fn poll(&mut self) -> Result<(Polled, bool), StoreError> {
+    fn poll(&mut self) -> Result<(PolledOutboxState, bool), StoreError> {
         if self.is_shared {
             schema::require_own_producers(&self.db)?;
             self.is_shared = false;
@@ -276,7 +276,7 @@ impl Worker {
         self.idle.set_leases(leases.and_then(|json| Some((began, lanes::decode_leases(&json).ok()?))));
         self.token = token.and_then(|token| token.parse().ok());
         self.seen = Some((head, history.clone()));
-        Ok((Polled { head, history, origin, wishes }, more == "t"))
+        Ok((PolledOutboxState { head, history, origin, wishes }, more == "t"))
     }
 
     fn keep_up(&mut self, is_idle: bool) {

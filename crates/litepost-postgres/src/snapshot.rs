@@ -15,9 +15,9 @@ use litepost_store::status::OutboxSize;
 use litepost_store::{Snapshot, StoreError, StoreReader, StoredValue};
 use tokio_postgres::Row;
 
-pub(crate) use self::conditions::Conditions;
+pub(crate) use self::conditions::SqlConditions;
 pub(crate) use self::state::DESTINATION_TABLES;
-use crate::db::{Columns as _, Db, Params, Tx};
+use crate::db::{Db, Params, RowColumns as _, Tx};
 use crate::{PostgresStore, identity, schema};
 
 const DOING: &str = "reading the status";

@@ -7,37 +7,37 @@ use litepost_store::StoredState;
 use litepost_store::admin::AdminConnection;
 use litepost_store::{LaneWrite, LogRead, Store, StoreError, StoreReader};
 
-use crate::db::{Access, Connect, Db, Purpose};
-use crate::idle::Idle;
+use crate::db::{ConnectFn, ConnectionPurpose, DatabaseAccess, Db};
+use crate::idle::IdleCache;
 
 /// An outbox in a PostgreSQL database. Its tables are found through the connection's `search_path`.
 #[derive(Clone)]
 pub struct PostgresStore {
     id: String,
-    access: Arc<Access>,
-    pub(crate) idle: Arc<Idle>,
+    access: Arc<DatabaseAccess>,
+    pub(crate) idle: Arc<IdleCache>,
 }
 
 impl PostgresStore {
     /// Connects to nothing yet. `id` names the outbox in messages, and must contain no secret.
-    pub fn new(id: impl Into<String>, connect: Connect) -> Self {
-        Self { id: id.into(), access: Arc::new(Access::private(connect)), idle: Arc::default() }
+    pub fn new(id: impl Into<String>, connect: ConnectFn) -> Self {
+        Self { id: id.into(), access: Arc::new(DatabaseAccess::private(connect)), idle: Arc::default() }
     }
 
     /// As [`PostgresStore::new`], within the connection limit of all stores on `server`. Stores with the same `login` use each
     /// other's connections, so those must differ in nothing but a `search_path` that each of the stores is given.
     #[doc(hidden)]
-    pub fn pooled(id: &str, connect: Connect, server: &str, login: u64, search_path: Option<&str>) -> Self {
-        let access = Arc::new(Access::pooled(connect, server, login, search_path));
+    pub fn pooled(id: &str, connect: ConnectFn, server: &str, login: u64, search_path: Option<&str>) -> Self {
+        let access = Arc::new(DatabaseAccess::pooled(connect, server, login, search_path));
         Self { id: id.to_owned(), access, idle: Arc::default() }
     }
 
     pub(crate) fn db(&self) -> Result<Db, StoreError> {
-        Db::open(&self.access, &self.id, Purpose::Command)
+        Db::open(&self.access, &self.id, ConnectionPurpose::Command)
     }
 
     /// A handle for one of a relay's threads. Fails unless the schema is complete and supported.
-    pub(crate) fn delivery_db(&self, purpose: Purpose) -> Result<Db, StoreError> {
+    pub(crate) fn delivery_db(&self, purpose: ConnectionPurpose) -> Result<Db, StoreError> {
         let db = Db::open(&self.access, &self.id, purpose)?;
         crate::schema::require_known(&db).map(|()| db)
     }

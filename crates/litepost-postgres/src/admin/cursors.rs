@@ -8,7 +8,7 @@ use litepost_store::{StoreError, clock, routing};
 
 use crate::db::Params;
 use crate::lanes::{self, tally};
-use crate::snapshot::{Conditions, PostgresSnapshot};
+use crate::snapshot::{PostgresSnapshot, SqlConditions};
 
 const DOING: &str = "updating a destination's lanes";
 const KEYS: &str = "updating blocked keys";
@@ -16,7 +16,7 @@ const KEYS: &str = "updating blocked keys";
 impl PostgresSnapshot<'_> {
     /// Updates the selected keys. `?` in `assignments` stands for `now`.
     fn update_keys(&self, assignments: &str, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError> {
-        let mut selected = Conditions::of_keys(filter);
+        let mut selected = SqlConditions::of_keys(filter);
         let assignments = assignments.replace('?', &selected.bind(now.0));
         self.run(KEYS, &format!("UPDATE litepost_blocked SET {assignments} WHERE {selected}"), &selected.params())
     }
@@ -79,7 +79,7 @@ impl CursorAdmin for PostgresSnapshot<'_> {
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
-        let selected = Conditions::of_keys(filter);
+        let selected = SqlConditions::of_keys(filter);
         self.run(KEYS, &format!("DELETE FROM litepost_blocked WHERE {selected}"), &selected.params())
     }
 

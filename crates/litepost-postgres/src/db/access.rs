@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use litepost_store::clock;
 use litepost_store::quote::postgres_literal;
 
-use super::Connect;
-use super::pool::Pool;
+use super::ConnectFn;
+use super::pool::ConnectionPool;
 
 /// A locked outbox fails like an unreachable one, so that it holds up neither other outboxes nor a stop. This outlasts litepost's
 /// own locks on tables and rows, and the default `deadlock_timeout`.
@@ -19,9 +19,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_TIMEOUT_AGAIN: Duration = Duration::from_millis(100);
 const LOCKED_FOR: Duration = Duration::from_secs(10);
 
-pub(crate) struct Access {
-    pub(super) connect: Connect,
-    pub(super) pool: Arc<Pool>,
+pub(crate) struct DatabaseAccess {
+    pub(super) connect: ConnectFn,
+    pub(super) pool: Arc<ConnectionPool>,
     pub(super) login: u64,
     /// The statement that sets `search_path`; empty for the login's default.
     set_search_path: String,
@@ -29,9 +29,9 @@ pub(crate) struct Access {
     locked_until: Mutex<Option<Instant>>,
 }
 
-impl Access {
+impl DatabaseAccess {
     /// With a pool of its own.
-    pub(crate) fn private(connect: Connect) -> Self {
+    pub(crate) fn private(connect: ConnectFn) -> Self {
         let (pool, set_search_path) = (Arc::default(), String::new());
         Self {
             connect,
@@ -44,11 +44,11 @@ impl Access {
     }
 
     /// See [`crate::PostgresStore::pooled`].
-    pub(crate) fn pooled(connect: Connect, server: &str, login: u64, search_path: Option<&str>) -> Self {
+    pub(crate) fn pooled(connect: ConnectFn, server: &str, login: u64, search_path: Option<&str>) -> Self {
         // Not `set_config`, because a query would take the transaction's snapshot.
         let set = |path: &str| format!("SET LOCAL search_path = {}; ", schemas(path).join(", "));
         let set_search_path = search_path.map(set).unwrap_or_default();
-        Self { pool: Pool::of(server), login, set_search_path, ..Self::private(connect) }
+        Self { pool: ConnectionPool::of(server), login, set_search_path, ..Self::private(connect) }
     }
 
     /// From now on, a statement fails if row-level security applies to it, or no longer does.

@@ -18,15 +18,15 @@ const CALLS_MAX: usize = 32;
 
 /// The calls that wait for a batch, by login and kind. Kinds are not mixed, because they commit with different durability.
 #[derive(Default)]
-pub(super) struct Batches(Mutex<HashMap<(u64, &'static str), Vec<Call>>>);
+pub(super) struct CallBatches(Mutex<HashMap<(u64, &'static str), Vec<BatchedCall>>>);
 
-struct Call {
+struct BatchedCall {
     sql: String,
     answer: Sender<TextRow>,
 }
 
-impl Batches {
-    fn waiting(&self) -> MutexGuard<'_, HashMap<(u64, &'static str), Vec<Call>>> {
+impl CallBatches {
+    fn waiting(&self) -> MutexGuard<'_, HashMap<(u64, &'static str), Vec<BatchedCall>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -39,7 +39,7 @@ impl Db {
         let is_first = {
             let mut waiting = batches.waiting();
             let calls = waiting.entry(key).or_default();
-            calls.push(Call {
+            calls.push(BatchedCall {
                 sql: format!("{}; SET LOCAL lock_timeout = '100ms'; {sql}", self.access.settings()),
                 answer,
             });
@@ -55,7 +55,7 @@ impl Db {
         answered.recv().ok()
     }
 
-    fn run_batch(&self, doing: &'static str, calls: &[Call]) {
+    fn run_batch(&self, doing: &'static str, calls: &[BatchedCall]) {
         let mut sql = String::new();
         for call in calls {
             // A row without columns ends each answer.

@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
-use super::pool::{Pool, SILENT};
-use super::{Connect, describe};
+use super::pool::{ConnectionPool, SILENT};
+use super::{ConnectFn, describe};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A session keeps the read-only default or the standby that it began with, so such a connection is soon replaced.
@@ -41,12 +41,12 @@ const PROBE: &str = "SELECT count(*) FILTER (WHERE query ^@ $1) > 0, \
     FROM pg_catalog.pg_stat_activity WHERE state = 'active' HAVING bool_or(pid = pg_catalog.pg_backend_pid())";
 
 /// Runs the connections' tasks. Callers may be inside another runtime, which could not do that while they block it.
-pub(super) struct Driver {
+pub(super) struct ConnectionRuntime {
     handle: Handle,
     runtime: Option<Runtime>,
 }
 
-impl Driver {
+impl ConnectionRuntime {
     pub(super) fn start() -> Result<Arc<Self>, String> {
         let runtime =
             Builder::new_multi_thread().worker_threads(1).thread_name("litepost-postgres").enable_all().build();
@@ -61,7 +61,7 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
+impl Drop for ConnectionRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -69,27 +69,27 @@ impl Drop for Driver {
     }
 }
 
-pub(super) struct Connection {
+pub(super) struct ServerConnection {
     pub(super) client: Client,
     pub(super) server_start: String,
     /// The comment that begins its statements.
     tag: String,
     pub(super) opened_at: Instant,
     is_read_only: bool,
-    driver: Arc<Driver>,
+    driver: Arc<ConnectionRuntime>,
 }
 
-/// What the server knows of a statement.
+/// A statement's state, according to the server.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Activity {
+enum StatementActivity {
     Running,
     Sending,
     Absent,
     Unknown,
 }
 
-impl Connection {
-    pub(super) fn open(driver: Arc<Driver>, connect: &Connect) -> Result<Self, String> {
+impl ServerConnection {
+    pub(super) fn open(driver: Arc<ConnectionRuntime>, connect: &ConnectFn) -> Result<Self, String> {
         let open = async {
             let client = connect().await?;
             let row = client.query_typed_one(SESSION, &[]).await;
@@ -112,7 +112,12 @@ impl Connection {
     }
 
     /// Blocks until `answer` has come. `None` if the connection is lost, and with it probably the others.
-    pub(super) fn wait<T>(&self, pool: &Pool, connect: &Connect, answer: impl Future<Output = T>) -> Option<T> {
+    pub(super) fn wait<T>(
+        &self,
+        pool: &ConnectionPool,
+        connect: &ConnectFn,
+        answer: impl Future<Output = T>,
+    ) -> Option<T> {
         self.driver.block_on(async {
             match select(pin!(answer), pin!(self.until_lost(pool, connect))).await {
                 Either::Left((answer, _)) => Some(answer),
@@ -124,7 +129,7 @@ impl Connection {
         })
     }
 
-    async fn until_lost(&self, pool: &Pool, connect: &Connect) {
+    async fn until_lost(&self, pool: &ConnectionPool, connect: &ConnectFn) {
         let (mut seen_at, mut running_at) = (clock::instant(), clock::instant());
         let report = |seen_at: Instant| {
             if clock::instant() >= seen_at + REPORT_AFTER {
@@ -142,18 +147,20 @@ impl Connection {
             };
             let now = clock::instant();
             match activity {
-                Activity::Running => (seen_at, running_at) = (now, now),
-                Activity::Sending => seen_at = now,
-                Activity::Absent if pool.has_retired(&self.driver) => return,
-                Activity::Absent | Activity::Unknown => report(seen_at),
+                StatementActivity::Running => (seen_at, running_at) = (now, now),
+                StatementActivity::Sending => seen_at = now,
+                StatementActivity::Absent if pool.has_retired(&self.driver) => return,
+                StatementActivity::Absent | StatementActivity::Unknown => report(seen_at),
             }
-            if activity == Activity::Absent && now >= seen_at + LOST_AFTER || now >= running_at + ANSWER_TIMEOUT {
+            if activity == StatementActivity::Absent && now >= seen_at + LOST_AFTER
+                || now >= running_at + ANSWER_TIMEOUT
+            {
                 return;
             }
         }
     }
 
-    async fn probe(&self, pool: &Pool, connect: &Connect) -> Activity {
+    async fn probe(&self, pool: &ConnectionPool, connect: &ConnectFn) -> StatementActivity {
         let _alone = pool.probing.lock().await;
         let ask = async {
             let client = connect().await.ok()?;
@@ -161,10 +168,10 @@ impl Connection {
             Some((row.try_get(0).ok()?, row.try_get(1).ok()?))
         };
         match timeout(PROBE_TIMEOUT, ask).await {
-            Ok(Some((true, false))) => Activity::Running,
-            Ok(Some((true, true))) => Activity::Sending,
-            Ok(Some((false, _))) => Activity::Absent,
-            Ok(None) | Err(_) => Activity::Unknown,
+            Ok(Some((true, false))) => StatementActivity::Running,
+            Ok(Some((true, true))) => StatementActivity::Sending,
+            Ok(Some((false, _))) => StatementActivity::Absent,
+            Ok(None) | Err(_) => StatementActivity::Unknown,
         }
     }
 }

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use litepost_store::clock;
 
-use super::Connect;
-use super::batch::Batches;
-use super::connection::{Connection, Driver};
+use super::ConnectFn;
+use super::batch::CallBatches;
+use super::connection::{ConnectionRuntime, ServerConnection};
 
 /// One more is opened briefly to ask about a statement that gets no answer.
 const CONNECTIONS_MAX: usize = 8;
@@ -32,16 +32,15 @@ const SILENT_FOR: Duration = Duration::from_secs(3);
 
 pub(super) const SILENT: &str = "the server does not answer on an open connection";
 
-static POOLS: LazyLock<Mutex<HashMap<String, Arc<Pool>>>> = LazyLock::new(Mutex::default);
+static POOLS: LazyLock<Mutex<HashMap<String, Arc<ConnectionPool>>>> = LazyLock::new(Mutex::default);
 
 thread_local! {
     /// The connections that this thread has borrowed. It does not wait for a second one, which could deadlock.
     static BORROWED: Cell<usize> = const { Cell::new(0) };
 }
 
-/// What a handle is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum ConnectionPurpose {
     /// A relay's reader or writer.
     Delivery,
     /// Its sequencer.
@@ -51,31 +50,31 @@ pub(crate) enum Purpose {
 }
 
 #[derive(Default)]
-pub(super) struct Pool {
-    state: Mutex<State>,
+pub(super) struct ConnectionPool {
+    state: Mutex<PoolState>,
     returned: Condvar,
     /// Held while the extra connection is open.
     pub(super) probing: tokio::sync::Mutex<()>,
-    pub(super) batches: Batches,
+    pub(super) batches: CallBatches,
 }
 
 #[derive(Default)]
-struct State {
-    driver: Option<Arc<Driver>>,
-    logins: HashMap<u64, Login>,
+struct PoolState {
+    driver: Option<Arc<ConnectionRuntime>>,
+    logins: HashMap<u64, LoginState>,
     /// The least recently used comes first.
-    idle: Vec<Idle>,
+    idle: Vec<IdleConnection>,
     lent: usize,
     lent_to_commands: usize,
     /// The waiting callers by ticket.
-    waiting: BTreeMap<u64, (Purpose, Instant)>,
+    waiting: BTreeMap<u64, (ConnectionPurpose, Instant)>,
     tickets: u64,
     silent_until: Option<Instant>,
 }
 
 /// A role in a database.
 #[derive(Default)]
-struct Login {
+struct LoginState {
     handles: usize,
     sequencers: usize,
     /// Connections of earlier generations are not used again.
@@ -84,15 +83,15 @@ struct Login {
     server_start: Option<String>,
 }
 
-struct Idle {
+struct IdleConnection {
     login: u64,
     since: Instant,
-    connection: Connection,
+    connection: ServerConnection,
 }
 
-impl State {
-    fn admits(&self, purpose: Purpose) -> bool {
-        purpose != Purpose::Command || self.lent_to_commands < COMMANDS_MAX
+impl PoolState {
+    fn admits(&self, purpose: ConnectionPurpose) -> bool {
+        purpose != ConnectionPurpose::Command || self.lent_to_commands < COMMANDS_MAX
     }
 
     fn generation(&self, login: u64) -> u64 {
@@ -104,7 +103,7 @@ impl State {
         self.logins.entry(login).and_modify(|login| login.generation += 1);
     }
 
-    fn take_idle(&mut self, login: u64) -> Option<Connection> {
+    fn take_idle(&mut self, login: u64) -> Option<ServerConnection> {
         let at = self.idle.iter().rposition(|idle| idle.login == login)?;
         Some(self.idle.remove(at).connection)
     }
@@ -113,8 +112,8 @@ impl State {
     fn make_room(&mut self, login: u64, ticket: u64, now: Instant) -> bool {
         self.idle.retain(|idle| idle.connection.is_usable() && now < idle.since + IDLE_MAX);
         let Some(&(purpose, since)) = self.waiting.get(&ticket) else { return false };
-        let goes_first = |&(purpose, since): &(Purpose, Instant)| self.admits(purpose) && now >= since + TURN;
-        let is_new = |idle: &Idle| now < idle.connection.opened_at + NEW_FOR;
+        let goes_first = |&(purpose, since): &(ConnectionPurpose, Instant)| self.admits(purpose) && now >= since + TURN;
+        let is_new = |idle: &IdleConnection| now < idle.connection.opened_at + NEW_FOR;
         let own = self.idle.iter().rfind(|idle| idle.login == login);
         let is_behind = self.waiting.range(..ticket).any(|(_, earlier)| goes_first(earlier));
         if !self.admits(purpose) || is_behind && !own.is_some_and(is_new) {
@@ -123,18 +122,19 @@ impl State {
         if own.is_some() || self.lent + self.idle.len() < CONNECTIONS_MAX {
             return true;
         }
-        let is_free = |idle: &Idle| now >= idle.since.min(since) + TURN && (!is_new(idle) || now >= idle.since + GAP);
+        let is_free =
+            |idle: &IdleConnection| now >= idle.since.min(since) + TURN && (!is_new(idle) || now >= idle.since + GAP);
         self.idle.iter().position(is_free).map(|at| self.idle.remove(at)).is_some()
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     /// The pool of this process for `server`.
     pub(super) fn of(server: &str) -> Arc<Self> {
         Arc::clone(POOLS.lock().unwrap_or_else(PoisonError::into_inner).entry(server.to_owned()).or_default())
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -142,18 +142,18 @@ impl Pool {
         self.state().logins.get(&login).map_or(0, |login| login.sequencers)
     }
 
-    pub(super) fn add_handle(&self, login: u64, purpose: Purpose) {
+    pub(super) fn add_handle(&self, login: u64, purpose: ConnectionPurpose) {
         let mut state = self.state();
         let login = state.logins.entry(login).or_default();
         login.handles += 1;
-        login.sequencers += usize::from(purpose == Purpose::Sequencing);
+        login.sequencers += usize::from(purpose == ConnectionPurpose::Sequencing);
     }
 
-    pub(super) fn remove_handle(&self, login: u64, purpose: Purpose) {
+    pub(super) fn remove_handle(&self, login: u64, purpose: ConnectionPurpose) {
         let mut state = self.state();
         state.logins.entry(login).and_modify(|login| {
             login.handles -= 1;
-            login.sequencers -= usize::from(purpose == Purpose::Sequencing);
+            login.sequencers -= usize::from(purpose == ConnectionPurpose::Sequencing);
         });
         if state.logins.get(&login).is_some_and(|login| login.handles == 0) {
             state.retire(login);
@@ -169,12 +169,12 @@ impl Pool {
     }
 
     /// Whether a connection of `driver` was lost.
-    pub(super) fn has_retired(&self, driver: &Arc<Driver>) -> bool {
+    pub(super) fn has_retired(&self, driver: &Arc<ConnectionRuntime>) -> bool {
         self.state().driver.as_ref().is_none_or(|current| !Arc::ptr_eq(current, driver))
     }
 
     /// Replaces all connections of `driver`. It ends with them, because nothing else closes a socket that owes an answer.
-    pub(super) fn retire_all(&self, driver: &Arc<Driver>) {
+    pub(super) fn retire_all(&self, driver: &Arc<ConnectionRuntime>) {
         if self.has_retired(driver) {
             return;
         }
@@ -190,9 +190,14 @@ impl Pool {
     }
 
     /// Waits for a connection of `login`.
-    pub(super) fn lend(self: &Arc<Self>, login: u64, purpose: Purpose, connect: &Connect) -> Result<Loan, String> {
+    pub(super) fn lend(
+        self: &Arc<Self>,
+        login: u64,
+        purpose: ConnectionPurpose,
+        connect: &ConnectFn,
+    ) -> Result<BorrowedConnection, String> {
         let (began, mut state) = (clock::instant(), self.state());
-        if purpose == Purpose::Command && state.silent_until.is_some_and(|until| began < until) {
+        if purpose == ConnectionPurpose::Command && state.silent_until.is_some_and(|until| began < until) {
             return Err(SILENT.to_owned());
         }
         state.tickets += 1;
@@ -211,16 +216,17 @@ impl Pool {
         if !is_admitted {
             return Err(format!("all connections to the server were busy for {} s", WAIT_MAX.as_secs()));
         }
-        let driver = state.driver.clone().map_or_else(Driver::start, Ok)?;
+        let driver = state.driver.clone().map_or_else(ConnectionRuntime::start, Ok)?;
         state.driver = Some(Arc::clone(&driver));
         state.lent += 1;
-        state.lent_to_commands += usize::from(purpose == Purpose::Command);
+        state.lent_to_commands += usize::from(purpose == ConnectionPurpose::Command);
         BORROWED.set(BORROWED.get() + 1);
         let (connection, generation) = (state.take_idle(login), state.generation(login));
         drop(state);
-        let mut loan = Loan { pool: Arc::clone(self), login, purpose, generation, connection, is_reusable: true };
+        let mut loan =
+            BorrowedConnection { pool: Arc::clone(self), login, purpose, generation, connection, is_reusable: true };
         if loan.connection.is_none() {
-            let connection = Connection::open(driver, connect)?;
+            let connection = ServerConnection::open(driver, connect)?;
             loan.generation = self.note_server(login, &connection.server_start);
             loan.connection = Some(connection);
         }
@@ -239,28 +245,28 @@ impl Pool {
     }
 }
 
-/// A borrowed connection. It must be dropped by the thread that borrowed it.
-pub(super) struct Loan {
-    pool: Arc<Pool>,
+/// It must be dropped by the thread that borrowed it.
+pub(super) struct BorrowedConnection {
+    pool: Arc<ConnectionPool>,
     login: u64,
-    purpose: Purpose,
+    purpose: ConnectionPurpose,
     generation: u64,
-    pub(super) connection: Option<Connection>,
+    pub(super) connection: Option<ServerConnection>,
     /// False while a transaction may be open.
     pub(super) is_reusable: bool,
 }
 
-impl Drop for Loan {
+impl Drop for BorrowedConnection {
     fn drop(&mut self) {
         let mut state = self.pool.state();
         state.lent -= 1;
-        state.lent_to_commands -= usize::from(self.purpose == Purpose::Command);
+        state.lent_to_commands -= usize::from(self.purpose == ConnectionPurpose::Command);
         BORROWED.set(BORROWED.get().saturating_sub(1));
         let is_kept = self.is_reusable
             && self.generation == state.generation(self.login)
             && state.lent + state.idle.len() < CONNECTIONS_MAX;
         if let Some(connection) = self.connection.take().filter(|_| is_kept) {
-            state.idle.push(Idle { login: self.login, since: clock::instant(), connection });
+            state.idle.push(IdleConnection { login: self.login, since: clock::instant(), connection });
         }
         self.pool.returned.notify_all();
     }

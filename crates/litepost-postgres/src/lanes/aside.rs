@@ -7,9 +7,9 @@ use litepost_store::StoreError;
 use litepost_store::lanes::AsideCleanupReport;
 use litepost_store::routing::{self, UnroutedCheckpoint};
 
-use super::Lanes;
-use crate::db::{Columns as _, Db};
-use crate::lock::{self, Durability};
+use super::PostgresLaneWriter;
+use crate::db::{Db, RowColumns as _};
+use crate::lock::{self, CommitDurability};
 
 const DOING: &str = "deleting set-aside events";
 
@@ -49,7 +49,11 @@ pub(super) fn forget_marks(is_gone: &str) -> String {
     format!("skips AS ({}), exceptions AS ({})", forget("litepost_skip"), forget("litepost_settled"))
 }
 
-pub(super) fn tend(lanes: &mut Lanes, steps: u32, now: Millis) -> Result<AsideCleanupReport, StoreError> {
+pub(super) fn clean_up(
+    lanes: &mut PostgresLaneWriter,
+    steps: u32,
+    now: Millis,
+) -> Result<AsideCleanupReport, StoreError> {
     let (mut tended, checked) = routing::tend(&lanes.db, steps, now)?;
     let mut left = steps;
     while left > 0 {
@@ -61,7 +65,7 @@ pub(super) fn tend(lanes: &mut Lanes, steps: u32, now: Millis) -> Result<AsideCl
     Ok(tended)
 }
 
-fn delete_unneeded(lanes: &mut Lanes, checked: UnroutedCheckpoint) -> Result<u32, StoreError> {
+fn delete_unneeded(lanes: &mut PostgresLaneWriter, checked: UnroutedCheckpoint) -> Result<u32, StoreError> {
     let (db, after) = (&lanes.db, lanes.inspected_upto);
     let sql = format!(
         "SELECT count(*), max(seq), bool_or(NOT {IS_NEEDED}) FROM (SELECT seq, topic, key FROM litepost_aside \
@@ -81,7 +85,7 @@ fn delete_unneeded(lanes: &mut Lanes, checked: UnroutedCheckpoint) -> Result<u32
            RETURNING seq), {} SELECT FROM deleted",
         forget_marks("IN (SELECT seq FROM deleted)")
     );
-    let deleted = lock::run(db, DOING, Durability::Lazy, &sql, &[&after, &last, &checked.version])?;
+    let deleted = lock::run(db, DOING, CommitDurability::Lazy, &sql, &[&after, &last, &checked.version])?;
     Ok(u32::try_from(deleted.len()).unwrap_or(u32::MAX))
 }
 

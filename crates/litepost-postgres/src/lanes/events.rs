@@ -7,7 +7,7 @@ use litepost_store::StoreError;
 use litepost_store::routing::{self, DistinctEventKinds, EnvelopeVisitor, EventEnvelope};
 use tokio_postgres::Row;
 
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 
 const DOING: &str = "reading the log";
 
@@ -51,7 +51,7 @@ pub(super) fn each_stored(db: &Db, mut after: Seq, last: Seq, visit: EnvelopeVis
         let rows = if after < last { db.query(DOING, &sql, &[&after.0, &last.0, &limit])? } else { Vec::new() };
         let mut bytes = 0;
         for row in &rows {
-            let stored = Stored::of(row)?;
+            let stored = PostgresEnvelope::of(row)?;
             (after, bytes) = (stored.seq(), row.column::<i64>(9)?);
             if visit(&stored)?.is_break() {
                 return Ok(());
@@ -76,9 +76,9 @@ pub(super) fn kinds_after(db: &Db, after: Seq, last: Seq) -> Result<DistinctEven
     Ok(DistinctEventKinds { kinds, last: if events < KINDS_MAX { last } else { newest } })
 }
 
-struct Stored(Event);
+struct PostgresEnvelope(Event);
 
-impl Stored {
+impl PostgresEnvelope {
     fn of(row: &Row) -> Result<Self, StoreError> {
         let text = |at| row.column::<Option<&str>>(at);
         let mut event = Event::new(Seq(row.column(0)?), "", row.column(1)?, "");
@@ -93,7 +93,7 @@ impl Stored {
     }
 }
 
-impl EventEnvelope for Stored {
+impl EventEnvelope for PostgresEnvelope {
     fn seq(&self) -> Seq {
         self.0.seq
     }

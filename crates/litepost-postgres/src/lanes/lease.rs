@@ -15,10 +15,10 @@ use serde_json::{Value as Json, json};
 use tokio_postgres::Row;
 
 use super::load::decode_split;
-use super::{Lanes, small};
-use crate::db::{Columns as _, Db};
+use super::{PostgresLaneWriter, small};
+use crate::db::{Db, RowColumns as _};
 use crate::identity;
-use crate::lock::{self, Durability};
+use crate::lock::{self, CommitDurability};
 
 /// The columns of [`identify`], for `json_to_recordset`.
 pub(super) const LEASE_COLUMNS: &str =
@@ -30,11 +30,11 @@ pub(super) const IS_ORIGINAL: &str = "(SELECT is_copy FROM litepost_identity()) 
 const UNREADABLE: StoreError = StoreError::BadState { table: "litepost_cursor", column: "lane" };
 
 /// Sorted by lane.
-pub(crate) type Leases = Arc<[Stored]>;
+pub(crate) type StoredLeases = Arc<[StoredLease]>;
 
 /// The lease of a lane, and what else keeps it from being granted.
 #[derive(Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredLease {
     destination: String,
     lane: u32,
     lease: LeaseRow,
@@ -57,7 +57,7 @@ pub(super) fn index_of(row: &Row) -> Result<usize, StoreError> {
 }
 
 pub(super) fn acquire(
-    lanes: &mut Lanes,
+    lanes: &mut PostgresLaneWriter,
     destination: &str,
     lane: u32,
     claim: &LeaseClaim,
@@ -68,7 +68,7 @@ pub(super) fn acquire(
     let (db, asks) =
         (&lanes.db, LeaseRequester { owner: &claim.owner, known: lanes.registered.get(destination), observed });
     // A standby asks often and gets nothing, which must not take the lock.
-    if let (_, Some(refusal)) = judge(&recent, destination, lane, &asks)? {
+    if let (_, Some(refusal)) = check_lease(&recent, destination, lane, &asks)? {
         return Ok(refusal);
     }
     lanes.leases_written_by = None;
@@ -76,7 +76,7 @@ pub(super) fn acquire(
     if identity::is_stopped(db)? {
         return Err(identity::refusal(db, &lanes.name));
     }
-    let (row, refusal) = judge(&read(db, destination, Some(lane))?, destination, lane, &asks)?;
+    let (row, refusal) = check_lease(&read(db, destination, Some(lane))?, destination, lane, &asks)?;
     if let Some(refusal) = refusal {
         return Ok(refusal);
     }
@@ -101,8 +101,8 @@ pub(super) fn acquire(
 }
 
 /// The lane's lease, and why it cannot be granted now.
-fn judge(
-    stored: &[Stored],
+fn check_lease(
+    stored: &[StoredLease],
     destination: &str,
     lane: u32,
     asks: &LeaseRequester<'_>,
@@ -114,12 +114,12 @@ fn judge(
 }
 
 /// At least these lanes. In an idle outbox they may be out of date, which can only delay a grant.
-fn recent(lanes: &mut Lanes, destination: &str, lane: Option<u32>) -> Result<Leases, StoreError> {
+fn recent(lanes: &mut PostgresLaneWriter, destination: &str, lane: Option<u32>) -> Result<StoredLeases, StoreError> {
     let polled = lanes.idle.leases(*lanes.leases_written_by.get_or_insert_with(clock::instant));
     polled.map_or_else(|| read(&lanes.db, destination, lane), Ok)
 }
 
-fn read(db: &Db, destination: &str, lane: Option<u32>) -> Result<Leases, StoreError> {
+fn read(db: &Db, destination: &str, lane: Option<u32>) -> Result<StoredLeases, StoreError> {
     let sql = leases_sql("destination = $1 AND lane = coalesce($2, lane)");
     let json: Option<String> = db.value("reading a lease", &sql, &[&destination, &lane.map(i64::from)])?;
     decode_leases(&json.unwrap_or_default())
@@ -136,10 +136,10 @@ pub(crate) fn leases_sql(condition: &str) -> String {
     )
 }
 
-pub(crate) fn decode_leases(json: &str) -> Result<Leases, StoreError> {
-    type Holder = (Option<String>, Option<String>, i64, i64, i64);
-    type Selected = (String, u32, Option<(String, String, i64)>, Holder, (u32, String, String), bool);
-    let stored = |(destination, lane, wanted, holder, (lanes, ordering, priority), is_paused): Selected| {
+pub(crate) fn decode_leases(json: &str) -> Result<StoredLeases, StoreError> {
+    type HolderColumns = (Option<String>, Option<String>, i64, i64, i64);
+    type LeaseColumns = (String, u32, Option<(String, String, i64)>, HolderColumns, (u32, String, String), bool);
+    let stored = |(destination, lane, wanted, holder, (lanes, ordering, priority), is_paused): LeaseColumns| {
         let (owner, holder, token, beat, lease_ms) = holder;
         let split = decode_split(lanes, &ordering, &priority, "litepost_cursor")?;
         let wanted = wanted.map(|(nonce, holder, patience_ms)| HandoverRequest {
@@ -150,18 +150,18 @@ pub(crate) fn decode_leases(json: &str) -> Result<Leases, StoreError> {
             patience_ms,
         });
         let lease = LeaseRow { owner, holder, token, beat, lease_ms, split };
-        Ok(Stored { destination, lane, lease, wanted, is_paused })
+        Ok(StoredLease { destination, lane, lease, wanted, is_paused })
     };
-    serde_json::from_str::<Vec<Selected>>(json).map_err(|_| UNREADABLE)?.into_iter().map(stored).collect()
+    serde_json::from_str::<Vec<LeaseColumns>>(json).map_err(|_| UNREADABLE)?.into_iter().map(stored).collect()
 }
 
 /// The open requests for lanes.
 pub(crate) fn wishes(db: &Db) -> Result<Vec<HandoverRequest>, StoreError> {
     let sql = "SELECT destination, lane, nonce, holder, patience_ms FROM litepost_wanted ORDER BY destination, lane";
-    db.query("reading operator requests", sql, &[])?.iter().map(wish).collect()
+    db.query("reading operator requests", sql, &[])?.iter().map(decode_handover_request).collect()
 }
 
-fn wish(row: &Row) -> Result<HandoverRequest, StoreError> {
+fn decode_handover_request(row: &Row) -> Result<HandoverRequest, StoreError> {
     Ok(HandoverRequest {
         destination: row.column::<&str>(0)?.into(),
         lane: small(row, 1, "litepost_wanted", "lane")?,
@@ -171,11 +171,11 @@ fn wish(row: &Row) -> Result<HandoverRequest, StoreError> {
     })
 }
 
-pub(super) fn holdings(lanes: &mut Lanes, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
+pub(super) fn holdings(lanes: &mut PostgresLaneWriter, destination: &str) -> Result<Vec<LaneHolder>, StoreError> {
     Ok(holdings_in(&recent(lanes, destination, None)?, destination))
 }
 
-fn holdings_in(stored: &[Stored], destination: &str) -> Vec<LaneHolder> {
+fn holdings_in(stored: &[StoredLease], destination: &str) -> Vec<LaneHolder> {
     let own = stored.iter().filter(|found| found.destination == destination);
     own.map(|found| LaneHolder { owner: found.lease.owner.clone(), holder: found.lease.holder.clone() }).collect()
 }
@@ -185,18 +185,19 @@ pub(super) fn describe_holder(db: &Db, lease: &Lease, holder_json: &str) -> Resu
     let sql =
         "UPDATE litepost_cursor SET holder = $5 WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4";
     let (destination, lane, owner) = (&*lease.destination, i64::from(lease.lane), &*lease.owner);
-    lock::run(db, doing, Durability::Lazy, sql, &[&destination, &lane, &lease.token, &owner, &holder_json]).map(drop)
+    lock::run(db, doing, CommitDurability::Lazy, sql, &[&destination, &lane, &lease.token, &owner, &holder_json])
+        .map(drop)
 }
 
 pub(super) fn ask_for_share(
-    lanes: &mut Lanes,
+    lanes: &mut PostgresLaneWriter,
     destination: &str,
     lane: u32,
     claim: &LeaseClaim,
 ) -> Result<bool, StoreError> {
     let (doing, index) = ("requesting a share of the lanes", i64::from(lane));
     // The answer, unless a request is to be made. One request per destination is enough.
-    let answer = |stored: &[Stored]| {
+    let answer = |stored: &[StoredLease]| {
         let own = || stored.iter().filter(|found| found.destination == destination);
         let is_ours = |wish: &HandoverRequest| wish.lane == lane && wish.nonce == claim.owner;
         let asked = own().filter_map(|found| found.wanted.as_ref()).map(is_ours).max();
@@ -219,12 +220,12 @@ pub(super) fn ask_for_share(
 pub(super) fn lapse(db: &Db, wish: &HandoverRequest) -> Result<bool, StoreError> {
     let sql = "DELETE FROM litepost_wanted WHERE destination = $1 AND lane = $2 AND nonce = $3 RETURNING 1";
     let (destination, lane) = (&*wish.destination, i64::from(wish.lane));
-    Ok(!lock::run(db, "clearing a handover request", Durability::Lazy, sql, &[&destination, &lane, &wish.nonce])?
+    Ok(!lock::run(db, "clearing a handover request", CommitDurability::Lazy, sql, &[&destination, &lane, &wish.nonce])?
         .is_empty())
 }
 
-pub(super) fn renew_all(lanes: &mut Lanes, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
-    let (doing, Lanes { db, shown, idle, .. }) = ("renewing a lease", lanes);
+pub(super) fn renew_all(lanes: &mut PostgresLaneWriter, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
+    let (doing, PostgresLaneWriter { db, shown, idle, .. }) = ("renewing a lease", lanes);
     let sql = |shown: &WrittenHeartbeats| {
         let named: Json = leases.iter().enumerate().map(|(n, lease)| identify(n, lease, shown)).collect();
         format!(
@@ -254,7 +255,7 @@ pub(super) fn renew_all(lanes: &mut Lanes, leases: &[&Lease]) -> Result<Vec<bool
         }
     }
     if beats.is_none() {
-        let rows = lock::run(db, doing, Durability::Lazy, &sql(shown), &[]).inspect_err(|_| doubt(shown))?;
+        let rows = lock::run(db, doing, CommitDurability::Lazy, &sql(shown), &[]).inspect_err(|_| doubt(shown))?;
         beats = rows.first().map(|row| row.column(0)).transpose()?;
     }
     let beats: Vec<(usize, i64)> = serde_json::from_str(&beats.unwrap_or_default()).map_err(|_| UNREADABLE)?;
@@ -274,7 +275,7 @@ pub(super) fn release(db: &Db, lease: &Lease) -> Result<bool, StoreError> {
         WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
     let (destination, lane, owner, now) = (&*lease.destination, i64::from(lease.lane), &*lease.owner, clock::wall().0);
     failpoint::pass(Failpoint::ReleaseBeforeCommit, doing)?;
-    let rows = lock::run(db, doing, Durability::Synced, sql, &[&destination, &lane, &lease.token, &owner, &now])?;
+    let rows = lock::run(db, doing, CommitDurability::Synced, sql, &[&destination, &lane, &lease.token, &owner, &now])?;
     failpoint::hit(Failpoint::ReleaseAfterCommit);
     Ok(!rows.is_empty())
 }
@@ -293,7 +294,7 @@ pub(super) fn set_health(
     let rows = lock::run(
         db,
         doing,
-        Durability::Lazy,
+        CommitDurability::Lazy,
         sql,
         &[&destination, &lane, &lease.token, &owner, &state, &error, &now.0],
     )?;

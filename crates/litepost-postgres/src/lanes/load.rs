@@ -13,7 +13,7 @@ use litepost_store::{LoadedLane, StoreError};
 use tokio_postgres::Row;
 
 use super::small;
-use crate::db::{Columns as _, Db, Params};
+use crate::db::{Db, Params, RowColumns as _};
 
 const DOING: &str = "loading a lane";
 

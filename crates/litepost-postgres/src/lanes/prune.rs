@@ -10,11 +10,11 @@ use litepost_store::meta::ASIDE_UPTO;
 use litepost_store::routing::{self};
 use litepost_store::{StoreError, clock, retention};
 
-use super::Lanes;
+use super::PostgresLaneWriter;
 use super::aside::{HAS_RELEASED, IS_NEEDED, SAME_ROUTES, forget_marks};
 use super::receipts::LAST_RECEIPT;
-use crate::db::{Columns as _, Db};
-use crate::lock::{self, Durability};
+use crate::db::{Db, RowColumns as _};
+use crate::lock::{self, CommitDurability};
 
 const DOING: &str = "pruning the log";
 
@@ -37,7 +37,11 @@ fn allowed(keep: RetentionPolicy) -> String {
     )
 }
 
-pub(super) fn prune_some(lanes: &mut Lanes, keep: RetentionPolicy, now: Millis) -> Result<PruneReport, StoreError> {
+pub(super) fn prune_some(
+    lanes: &mut PostgresLaneWriter,
+    keep: RetentionPolicy,
+    now: Millis,
+) -> Result<PruneReport, StoreError> {
     let db = &lanes.db;
     let expired = retention::track(db, keep.retain_ms, now)?;
     let (mut after, mut last) = candidates(db, keep, expired)?;
@@ -54,7 +58,7 @@ pub(super) fn prune_some(lanes: &mut Lanes, keep: RetentionPolicy, now: Millis) 
         let checked = routing::check_upto(db, Seq(last), now)?;
         failpoint::pass(Failpoint::PruneBeforeCommit, DOING)?;
         let (began, upto) = (clock::instant(), last.min(checked.upto.0));
-        let raised = lock::run(db, DOING, Durability::Lazy, &raise(keep), &[&after, &upto, &checked.version])?;
+        let raised = lock::run(db, DOING, CommitDurability::Lazy, &raise(keep), &[&after, &upto, &checked.version])?;
         let rows: i64 = raised.first().map_or(Ok(0), |row| row.column(0))?;
         if rows > 0 {
             let held = clock::instant().duration_since(began);

@@ -11,8 +11,8 @@ use serde_json::{Value as Json, json};
 use tokio_postgres::Row;
 
 use super::hashes;
-use crate::db::{Columns as _, Db};
-use crate::lock::{self, Durability};
+use crate::db::{Db, RowColumns as _};
+use crate::lock::{self, CommitDurability};
 
 const DOING: &str = "writing receipts";
 
@@ -62,7 +62,7 @@ pub(super) fn write(db: &Db, keep_ms: i64, now: Millis, limit: u32) -> Result<us
         if has_expired { &forget } else { "" }
     );
     let changes: Json = changes.iter().map(change).collect();
-    lock::run(db, DOING, Durability::Lazy, &sql, &[&before, &changes.to_string(), &now.0])?;
+    lock::run(db, DOING, CommitDurability::Lazy, &sql, &[&before, &changes.to_string(), &now.0])?;
     Ok(more)
 }
 

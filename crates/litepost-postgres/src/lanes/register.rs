@@ -9,8 +9,8 @@ use litepost_store::routing::check_ledger_change;
 use litepost_store::{StoreError, clock};
 
 use super::load::split_of;
-use crate::db::{Columns as _, Db};
-use crate::lock::{self, Durability};
+use crate::db::{Db, RowColumns as _};
+use crate::lock::{self, CommitDurability};
 
 const DOING: &str = "registering a destination";
 
@@ -83,12 +83,12 @@ pub(super) fn note_ledger(db: &Db, destination: &str, ledger: bool) -> Result<()
     let sql = "WITH changed AS (UPDATE litepost_cursor SET ledger = $2, reached = 0 WHERE destination = $1 \
           AND EXISTS (SELECT FROM litepost_cursor WHERE destination = $1 AND ledger <> $2) RETURNING 1) \
         UPDATE litepost_split SET reached = '' WHERE destination = $1 AND reached <> '' AND EXISTS (SELECT FROM changed)";
-    lock::run(db, DOING, Durability::Synced, sql, &[&destination, &i64::from(ledger)]).map(drop)
+    lock::run(db, DOING, CommitDurability::Synced, sql, &[&destination, &i64::from(ledger)]).map(drop)
 }
 
 pub(super) fn note_stalled(db: &Db, destination: &str, why: &str) -> Result<(), StoreError> {
     let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = 'stalled' THEN state_since ELSE $3 END, \
         state = 'stalled', state_error = $2 WHERE destination = $1 AND owner IS NULL";
     let doing = "writing the state of a destination";
-    lock::run(db, doing, Durability::Lazy, sql, &[&destination, &why, &clock::wall().0]).map(drop)
+    lock::run(db, doing, CommitDurability::Lazy, sql, &[&destination, &why, &clock::wall().0]).map(drop)
 }

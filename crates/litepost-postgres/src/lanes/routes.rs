@@ -13,7 +13,7 @@ use tokio_postgres::Row;
 
 use super::load::{self, split_of};
 use super::{events, settle, small};
-use crate::db::{Columns as _, Db, Params, Tx};
+use crate::db::{Db, Params, RowColumns as _, Tx};
 use crate::lock;
 
 const READING: &str = "reading the routing history";

@@ -16,8 +16,8 @@ use serde_json::{Value as Json, json};
 
 use super::lease::{IS_ORIGINAL, LEASE_COLUMNS, identify, index_of};
 use super::{Charset, clean};
-use crate::db::{Columns as _, Db};
-use crate::lock::{self, Durability};
+use crate::db::{Db, RowColumns as _};
+use crate::lock::{self, CommitDurability};
 
 const DOING: &str = "settling";
 
@@ -65,7 +65,7 @@ const BURY: &str = ", letter AS (SELECT l.* FROM json_populate_recordset(NULL::l
 
 /// The rows of one call, as JSON for the statement.
 #[derive(Default)]
-struct Request {
+struct SettlementRows {
     items: Vec<Json>,
     /// The witnesses and the events of dead letters.
     events: Vec<i64>,
@@ -75,7 +75,7 @@ struct Request {
     dead: Vec<Json>,
 }
 
-impl Request {
+impl SettlementRows {
     fn add(&mut self, n: usize, lease: &Lease, settlement: &Settlement, shown: &WrittenHeartbeats, charset: Charset) {
         let (destination, lane, added) = (&*lease.destination, lease.lane, &settlement.added);
         let (witness_seq, witness_id) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
@@ -144,7 +144,7 @@ impl Request {
         )
     }
 
-    fn run(self, db: &Db, durability: Durability, now: Millis) -> Result<Vec<tokio_postgres::Row>, StoreError> {
+    fn run(self, db: &Db, durability: CommitDurability, now: Millis) -> Result<Vec<tokio_postgres::Row>, StoreError> {
         let sql = self.sql();
         let [items, delivered, blocked, released, dead] =
             [self.items, self.delivered, self.blocked, self.released, self.dead]
@@ -163,11 +163,12 @@ pub(super) fn settle(
     if items.is_empty() {
         return Ok(Vec::new());
     }
-    let mut request = Request::default();
+    let mut request = SettlementRows::default();
     for n in newest_per_lane(items)? {
         request.add(n, items[n].0, items[n].1, shown, charset);
     }
-    let durability = if items.iter().any(|item| item.1.durable) { Durability::Synced } else { Durability::Lazy };
+    let durability =
+        if items.iter().any(|item| item.1.durable) { CommitDurability::Synced } else { CommitDurability::Lazy };
     failpoint::pass(Failpoint::SettleBeforeCommit, DOING)?;
     let rows = request.run(db, durability, now).inspect_err(|_| {
         // The beat of a lease from another connection is unknown, so a repetition could not be recognised.

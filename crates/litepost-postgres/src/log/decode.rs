@@ -9,7 +9,7 @@ use litepost_core::{Event, LogChunk, Millis, Payload, Seq};
 use litepost_store::StoreError;
 use tokio_postgres::Row;
 
-use crate::db::Columns as _;
+use crate::db::RowColumns as _;
 
 /// SQL for the destination that a row is addressed to, after any rename of that destination.
 macro_rules! only_for {

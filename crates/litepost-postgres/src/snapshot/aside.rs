@@ -6,7 +6,7 @@ use litepost_store::{StoreError, routing};
 
 use super::PostgresSnapshot;
 use super::events::topic_count;
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 
 const DOING: &str = "reading set-aside events";
 

@@ -9,12 +9,12 @@ use crate::db::Param;
 
 /// Conditions and their parameters. It is displayed as their conjunction.
 #[derive(Default)]
-pub(crate) struct Conditions {
+pub(crate) struct SqlConditions {
     terms: Vec<String>,
     values: Vec<Box<dyn Param>>,
 }
 
-impl Conditions {
+impl SqlConditions {
     /// On `litepost_blocked`.
     pub(crate) fn of_keys(filter: &KeyFilter<'_>) -> Self {
         let text = |value: Option<&str>| value.map(str::to_owned);
@@ -66,7 +66,7 @@ impl Conditions {
     }
 }
 
-impl fmt::Display for Conditions {
+impl fmt::Display for SqlConditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.terms.join(" AND "))
     }

@@ -11,7 +11,7 @@ use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
 use tokio_postgres::Row;
 
 use super::{DOING, PostgresSnapshot};
-use crate::db::{Columns as _, Db};
+use crate::db::{Db, RowColumns as _};
 use crate::lanes;
 
 const LISTING: &str = "listing undelivered events";

@@ -8,8 +8,8 @@ use litepost_store::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::snapshot::{DeadError, DeadRead, ScanDirection};
 use tokio_postgres::Row;
 
-use super::{Conditions, PAYLOAD, PostgresSnapshot, order, payload};
-use crate::db::Columns as _;
+use super::{PAYLOAD, PostgresSnapshot, SqlConditions, order, payload};
+use crate::db::RowColumns as _;
 
 pub(super) const DOING: &str = "reading the dead letters";
 
@@ -19,14 +19,14 @@ pub(super) const SUMMARY: &str = "dead_id, destination, reason, attempts, error_
 
 impl DeadRead for PostgresSnapshot<'_> {
     fn dead_letters(&self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
-        let (selected, limit) = (Conditions::of_dead(filter), filter.limit);
+        let (selected, limit) = (SqlConditions::of_dead(filter), filter.limit);
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
         let sql = format!("SELECT {SUMMARY} FROM litepost_dead WHERE {selected} ORDER BY {order} LIMIT {limit}");
         self.rows(DOING, &sql, &selected.params(), summary)
     }
 
     fn count_dead(&self, filter: &DeadFilter) -> Result<i64, StoreError> {
-        let selected = Conditions::of_dead(filter);
+        let selected = SqlConditions::of_dead(filter);
         self.number(DOING, &format!("SELECT count(*) FROM litepost_dead WHERE {selected}"), &selected.params())
     }
 
@@ -37,7 +37,7 @@ impl DeadRead for PostgresSnapshot<'_> {
         direction: ScanDirection,
         visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let selected = Conditions::of_dead(filter).and("dead_id < ?", Some(before));
+        let selected = SqlConditions::of_dead(filter).and("dead_id < ?", Some(before));
         let sql = format!(
             "SELECT dead_id, destination, reason, error_code, left(error, 500), dead_at FROM litepost_dead \
              WHERE {selected} ORDER BY dead_id {}",

@@ -9,7 +9,7 @@ use litepost_store::snapshot::{EventRead, RowVisitor, ScanDirection, TopicCount}
 use tokio_postgres::Row;
 
 use super::{EVENTS, PAYLOAD, PostgresSnapshot, order, payload};
-use crate::db::Columns as _;
+use crate::db::RowColumns as _;
 use crate::{lanes, log};
 
 const DOING: &str = "searching the log";

@@ -13,7 +13,7 @@ use tokio_postgres::Row;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::{EVENTS, PostgresSnapshot};
-use crate::db::Columns as _;
+use crate::db::RowColumns as _;
 use crate::{lanes, schema};
 
 const DOING: &str = "verifying the outbox";

@@ -14,8 +14,8 @@ use serde_json::Value as Json;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::dead::{self, SUMMARY, summary};
-use super::{Conditions, EVENTS, PostgresSnapshot};
-use crate::db::Columns as _;
+use super::{EVENTS, PostgresSnapshot, SqlConditions};
+use crate::db::RowColumns as _;
 use crate::{lanes, limits, log};
 
 const LOG: &str = "reading the log";
@@ -80,13 +80,13 @@ impl StateRead for PostgresSnapshot<'_> {
     }
 
     fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<BlockedGroupInLane>, StoreError> {
-        let selected = Conditions::of_keys(filter);
+        let selected = SqlConditions::of_keys(filter);
         let sql = format!("{BLOCKED_KEYS} WHERE {selected} ORDER BY first_seq, lane, line_kind, line LIMIT {limit}");
         self.rows(STATE, &sql, &selected.params(), |row| blocked_key(row)?.try_into())
     }
 
     fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError> {
-        let selected = Conditions::of_keys(filter);
+        let selected = SqlConditions::of_keys(filter);
         let sql = format!(
             "SELECT count(*), coalesce(sum(waiting), 0)::bigint, min(first_seq) FROM litepost_blocked WHERE {selected}"
         );

@@ -1,6 +1,6 @@
 //! The store conformance suite, on PostgreSQL.
 
-use litepost_postgres::Limit;
+use litepost_postgres::EnqueueLimit;
 use litepost_store::Store;
 use litepost_testkit::store_conformance::{Harness, Input};
 use serde_json::json;
@@ -36,7 +36,7 @@ impl Harness for Outbox {
     }
 
     fn limit_pending_bytes(&self, bytes: i64) {
-        self.store.set_limit(Limit::PendingBytes, Some(bytes)).unwrap();
+        self.store.set_limit(EnqueueLimit::PendingBytes, Some(bytes)).unwrap();
     }
 }
 

@@ -1,7 +1,7 @@
 //! The rules that every producer meets.
 
 use litepost_core::{Millis, Payload};
-use litepost_postgres::{Limit, PostgresStore};
+use litepost_postgres::{EnqueueLimit, PostgresStore};
 use litepost_store::Store as _;
 
 use crate::session::{INSERT, Session, events};
@@ -15,8 +15,8 @@ fn insert(columns: &str, values: &str) -> String {
 fn bad_rows_fail_in_the_producers_transaction() {
     let outbox = Outbox::start();
     let db = Session::open(&outbox.server.url());
-    outbox.store.set_limit(Limit::Payload, Some(2_000)).unwrap();
-    outbox.store.set_limit(Limit::Headers, Some(1_024)).unwrap();
+    outbox.store.set_limit(EnqueueLimit::Payload, Some(2_000)).unwrap();
+    outbox.store.set_limit(EnqueueLimit::Headers, Some(1_024)).unwrap();
     db.run(&insert("key, version", "'k', 3"));
     let refused = [
         (format!("{INSERT} VALUES ('', 'p')"), "23L01"),
@@ -159,11 +159,11 @@ fn pending_limits_count_the_intake_and_the_log() {
     };
     let acknowledge = |seq: i64| db.run(&format!("UPDATE litepost_cursor SET acked = {seq}"));
     db.run("INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at) VALUES ('a.b', 0, 1, 0, 0, 0)");
-    outbox.store.set_limit(Limit::Pending, Some(1_000)).unwrap();
+    outbox.store.set_limit(EnqueueLimit::Pending, Some(1_000)).unwrap();
     db.run(&insert("dedup_key", "'d'"));
     fill(5, 1).unwrap();
     outbox.sequence();
-    outbox.store.set_limit(Limit::Pending, Some(10)).unwrap();
+    outbox.store.set_limit(EnqueueLimit::Pending, Some(10)).unwrap();
     let full = "53L01 litepost: outbox is full: max_pending is 10, and at least that many events wait for delivery";
     assert_eq!(fill(5, 1).unwrap_err(), full);
     fill(4, 1).unwrap();
@@ -176,9 +176,9 @@ fn pending_limits_count_the_intake_and_the_log() {
     acknowledge(0);
     assert_eq!(fill(1, 1).unwrap_err(), full, "after a rewind");
 
-    outbox.store.set_limit(Limit::Pending, None).unwrap();
+    outbox.store.set_limit(EnqueueLimit::Pending, None).unwrap();
     acknowledge(outbox.sequence());
-    outbox.store.set_limit(Limit::PendingBytes, Some(30_000)).unwrap();
+    outbox.store.set_limit(EnqueueLimit::PendingBytes, Some(30_000)).unwrap();
     fill(4, 3_000).unwrap();
     outbox.sequence();
     fill(6, 3_000).unwrap();
@@ -187,7 +187,7 @@ fn pending_limits_count_the_intake_and_the_log() {
     assert_eq!(db.run("SELECT * FROM litepost_pending()"), "9|27000");
     fill(1, 1).unwrap();
     assert_eq!(
-        [Limit::Pending, Limit::PendingBytes].map(|limit| outbox.store.limit(limit).unwrap()),
+        [EnqueueLimit::Pending, EnqueueLimit::PendingBytes].map(|limit| outbox.store.limit(limit).unwrap()),
         [None, Some(30_000)]
     );
 }

@@ -1,7 +1,7 @@
 //! Migration, repair and privileges.
 
 use litepost_core::Seq;
-use litepost_postgres::{Limit, PostgresStore, SchemaState};
+use litepost_postgres::{EnqueueLimit, PostgresStore, SchemaState};
 use litepost_store::{Store as _, StoreError};
 use litepost_testkit::servers::Postgres;
 use sha2::{Digest as _, Sha256};
@@ -55,7 +55,7 @@ fn least_privileges_suffice_in_another_schema() {
         litepost_postgres::schema::ddl()
     ));
     assert_eq!(store.migrate().unwrap().from, Some(2));
-    store.set_limit(Limit::Pending, Some(10)).unwrap();
+    store.set_limit(EnqueueLimit::Pending, Some(10)).unwrap();
     store.claim().unwrap();
 
     let app = Session::open(&url("app"));
@@ -98,12 +98,12 @@ fn a_newer_outbox_refuses_relays_and_admits_producers_of_the_same_contract() {
     let migrated = store.migrate().unwrap();
     assert_eq!((migrated.from, migrated.to), (Some(newer), newer));
     assert_eq!(outbox.sql("SELECT count(*) FROM pg_proc WHERE proname = 'litepost_refuse'"), "0", "it was repaired");
-    store.set_limit(Limit::Pending, Some(10)).unwrap();
+    store.set_limit(EnqueueLimit::Pending, Some(10)).unwrap();
     let is_refused = |error: &Option<StoreError>| matches!(error, Some(StoreError::SchemaNewer { .. }));
     let relay = [store.log().err(), store.lanes().err(), store.import("other", |_| Ok(())).err()];
     assert!(relay.iter().all(is_refused), "{relay:?}");
 
     outbox.sql(&format!("UPDATE litepost_meta SET value = '{newer}' WHERE name ^@ 'min_producer'"));
-    let producer = [store.migrate().err(), store.set_limit(Limit::Pending, None).err()];
+    let producer = [store.migrate().err(), store.set_limit(EnqueueLimit::Pending, None).err()];
     assert!(producer.iter().all(is_refused), "{producer:?}");
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use litepost_postgres::{Connect, PostgresStore};
+use litepost_postgres::{ConnectFn, PostgresStore};
 use litepost_testkit::servers::Postgres;
 use tokio_postgres::{Client, NoTls};
 
@@ -50,7 +50,7 @@ pub(crate) fn format_1() -> String {
     litepost_postgres::schema::ddl().split("-- Migration 2:").next().unwrap().to_owned()
 }
 
-pub(crate) fn connect(url: &str) -> Connect {
+pub(crate) fn connect(url: &str) -> ConnectFn {
     let url = url.to_owned();
     Arc::new(move || {
         let url = url.clone();

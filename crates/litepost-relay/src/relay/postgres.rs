@@ -11,7 +11,7 @@ use litepost_engine::{
     BudgetShare, DestinationConfig, HintSubscription, Housekeeping, LaneConnection, OpenOutbox, Outbox, ReaderThread,
     TopicCoverage, WithdrawnSinks, WriteHint, WriterThread, explain,
 };
-use litepost_postgres::{Backlog, Limit, PostgresStore, Sequencer};
+use litepost_postgres::{EnqueueLimit, IntakeBacklog, PostgresStore, Sequencer};
 use litepost_store::lanes::StartPosition;
 use litepost_store::{LaneWrite, Store, StoreError};
 use tokio_util::sync::CancellationToken;
@@ -47,7 +47,7 @@ pub(super) fn open(
     config.claim(|| store.claim())?;
     let term = litepost_store::lineage::term(&*store.stored_state()?)?;
     if config.max_pending.is_some() || config.unlimited {
-        store.set_limit(Limit::Pending, config.max_pending)?;
+        store.set_limit(EnqueueLimit::Pending, config.max_pending)?;
     }
     let mut lanes = PostgresLanes { store: store.clone(), lanes, name, unrouted, stored: Stored::default() };
     lanes.before_housekeeping()?;
@@ -107,7 +107,7 @@ struct PostgresOutbox {
     /// The reader's. Hints cost producers nothing, so it stays when its subscription ends.
     hint: Mutex<Option<WriteHint>>,
     /// What a drain must deliver although it is not in the log yet.
-    backlog: Mutex<Option<Backlog>>,
+    backlog: Mutex<Option<IntakeBacklog>>,
     replaced: CancellationToken,
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost::limits::ByteLimit;
-use litepost_postgres::{Connect, Limit, PostgresStore};
+use litepost_postgres::{ConnectFn, EnqueueLimit, PostgresStore};
 use litepost_store::StoreError;
 use tokio_postgres::Client;
 
@@ -75,7 +75,7 @@ impl PostgresOutbox {
     #[must_use]
     pub fn store(&self) -> PostgresStore {
         let outbox = self.clone();
-        let connect: Connect = Arc::new(move || outbox.connect().boxed());
+        let connect: ConnectFn = Arc::new(move || outbox.connect().boxed());
         match self.state().url.as_ref().map(|url| &url.sharing) {
             Some(sharing) => PostgresStore::pooled(
                 self.name(),
@@ -112,9 +112,9 @@ impl Eq for PostgresOutbox {}
 /// Stores a size limit of the configuration; `None` removes it.
 pub fn set_byte_limit(store: &PostgresStore, limit: ByteLimit, bytes: Option<i64>) -> Result<(), StoreError> {
     let limit = match limit {
-        ByteLimit::Payload => Limit::Payload,
-        ByteLimit::Headers => Limit::Headers,
-        ByteLimit::Pending => Limit::PendingBytes,
+        ByteLimit::Payload => EnqueueLimit::Payload,
+        ByteLimit::Headers => EnqueueLimit::Headers,
+        ByteLimit::Pending => EnqueueLimit::PendingBytes,
         _ => return Err(StoreError::BadSetting { setting: "a size limit", rule: "one that PostgreSQL supports" }),
     };
     store.set_limit(limit, bytes)

@@ -61,9 +61,9 @@ pub(super) fn stored(outbox: &Location) -> Result<[i64; 2], StoreError> {
         Location::File(path) => connection::open(path, AccessMode::ReadOnly)?,
         #[cfg(feature = "postgres")]
         Location::Postgres(outbox) => {
-            use litepost_postgres::Limit;
+            use litepost_postgres::EnqueueLimit;
             let store = outbox.store();
-            let limits = [store.limit(Limit::Payload)?, store.limit(Limit::Headers)?];
+            let limits = [store.limit(EnqueueLimit::Payload)?, store.limit(EnqueueLimit::Headers)?];
             return Ok(limits.map(|limit| limit.unwrap_or(i64::MAX)));
         }
     };

@@ -21,7 +21,7 @@ pub(super) fn migrate(
     }
     let migrated = store.migrate()?;
     if let Some(Limit(limit)) = limit {
-        store.set_limit(litepost_postgres::Limit::Pending, limit)?;
+        store.set_limit(litepost_postgres::EnqueueLimit::Pending, limit)?;
     }
     bytes.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(store, limit, bytes))?;
     Ok(Done {
@@ -30,7 +30,7 @@ pub(super) fn migrate(
         from: migrated.from,
         to: migrated.to,
         journal_mode: None,
-        max_pending: store.limit(litepost_postgres::Limit::Pending)?,
+        max_pending: store.limit(litepost_postgres::EnqueueLimit::Pending)?,
         repair,
         changes: super::Report::default(),
         snapshots: Vec::new(),

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use litepost::connection::{self, AccessMode};
 use litepost::export::{self, OutboxExport};
 use litepost_core::Seq;
-use litepost_postgres::{Import, PostgresStore};
+use litepost_postgres::{OutboxImport, PostgresStore};
 use litepost_relay::stores::Location;
 use litepost_replicate::destination::Address;
 use litepost_replicate::{Error, changes};
@@ -61,7 +61,7 @@ impl<'a> Move<'a> {
                 "move it to a database or schema that has no outbox",
             ));
         }
-        export::each_row(&file, &[], &mut |table, row| Import::check(table, &row))?;
+        export::each_row(&file, &[], &mut |table, row| OutboxImport::check(table, &row))?;
         Ok(Some(Self { source, target, origin: identity.origin, newest, is_closed }))
     }
 

@@ -51,7 +51,7 @@ impl Log for LogReader {
 }
 
 #[cfg(feature = "postgres")]
-impl Log for litepost_postgres::Browser {
+impl Log for litepost_postgres::LogBrowser {
     fn head(&self) -> Result<Seq, StoreError> {
         // `open` has warned if this is not possible.
         let _ = self.sequence();
