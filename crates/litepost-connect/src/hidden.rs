@@ -10,13 +10,13 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
-use crate::mask::{HIDDEN, Secrets};
+use crate::mask::{HIDDEN, SecretMasks};
 
-/// A value of a client library that holds a secret somewhere.
+/// A client library's value that contains a secret.
 #[derive(Clone)]
-pub struct Hidden<T>(T);
+pub struct Redacted<T>(T);
 
-impl<T> Hidden<T> {
+impl<T> Redacted<T> {
     /// Hides it.
     pub const fn new(value: T) -> Self {
         Self(value)
@@ -28,7 +28,7 @@ impl<T> Hidden<T> {
     }
 }
 
-impl<T> fmt::Debug for Hidden<T> {
+impl<T> fmt::Debug for Redacted<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(HIDDEN)
     }
@@ -89,8 +89,8 @@ pub fn without_secrets(url: &Url) -> String {
 }
 
 /// What [`without_secrets`] leaves out, part by part: a server may repeat any of them.
-pub fn hidden_parts(url: &Url) -> Secrets {
-    let mut secrets = Secrets::default();
+pub fn hidden_parts(url: &Url) -> SecretMasks {
+    let mut secrets = SecretMasks::default();
     secrets.add_logins(url.as_str());
     let query = url.query().unwrap_or_default();
     let values = query.split('&').filter_map(|pair| Some(pair.split_once('=')?.1));
@@ -129,7 +129,7 @@ mod tests {
             let url: SecretUrl = serde_json::from_value(url.into()).unwrap();
             assert_eq!((url.to_string(), format!("{url:?}")), (wanted.to_owned(), wanted.to_owned()));
         }
-        assert_eq!(format!("{:?}", Hidden::new("hunter2")), "***");
+        assert_eq!(format!("{:?}", Redacted::new("hunter2")), "***");
         let url = Url::parse("https://u:pass%21@h/a/B0/SECRETsecret1SECRET?key=hunter%202&format=json").unwrap();
         assert_eq!(hidden_parts(&url).mask("pass!, hunter 2 at B0/SECRETsecret1SECRET"), "***, *** at B0/***");
         // Some services take their key as the user, without a password.

@@ -18,10 +18,10 @@ const PREFIX_MIN: usize = 16;
 /// The values that a destination keeps; the oldest of a long series of rotations are dropped.
 const KEPT_MAX: usize = 1_000;
 
-static BY_DESTINATION: RwLock<BTreeMap<String, Secrets>> = RwLock::new(BTreeMap::new());
+static BY_DESTINATION: RwLock<BTreeMap<String, SecretMasks>> = RwLock::new(BTreeMap::new());
 
 /// Adds to the secrets of a destination. The earlier ones stay, because open connections still use them.
-pub fn register(destination: &str, mut secrets: Secrets) {
+pub fn register(destination: &str, mut secrets: SecretMasks) {
     let mut all = BY_DESTINATION.write().unwrap_or_else(PoisonError::into_inner);
     // The longest match wins, so these stay intact if a variable holds one of their words: commands in hints need them.
     for kept in [destination, "`litepost "] {
@@ -42,17 +42,17 @@ pub fn apply(destination: &str, text: &str) -> String {
     all.get(destination).map_or_else(|| text.to_owned(), |secrets| secrets.mask(text))
 }
 
-/// Values, each with its replacement.
+/// Secret values, each with its replacement.
 #[derive(Clone, Default)]
-pub struct Secrets(Vec<(String, String)>);
+pub struct SecretMasks(Vec<(String, String)>);
 
-impl fmt::Debug for Secrets {
+impl fmt::Debug for SecretMasks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Secrets({})", self.0.len())
     }
 }
 
-impl Secrets {
+impl SecretMasks {
     /// Whether there is nothing to mask.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     fn masked(value: &str, text: &str) -> String {
-        let mut secrets = Secrets::default();
+        let mut secrets = SecretMasks::default();
         secrets.add(value, HIDDEN);
         secrets.mask(text)
     }
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_command_in_a_hint_stays_usable() {
-        let mut secrets = Secrets::default();
+        let mut secrets = SecretMasks::default();
         secrets.add("shop", "${DB}");
         secrets.add("litepost", "${USER}");
         register("shop.copy", secrets);
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_login_is_masked_encoded_and_in_parts() {
-        let mut secrets = Secrets::default();
+        let mut secrets = SecretMasks::default();
         secrets.add_logins("http://u:p%21@h/a?to=x@y, redis://u:12/Ab@h");
         assert_eq!(secrets.mask("dTpwIQ== p! u:12/Ab@h to x@y"), "***== *** u:***@h to x@y");
         assert_eq!(secrets.mask("port 12, host ab"), "port ***, host ***");

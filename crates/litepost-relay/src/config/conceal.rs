@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_connect::mask::{self, HIDDEN, Secrets};
+use litepost_connect::mask::{self, HIDDEN, SecretMasks};
 use litepost_core::{Outcome, Rejection, Seq, Unavailable};
 use litepost_engine::recovery::Ledger;
 
@@ -24,7 +24,7 @@ pub(super) fn wrap(
     connection: &[Entry],
     factory: Arc<dyn SinkFactory>,
 ) -> Arc<dyn SinkFactory> {
-    let mut secrets = Secrets::default();
+    let mut secrets = SecretMasks::default();
     add_entries(connection, &mut secrets);
     if secrets.is_empty() {
         return factory;
@@ -33,8 +33,8 @@ pub(super) fn wrap(
     Arc::new(Masked { inner: factory, destination: Arc::clone(destination) })
 }
 
-fn add_entries(entries: &[Entry], secrets: &mut Secrets) {
-    fn add_node(key: &str, node: &Node, secrets: &mut Secrets) {
+fn add_entries(entries: &[Entry], secrets: &mut SecretMasks) {
+    fn add_node(key: &str, node: &Node, secrets: &mut SecretMasks) {
         match &node.value {
             Value::Text(text) => add_text(key, text, &node.inserted, secrets),
             Value::Array(items) => items.iter().for_each(|item| add_node(key, item, secrets)),
@@ -53,7 +53,7 @@ fn add_entries(entries: &[Entry], secrets: &mut Secrets) {
 }
 
 /// Adds the secrets in the value of `key`. `inserted` has the resolved references in it, each with its text in the file.
-pub(super) fn add_text(key: &str, text: &str, inserted: &[(String, String)], secrets: &mut Secrets) {
+pub(super) fn add_text(key: &str, text: &str, inserted: &[(String, String)], secrets: &mut SecretMasks) {
     // An error about a file must name it.
     let name = key.rsplit('.').next().unwrap_or(key);
     if name == "path" || name.starts_with("tls_") {

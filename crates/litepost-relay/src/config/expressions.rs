@@ -6,7 +6,7 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use litepost_connect::mask::{self, Secrets};
+use litepost_connect::mask::{self, SecretMasks};
 use litepost_sinks::expression::{self, Query};
 
 use super::keys::{ExpressionKeys, Given};
@@ -63,7 +63,7 @@ pub(super) fn apply(
 }
 
 fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Problem>) -> Option<Query> {
-    let (Expression { text, inserted }, mut secrets) = (&given.value, Secrets::default());
+    let (Expression { text, inserted }, mut secrets) = (&given.value, SecretMasks::default());
     super::conceal::add_text(&given.key, text, inserted, &mut secrets);
     mask::register(destination, secrets.clone());
     let report = |why: String| {
@@ -76,14 +76,14 @@ fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Prob
 }
 
 /// SQLite's error quotes a single token, which may be any word of an inserted value.
-fn add_words(text: &str, inserted: &[(String, String)], secrets: &mut Secrets) {
+fn add_words(text: &str, inserted: &[(String, String)], secrets: &mut SecretMasks) {
     let words = inserted.iter().filter(|(value, _)| value != text).flat_map(|(value, _)| value.split(is_separator));
     words.for_each(|word| secrets.add(word, mask::HIDDEN));
 }
 
 /// Masks the variables of a webhook's `when` and `delivered_if` in an error about its connection.
 pub(super) fn mask_error(connection: &[Entry], message: &str) -> String {
-    fn add(entries: &[Entry], in_expression: bool, secrets: &mut Secrets) {
+    fn add(entries: &[Entry], in_expression: bool, secrets: &mut SecretMasks) {
         for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
             let is_expression = in_expression || key == "when" || key == "delivered_if";
             match &node.value {
@@ -99,7 +99,7 @@ pub(super) fn mask_error(connection: &[Entry], message: &str) -> String {
             }
         }
     }
-    let mut secrets = Secrets::default();
+    let mut secrets = SecretMasks::default();
     add(connection, false, &mut secrets);
     secrets.mask(message)
 }

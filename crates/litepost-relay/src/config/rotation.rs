@@ -110,7 +110,7 @@ impl Secrets {
 
     /// A new factory, if the connection has changed.
     fn remake(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
-        let (mut entries, mut secrets) = (self.entries.clone(), mask::Secrets::default());
+        let (mut entries, mut secrets) = (self.entries.clone(), mask::SecretMasks::default());
         for (reference, text) in references(&mut entries) {
             *text = reference.resolve(&settings.base_dir, &mut secrets)?;
         }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost_connect::mask::Secrets;
+use litepost_connect::mask::SecretMasks;
 
 use super::interpolate::{Resolver, resolve_text};
 use super::secrets::REFERENCES;
@@ -27,7 +27,7 @@ impl Reference {
     }
 
     /// The current value. Paths are relative to `folder`. Its secret parts are added to `secrets`.
-    pub(super) fn resolve(&self, folder: &Path, secrets: &mut Secrets) -> Result<String, String> {
+    pub(super) fn resolve(&self, folder: &Path, secrets: &mut SecretMasks) -> Result<String, String> {
         let variables = &mut self.variables.clone();
         let mut resolver = Resolver { variables, folder, skip_connections: false, masks: Vec::new() };
         match resolve_text(&self.text, &self.path, true, &mut resolver) {

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::SecretUrl;
-use litepost_connect::mask::{HIDDEN, Secrets};
+use litepost_connect::mask::{HIDDEN, SecretMasks};
 use litepost_connect::{defaults, settings};
 use litepost_core::{Event, EventRef, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEventSettings;
@@ -150,7 +150,7 @@ struct Endpoint {
     headers: Vec<(HeaderName, Value)>,
     signer: Signer,
     /// Configured values that must never appear in a message.
-    secrets: Secrets,
+    secrets: SecretMasks,
     destination: Arc<str>,
     body: Body,
     content_type: Option<Template>,

@@ -5,8 +5,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use litepost_connect::hidden::{Hidden, hidden_parts, without_secrets};
-use litepost_connect::mask::Secrets;
+use litepost_connect::hidden::{Redacted, hidden_parts, without_secrets};
+use litepost_connect::mask::SecretMasks;
 use litepost_core::{Event, EventRef, Rejection};
 use reqwest::Url;
 use serde::Deserialize;
@@ -42,7 +42,7 @@ pub(super) struct Route {
 
 pub(super) struct Target {
     /// Without any placeholders.
-    pub(super) url: Hidden<Url>,
+    pub(super) url: Redacted<Url>,
     template: Option<UrlTemplate>,
     /// The URL as people may see it.
     pub(super) shown: String,
@@ -56,7 +56,7 @@ impl Target {
             Some(template) => url(given, &template.with_every_value(value)),
             None => url(given, text),
         };
-        Ok(Self { url: Hidden::new(url_with("")?), shown: without_secrets(&url_with("*")?), template })
+        Ok(Self { url: Redacted::new(url_with("")?), shown: without_secrets(&url_with("*")?), template })
     }
 
     pub(super) fn is_templated(&self) -> bool {
@@ -121,8 +121,8 @@ impl Routes {
     }
 
     /// The parts of the URLs that no message may show.
-    pub(super) fn secrets(&self) -> Secrets {
-        let mut secrets = Secrets::default();
+    pub(super) fn secrets(&self) -> SecretMasks {
+        let mut secrets = SecretMasks::default();
         self.all.iter().for_each(|route| secrets.extend(&hidden_parts(route.target.url.expose())));
         secrets
     }

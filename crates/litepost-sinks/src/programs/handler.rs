@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_connect::hidden::Hidden;
+use litepost_connect::hidden::Redacted;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_engine::extra::{ExtraSettings, ProgramKind};
@@ -118,7 +118,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     environment.extend(env);
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
     let launch =
-        Launch { program, arguments, env: environment, folder, options: Hidden::new(options), statements: false };
+        Launch { program, arguments, env: environment, folder, options: Redacted::new(options), statements: false };
     let code = function.map(|name| super::code::directories(&launch, python.is_some(), name)).unwrap_or_default();
     let (destination, shared) = (settings.destination.to_string(), shared.unwrap_or(0));
     let pool = Pool::of(Recipe {

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_connect::hidden::Hidden;
+use litepost_connect::hidden::Redacted;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::extra::{self, ExtraSettings};
@@ -70,7 +70,7 @@ struct Launch {
     arguments: Vec<String>,
     env: BTreeMap<String, SecretString>,
     folder: PathBuf,
-    options: Hidden<serde_json::Value>,
+    options: Redacted<serde_json::Value>,
     /// Whether it is the Python host, which outlives the relay to record the results of its last call.
     statements: bool,
 }
@@ -105,7 +105,7 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
     let options = options.map_err(|error| SinkConfigError::new("connection.options", error.to_string()))?;
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
     let launch =
-        Launch { program, arguments: words.collect(), env, folder, options: Hidden::new(options), statements: false };
+        Launch { program, arguments: words.collect(), env, folder, options: Redacted::new(options), statements: false };
     let factory = Arc::new(Factory { launch: Arc::new(launch) });
     Ok(ExtraSettings::attach(factory, |settings| settings.program = Some(extra::ProgramKind::Exec)))
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use litepost_connect::hidden::Hidden;
+use litepost_connect::hidden::Redacted;
 use litepost_connect::settings;
 use secrecy::SecretString;
 use serde::Deserialize;
@@ -70,7 +70,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         env: environment,
         // As under sqloutbox: modules beside where the daemon was started are found.
         folder: std::env::current_dir().unwrap_or_else(|_| settings.base_dir.clone()),
-        options: Hidden::new(options),
+        options: Redacted::new(options),
         statements: true,
     };
     Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(JOINED_BYTES), reads_outbox)))

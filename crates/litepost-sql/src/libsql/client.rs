@@ -32,7 +32,7 @@ pub struct Client {
     base: Url,
     shown: String,
     token: Option<HeaderValue>,
-    secrets: litepost_connect::mask::Secrets,
+    secrets: litepost_connect::mask::SecretMasks,
     version: &'static str,
     /// Streams, stored texts and `describe`; without it only `execute` and `batch`.
     whole: bool,

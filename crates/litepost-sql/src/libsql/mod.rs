@@ -11,7 +11,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use litepost_connect::hidden::{SecretUrl, without_secrets};
-use litepost_connect::mask::{HIDDEN, Secrets};
+use litepost_connect::mask::{HIDDEN, SecretMasks};
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
 use reqwest::Url;
 use reqwest::header::HeaderValue;
@@ -49,7 +49,7 @@ pub struct Database {
     base: Url,
     shown: String,
     token: Option<HeaderValue>,
-    secrets: Secrets,
+    secrets: SecretMasks,
     tls_root_cert: Option<PathBuf>,
 }
 
@@ -73,7 +73,7 @@ impl Database {
         };
         let given = connection.auth_token.map(|token| token.expose_secret().to_owned());
         let secret = given.or(address.token).filter(|token| !token.is_empty());
-        let mut secrets = Secrets::default();
+        let mut secrets = SecretMasks::default();
         secrets.add(secret.as_deref().unwrap_or_default(), HIDDEN);
         let token = match &secret {
             Some(secret) => {

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost_connect::hidden::Hidden;
+use litepost_connect::hidden::Redacted;
 use litepost_connect::one_line;
 use mysql_async::{ClientIdentity, Conn, DriverError, Error, Opts, OptsBuilder, SslOpts, UrlError};
 use reqwest::Url;
@@ -48,7 +48,7 @@ enum Mode {
 /// A MySQL or MariaDB server, and how the connection to it is secured. Its `Debug` shows no secret.
 #[derive(Clone, Debug)]
 pub struct MySqlUrl {
-    opts: Hidden<Opts>,
+    opts: Redacted<Opts>,
     tls: Tls,
 }
 
@@ -113,7 +113,7 @@ impl MySqlUrl {
         let password = password.or_else(|| opts.pass().map(str::to_owned));
         // A forwarded port may lead to another server than the socket file of the same name.
         let opts = OptsBuilder::from_opts(opts).user(user).pass(password).prefer_socket(false);
-        Ok(Self { opts: Hidden::new(opts.into()), tls })
+        Ok(Self { opts: Redacted::new(opts.into()), tls })
     }
 
     /// Whether `url` begins with a scheme of MySQL: `mysql`, `mariadb`, `mysql2`, `mysql+DRIVER`, or one behind `jdbc:`.
@@ -127,7 +127,7 @@ impl MySqlUrl {
     }
 
     pub(super) fn with_opts(self, change: impl FnOnce(OptsBuilder) -> OptsBuilder) -> Self {
-        Self { opts: Hidden::new(change(OptsBuilder::from_opts(self.opts().clone())).into()), ..self }
+        Self { opts: Redacted::new(change(OptsBuilder::from_opts(self.opts().clone())).into()), ..self }
     }
 
     /// Demands a checked certificate, signed by `ca` if given. Only an explicit `VERIFY_CA` leaves the host name out.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use lapin::uri::{AMQPScheme, AMQPUri};
-use litepost_connect::hidden::{Hidden, SecretUrl};
+use litepost_connect::hidden::{Redacted, SecretUrl};
 use litepost_connect::{defaults, settings};
 use litepost_core::{EventRef, Rejection, Unavailable};
 use serde::Deserialize;
@@ -129,7 +129,7 @@ static HEADERS: HeaderRules = HeaderRules {
 
 /// The checked settings, shared by all connections of the destination.
 struct Settings {
-    uri: Hidden<AMQPUri>,
+    uri: Redacted<AMQPUri>,
     /// Host and port, for messages.
     shown: String,
     /// `None` is the default exchange.
@@ -170,7 +170,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
             shown: format!("rabbitmq {}:{}", uri.authority.host, uri.authority.port),
-            uri: Hidden::new(uri),
+            uri: Redacted::new(uri),
             exchange,
             routing_key,
             messages: MessageSettings::new(connection.format, &connection.headers, &HEADERS, connection.compression)?,

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_connect::hidden::{Hidden, SecretUrl};
+use litepost_connect::hidden::{Redacted, SecretUrl};
 use litepost_connect::{defaults, settings};
 use litepost_core::{EventRef, Rejection, Unavailable};
 use redis::{Client, IntoConnectionInfo as _, TlsCertificates};
@@ -113,7 +113,7 @@ enum OnLoss {
 
 /// The checked settings, shared by all connections of the destination.
 struct Settings {
-    servers: Hidden<Servers>,
+    servers: Redacted<Servers>,
     /// The server as people may see it: host and port.
     shown: String,
     stream: Template,
@@ -168,7 +168,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         servers.clients.iter().map(|client| client.get_connection_info().addr().to_string()).collect();
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
-            servers: Hidden::new(servers),
+            servers: Redacted::new(servers),
             shown: shown.join(","),
             stream: Template::compile(&given.stream, &STREAM)
                 .map_err(|e| SinkConfigError::new("connection.stream", e.to_string()))?,
