@@ -17,7 +17,7 @@ use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{DeliveryCounters, LaneState, PipelineAction, Settlement};
 use litepost_core::statement::Statement;
 use litepost_core::{BindValue, ClockReading, Millis, Outcome, Pipeline, PipelineConfig, Rejection, Seq};
-use litepost_relay::dialect::{Arguments, Dialect, translate};
+use litepost_relay::dialect::{ArgumentShape, Dialect, translate};
 use rusqlite::{TransactionBehavior, params};
 
 const DESTINATION: &str = "shop.none";
@@ -168,7 +168,7 @@ fn dialect(statements: i64) {
         ];
         let payload = Statement::new(sql, args).to_payload();
         let statement = Statement::parse(&payload).unwrap();
-        let translated = translate(&statement.sql, &Arguments::Positional(4), Dialect::Postgres).unwrap();
+        let translated = translate(&statement.sql, &ArgumentShape::Positional(4), Dialect::Postgres).unwrap();
         assert_eq!(translated.order.len(), 4);
     }
 }

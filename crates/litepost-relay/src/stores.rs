@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use litepost::SqliteStore;
 #[cfg(feature = "postgres")]
-use litepost_sql::postgres::{PostgresAddress, Sharing};
+use litepost_sql::postgres::{PoolKey, PostgresAddress};
 use litepost_store::Store;
 
 #[cfg(feature = "postgres")]
@@ -120,7 +120,7 @@ pub struct PostgresUrl {
     #[cfg(feature = "postgres")]
     address: Arc<PostgresAddress>,
     #[cfg(feature = "postgres")]
-    sharing: Sharing,
+    sharing: PoolKey,
     /// The app's `sleep`.
     #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "no URL is accepted"))]
     pub(crate) sleep_ms: Option<i64>,

@@ -45,7 +45,15 @@ pub mod dialect {
     #[cfg(fuzzing)]
     pub use litepost_sql::dialect::fuzzing;
     pub use litepost_sql::dialect::{
-        Arguments, Assigned, Column, Dialect, DialectError, InsertShape, MySqlModes, Translated, translate,
+        ArgumentShape, AssignedParameters, ColumnRef, Dialect, DialectError, InsertShape, MySqlModes,
+        TranslatedStatement, translate,
+    };
+
+    // Names from earlier releases.
+    #[doc(no_inline)]
+    pub use self::{
+        ArgumentShape as Arguments, AssignedParameters as Assigned, ColumnRef as Column,
+        TranslatedStatement as Translated,
     };
 }
 

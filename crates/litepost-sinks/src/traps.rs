@@ -1,7 +1,7 @@
 //! Finds parts of expressions and templates that are valid, but rarely do what their author expects.
 
 use litepost_sql::dialect::Dialect;
-use litepost_sql::dialect::lexer::{Kind, Token, lex};
+use litepost_sql::dialect::lexer::{Token, TokenKind, lex};
 
 pub use crate::shared::template::placeholder_as_fallback;
 
@@ -12,14 +12,14 @@ pub fn compares_quoted_boolean(expression: &str) -> bool {
     let tokens: Vec<&Token<'_>> = tokens.iter().filter(|token| !token.is_blank()).collect();
     // A header is a string, and a function's result is no direct comparison.
     let shape = |at: usize| match tokens[at].kind {
-        Kind::Text if matches!(tokens[at].text, "'true'" | "'false'") => "B",
-        Kind::Text => "S",
-        Kind::Word if tokens[at].is("is") => "=",
-        Kind::Word if tokens[at].is("not") => "",
-        Kind::Word if tokens[at].is("headers") => "H",
-        Kind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| tokens[at].is(word)) => " ",
-        Kind::Word if tokens.get(at + 1).is_some_and(|next| next.text == "(") => "F",
-        Kind::Word => "C",
+        TokenKind::Text if matches!(tokens[at].text, "'true'" | "'false'") => "B",
+        TokenKind::Text => "S",
+        TokenKind::Word if tokens[at].is("is") => "=",
+        TokenKind::Word if tokens[at].is("not") => "",
+        TokenKind::Word if tokens[at].is("headers") => "H",
+        TokenKind::Word if ["and", "or", "when", "then", "else", "where"].iter().any(|word| tokens[at].is(word)) => " ",
+        TokenKind::Word if tokens.get(at + 1).is_some_and(|next| next.text == "(") => "F",
+        TokenKind::Word => "C",
         _ => tokens[at].text,
     };
     let shape: String = (0..tokens.len()).map(shape).collect();

@@ -1,7 +1,7 @@
 //! The SQL layer under statement delivery and table replication: connections, SQL text and the ledger.
 //!
 //! Each database has a module with a `Database`, which is a checked `connection` table, and an `errors` module that turns the
-//! driver's errors into a [`Fault`]. This crate is internal and outside semantic versioning, except for what `litepost-sinks`
+//! driver's errors into a [`SqlFault`]. This crate is internal and outside semantic versioning, except for what `litepost-sinks`
 //! re-exports.
 
 pub mod dialect;
@@ -20,7 +20,7 @@ pub use self::time_limits::TimeLimits;
 
 /// Why a single statement failed.
 #[derive(Debug)]
-pub enum Fault {
+pub enum SqlFault {
     /// The target says that the statement is wrong.
     Rejected(Rejection),
     /// The target cannot be used.

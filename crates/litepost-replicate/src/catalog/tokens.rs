@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use litepost_sql::dialect::lexer::{self, Kind as Lexed};
+use litepost_sql::dialect::lexer::{self, TokenKind};
 
 pub(super) enum Kind<'a> {
     /// A keyword or a bare name.
@@ -60,19 +60,19 @@ pub(super) fn scan(sql: &str) -> Vec<Token<'_>> {
         let end = start + text.len();
         let is_blob_prefix = |last: &mut Token<'_>| last.is("x") && last.span.end == start;
         let (kind, start) = match kind {
-            Lexed::Symbol if text == "(" => {
+            TokenKind::Symbol if text == "(" => {
                 open.push((start, std::mem::take(&mut tokens)));
                 continue;
             }
-            Lexed::Symbol if text == ")" => {
+            TokenKind::Symbol if text == ")" => {
                 let Some((opened, outer)) = open.pop() else { continue };
                 (Kind::Group(std::mem::replace(&mut tokens, outer)), opened)
             }
-            Lexed::Text if tokens.pop_if(is_blob_prefix).is_some() => (Kind::Literal, start - 1),
-            Lexed::Text => (Kind::String, start),
-            Lexed::Word => (Kind::Word, start),
-            Lexed::Name => (Kind::Quoted, start),
-            Lexed::Number => (Kind::Literal, start),
+            TokenKind::Text if tokens.pop_if(is_blob_prefix).is_some() => (Kind::Literal, start - 1),
+            TokenKind::Text => (Kind::String, start),
+            TokenKind::Word => (Kind::Word, start),
+            TokenKind::Name => (Kind::Quoted, start),
+            TokenKind::Number => (Kind::Literal, start),
             _ => (Kind::Symbol, start),
         };
         tokens.push(Token { kind, text: &sql[start..end], span: start..end });

@@ -1,6 +1,6 @@
 //! SQLite's SQL as a flat list of tokens, for comparing and translating expressions.
 
-use litepost_sql::dialect::lexer::{self, Kind, unquoted};
+use litepost_sql::dialect::lexer::{self, TokenKind, unquoted};
 
 /// One token, without its quotes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,10 +31,10 @@ impl Token {
 /// The tokens of `sql`, which SQLite has accepted. Comments are left out.
 pub(super) fn split(sql: &str) -> Vec<Token> {
     let token = |(_, token): (usize, lexer::Token<'_>)| match token.kind {
-        Kind::Word => Token::Word(token.text.into()),
-        Kind::Name => Token::Name(unquoted(token.text)),
-        Kind::Text => Token::Text(unquoted(token.text)),
-        Kind::Number => Token::Number(token.text.into()),
+        TokenKind::Word => Token::Word(token.text.into()),
+        TokenKind::Name => Token::Name(unquoted(token.text)),
+        TokenKind::Text => Token::Text(unquoted(token.text)),
+        TokenKind::Number => Token::Number(token.text.into()),
         _ => Token::Symbol(token.text.into()),
     };
     lexer::scan(sql).into_iter().map(token).collect()

@@ -4,7 +4,7 @@
 
 use litepost_core::{Event, Payload};
 use litepost_sql::dialect::Dialect;
-use litepost_sql::dialect::lexer::{Kind, Token, lex};
+use litepost_sql::dialect::lexer::{Token, TokenKind, lex};
 use rusqlite::types::ValueRef;
 
 use super::sandbox::Sandbox;
@@ -105,10 +105,12 @@ fn require_one_expression(tokens: &[Token<'_>]) -> Result<(), String> {
                     "{text} is in double quotes; write strings in single quotes, and columns without quotes"
                 ));
             }
-            (Kind::Anonymous | Kind::Numbered | Kind::Named, _) => return Err(format!("{text} is a parameter")),
-            (Kind::Semicolon, _) => return Err("an expression cannot contain a semicolon".into()),
-            (Kind::Symbol, "(") => depth += 1,
-            (Kind::Symbol, ")") => depth = depth.checked_sub(1).ok_or("a ) has no matching (")?,
+            (TokenKind::Anonymous | TokenKind::Numbered | TokenKind::Named, _) => {
+                return Err(format!("{text} is a parameter"));
+            }
+            (TokenKind::Semicolon, _) => return Err("an expression cannot contain a semicolon".into()),
+            (TokenKind::Symbol, "(") => depth += 1,
+            (TokenKind::Symbol, ")") => depth = depth.checked_sub(1).ok_or("a ) has no matching (")?,
             _ => {}
         }
     }

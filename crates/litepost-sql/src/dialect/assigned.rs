@@ -3,22 +3,22 @@
 //! Called by `translate`. The sinks use `writes`, of which this is a summary. Invariant: a parameter inside any expression is not
 //! named here.
 
-use super::writes::Writes;
+use super::writes::StatementWrites;
 
-/// Parameters that are stored as they are.
+/// Parameters that are stored unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assigned {
+pub struct AssignedParameters {
     /// The table's name as written.
     pub written: String,
     /// Its parts without quotes: the table, or the schema and the table.
     pub path: Vec<String>,
     /// A parameter's index (from 0) and its column.
-    pub columns: Vec<(usize, Column)>,
+    pub columns: Vec<(usize, ColumnRef)>,
 }
 
 /// A column of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Column {
+pub enum ColumnRef {
     /// By its name, without quotes.
     Named(String),
     /// By its place, from 0: an INSERT without column names.
@@ -26,25 +26,25 @@ pub enum Column {
 }
 
 /// The parameters that are whole values of columns of the first table that gets any.
-pub(super) fn summary(writes: &Writes) -> Option<Assigned> {
+pub(super) fn summary(writes: &StatementWrites) -> Option<AssignedParameters> {
     let plain =
         writes.stores.iter().filter(|s| !s.value.is_indirect && s.value.fields.is_empty() && s.tables.len() == 1);
     let first = plain.clone().next()?.tables.start;
     let columns = plain.filter(|s| s.tables.start == first).map(|s| (s.value.parameter, s.column.clone())).collect();
     let table = &writes.tables[first];
-    Some(Assigned { written: table.written.clone(), path: table.path.clone(), columns })
+    Some(AssignedParameters { written: table.written.clone(), path: table.path.clone(), columns })
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::dialect::{Arguments, Column, Dialect, MySqlModes, translate};
+    use crate::dialect::{ArgumentShape, ColumnRef, Dialect, MySqlModes, translate};
 
     fn assigned(sql: &str, values: usize, dialect: Dialect) -> String {
-        let translated = translate(sql, &Arguments::Positional(values), dialect).unwrap();
+        let translated = translate(sql, &ArgumentShape::Positional(values), dialect).unwrap();
         let Some(assigned) = translated.assigned else { return "-".into() };
         let columns = assigned.columns.iter().map(|(at, column)| match column {
-            Column::Named(name) => format!("{at}:{name}"),
-            Column::At(place) => format!("{at}:#{place}"),
+            ColumnRef::Named(name) => format!("{at}:{name}"),
+            ColumnRef::At(place) => format!("{at}:#{place}"),
         });
         format!("{} {}", assigned.path.join("/"), columns.collect::<Vec<_>>().join(" "))
     }

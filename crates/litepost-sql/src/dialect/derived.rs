@@ -9,10 +9,10 @@ use super::tokens::{self, Tokens, after, bracketed, is_any, is_name, path, rows_
 /// A subquery is not followed if its rows and the select list would make more values than this.
 const VALUES_MAX: usize = 1 << 20;
 
-type Row<'t> = Vec<Tokens<'t>>;
+type RowExpressions<'t> = Vec<Tokens<'t>>;
 
 /// The rows of a query. A column of a subquery is replaced by its expression, once for each row of the subquery.
-pub(super) fn rows(tokens: Tokens<'_>, depth: usize) -> Vec<Row<'_>> {
+pub(super) fn rows(tokens: Tokens<'_>, depth: usize) -> Vec<RowExpressions<'_>> {
     rows_with(tokens, |items, rest| {
         Subquery::read(rest, depth)
             .filter(|subquery| subquery.rows.len() * items.len() <= VALUES_MAX)
@@ -21,7 +21,7 @@ pub(super) fn rows(tokens: Tokens<'_>, depth: usize) -> Vec<Row<'_>> {
 }
 
 struct Subquery<'t> {
-    rows: Vec<Row<'t>>,
+    rows: Vec<RowExpressions<'t>>,
     alias: String,
     columns: Vec<String>,
     /// Whether `*` starts with its columns. `USING` and `NATURAL` put the join columns first.
@@ -44,8 +44,8 @@ impl<'t> Subquery<'t> {
         (!rows.is_empty()).then(|| Self { alias: last_name(&alias), columns, is_first, rows })
     }
 
-    fn select(&self, items: &[Tokens<'t>]) -> Vec<Row<'t>> {
-        let select = |row: &Row<'t>| {
+    fn select(&self, items: &[Tokens<'t>]) -> Vec<RowExpressions<'t>> {
+        let select = |row: &RowExpressions<'t>| {
             let mut selected = Vec::new();
             for item in items {
                 let (parts, rest) = path(item);

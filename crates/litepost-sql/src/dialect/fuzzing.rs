@@ -3,7 +3,7 @@
 //! Called by the property test beside this file, and by fuzzers; compiled for these alone.
 
 use super::lexer::lex;
-use super::{Arguments, Dialect, MySqlModes, inject, own_table, translate};
+use super::{ArgumentShape, Dialect, MySqlModes, inject, own_table, translate};
 
 const MYSQL: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
 const MYSQL_ANSI: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: true, no_backslash_escapes: true });
@@ -19,14 +19,14 @@ pub fn feed(sql: &str, count: usize) {
         if let Ok(tokens) = lex(sql, dialect) {
             assert_eq!(tokens.iter().map(|t| t.text).collect::<String>(), sql, "the lexer lost or changed something");
         }
-        if let Ok(translated) = translate(sql, &Arguments::Positional(count), dialect) {
+        if let Ok(translated) = translate(sql, &ArgumentShape::Positional(count), dialect) {
             assert!(translated.order.iter().all(|&at| at < count), "a value that was not given");
             assert!(lex(&translated.sql, dialect).is_ok(), "what was written cannot be read: {:?}", translated.sql);
             if let Some(shape) = &translated.insert {
                 let _ = shape.with_rows(3, |out, at| out.push_str(&at.to_string()));
             }
         }
-        let _ = translate(sql, &Arguments::Named(vec!["name", "x"]), dialect);
+        let _ = translate(sql, &ArgumentShape::Named(vec!["name", "x"]), dialect);
         let _ = inject(sql, count, "t", dialect);
         let _ = own_table(sql, dialect);
         if let Ok(quoted) = dialect.quote(sql) {

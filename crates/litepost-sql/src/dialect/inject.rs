@@ -10,7 +10,7 @@ use sqlite3_parser::lexer::sql::Parser;
 use sqlite3_parser::{Bump, FallibleIterator as _};
 
 use super::Dialect;
-use super::lexer::{self, Kind, Token};
+use super::lexer::{self, Token, TokenKind};
 use super::translate::push_parameter;
 
 /// The column with the event's number; sqloutbox's name for it.
@@ -22,9 +22,9 @@ const CONFLICT: &str = " ON CONFLICT (outbox_origin, outbox_seq) WHERE outbox_se
 
 const NOT_LOCATED: &str = "its column and value lists could not be located";
 
-/// What became of a statement.
+/// A statement after `outbox_seq` was added where it applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Injected {
+pub enum InjectionResult {
     /// An INSERT with two more parameters: the origin and the number.
     Insert(String),
     /// Sent as it is: it inserts nothing into the table, sets the number itself, or is not in SQLite's grammar.
@@ -32,18 +32,20 @@ pub enum Injected {
 }
 
 /// Writes the number into `sql`, which has `params` parameters in the dialect's form, if it inserts into `table`.
-pub fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) -> Result<Injected, String> {
+pub fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) -> Result<InjectionResult, String> {
     let bump = Bump::new();
-    let Some(Stmt::Insert { tbl_name, columns, body, .. }) = statement(&bump, sql) else { return Ok(Injected::Other) };
+    let Some(Stmt::Insert { tbl_name, columns, body, .. }) = statement(&bump, sql) else {
+        return Ok(InjectionResult::Other);
+    };
     if tbl_name.name != *table {
-        return Ok(Injected::Other);
+        return Ok(InjectionResult::Other);
     }
     let InsertBody::Select(select, upsert) = body else {
         return Err("DEFAULT VALUES cannot take an extra value".into());
     };
     let Some(columns) = columns else { return Err("it has no column list".into()) };
     if columns.iter().any(|name| *name == *SEQ_COLUMN || *name == *ORIGIN_COLUMN) {
-        return Ok(Injected::Other);
+        return Ok(InjectionResult::Other);
     }
     let values = match &select.body.select {
         OneSelect::Values(rows) if rows.len() == 1 && select.body.compounds.is_none() => rows[0].len(),
@@ -58,7 +60,7 @@ pub fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) -> Result
     let conflict = if upsert.is_some() && dialect == Dialect::Postgres { "" } else { CONFLICT };
     let written = splice(sql, params, dialect, ["VALUES", "(", ")", conflict]).ok_or(NOT_LOCATED)?;
     if is_as_meant(&written, table, columns.len(), !conflict.is_empty()) {
-        Ok(Injected::Insert(written))
+        Ok(InjectionResult::Insert(written))
     } else {
         Err("the two extra columns could not be added".into())
     }
@@ -66,15 +68,15 @@ pub fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) -> Result
 
 /// As [`inject`], for a SQLite server that accepts no partial index as a conflict target: the row is selected unless the table
 /// has its number.
-pub fn inject_unless_present(sql: &str, params: usize, table: &str) -> Result<Injected, String> {
-    if inject(sql, params, table, Dialect::Sqlite)? == Injected::Other {
-        return Ok(Injected::Other);
+pub fn inject_unless_present(sql: &str, params: usize, table: &str) -> Result<InjectionResult, String> {
+    if inject(sql, params, table, Dialect::Sqlite)? == InjectionResult::Other {
+        return Ok(InjectionResult::Other);
     }
     let (table, origin, seq) = (Dialect::Sqlite.quote(table).map_err(|e| e.to_string())?, params + 1, params + 2);
     let absent = format!(
         " WHERE NOT EXISTS (SELECT 1 FROM {table} WHERE {SEQ_COLUMN} != 0 AND {ORIGIN_COLUMN} = ?{origin} AND {SEQ_COLUMN} = ?{seq})"
     );
-    Ok(Injected::Insert(splice(sql, params, Dialect::Sqlite, ["SELECT", " ", "", &absent]).ok_or(NOT_LOCATED)?))
+    Ok(InjectionResult::Insert(splice(sql, params, Dialect::Sqlite, ["SELECT", " ", "", &absent]).ok_or(NOT_LOCATED)?))
 }
 
 /// The only statement of `sql`.
@@ -86,8 +88,8 @@ fn statement<'a>(bump: &'a Bump, sql: &'a str) -> Option<Stmt<'a>> {
 
 fn nesting(token: &Token<'_>) -> i64 {
     match (token.kind, token.text) {
-        (Kind::Symbol, "(") => 1,
-        (Kind::Symbol, ")") => -1,
+        (TokenKind::Symbol, "(") => 1,
+        (TokenKind::Symbol, ")") => -1,
         _ => 0,
     }
 }
@@ -155,7 +157,7 @@ mod tests {
 
     fn written(sql: &str, params: usize) -> String {
         match inject(sql, params, "stock", Dialect::Sqlite) {
-            Ok(Injected::Insert(sql)) => sql,
+            Ok(InjectionResult::Insert(sql)) => sql,
             other => panic!("{sql}: {other:?}"),
         }
     }
@@ -219,7 +221,7 @@ mod tests {
             "CREATE TABLE x (a)",
             "UPDATE stock SET a = a || $1::text FROM other",
         ] {
-            assert_eq!(inject(sql, 0, "stock", Dialect::Postgres), Ok(Injected::Other), "{sql}");
+            assert_eq!(inject(sql, 0, "stock", Dialect::Postgres), Ok(InjectionResult::Other), "{sql}");
         }
     }
 
@@ -228,13 +230,14 @@ mod tests {
         let sql = "INSERT INTO stock (a) VALUES(abs(?1)) ON CONFLICT (a) DO NOTHING";
         let expected = "INSERT INTO stock (a, outbox_origin, outbox_seq) SELECT abs(?1), ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM \
             \"stock\" WHERE outbox_seq != 0 AND outbox_origin = ?2 AND outbox_seq = ?3) ON CONFLICT (a) DO NOTHING";
-        assert_eq!(inject_unless_present(sql, 1, "stock"), Ok(Injected::Insert(expected.into())));
-        assert_eq!(inject_unless_present("DELETE FROM stock", 0, "stock"), Ok(Injected::Other));
+        assert_eq!(inject_unless_present(sql, 1, "stock"), Ok(InjectionResult::Insert(expected.into())));
+        assert_eq!(inject_unless_present("DELETE FROM stock", 0, "stock"), Ok(InjectionResult::Other));
     }
 
     #[test]
     fn postgres_writes_its_own_parameters() {
-        let Ok(Injected::Insert(sql)) = inject("INSERT INTO stock (a) VALUES ($1)", 1, "stock", Dialect::Postgres)
+        let Ok(InjectionResult::Insert(sql)) =
+            inject("INSERT INTO stock (a) VALUES ($1)", 1, "stock", Dialect::Postgres)
         else {
             panic!()
         };

@@ -5,7 +5,7 @@
 //! function, a subquery, ON CONFLICT, RETURNING, a second row) is not recognised, since joined it could mean something
 //! else.
 
-use super::lexer::{Kind, Token};
+use super::lexer::{Token, TokenKind};
 
 /// A plain single-row INSERT, cut so that rows can be added.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,14 +15,13 @@ pub struct InsertShape {
     /// Everything up to the row.
     pub(super) head: String,
     /// The row, from `(` to `)`.
-    pub(super) row: Vec<Piece>,
+    pub(super) row: Vec<RowFragment>,
     /// Parameters in the row.
     pub(super) params: usize,
 }
 
-/// A piece of the row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Piece {
+pub(super) enum RowFragment {
     /// Text as written.
     Text(String),
     /// The parameter with this index, from 0.
@@ -46,8 +45,8 @@ impl InsertShape {
             }
             for piece in &self.row {
                 match piece {
-                    Piece::Text(text) => sql.push_str(text),
-                    Piece::Param(index) => write(&mut sql, row * self.params + index),
+                    RowFragment::Text(text) => sql.push_str(text),
+                    RowFragment::Param(index) => write(&mut sql, row * self.params + index),
                 }
             }
         }
@@ -71,7 +70,7 @@ pub(super) fn recognise(tokens: &[&Token<'_>], index: &[usize], params: usize) -
     };
     take(&mut rest, &|t| t.is("INSERT"))?;
     take(&mut rest, &|t| t.is("INTO"))?;
-    let is_name = |t: &Token<'_>| matches!(t.kind, Kind::Word | Kind::Name);
+    let is_name = |t: &Token<'_>| matches!(t.kind, TokenKind::Word | TokenKind::Name);
     let mut table = take(&mut rest, &is_name)?;
     if take(&mut rest, &|t| t.text == ".").is_some() {
         table = format!("{table}.{}", take(&mut rest, &is_name)?);
@@ -90,28 +89,30 @@ pub(super) fn recognise(tokens: &[&Token<'_>], index: &[usize], params: usize) -
     Some(InsertShape { table, head, row, params })
 }
 
-fn row(tokens: &[&Token<'_>], index: &[usize]) -> Option<Vec<Piece>> {
+fn row(tokens: &[&Token<'_>], index: &[usize]) -> Option<Vec<RowFragment>> {
     let (open, rest) = tokens.split_first()?;
     let (close, items) = rest.split_last()?;
     if open.text != "(" || close.text != ")" {
         return None;
     }
-    let mut pieces = vec![Piece::Text("(".into())];
+    let mut pieces = vec![RowFragment::Text("(".into())];
     let mut seen = 0;
     for token in items {
         match token.kind {
-            Kind::Anonymous | Kind::Numbered | Kind::Named => {
-                pieces.push(Piece::Param(*index.get(seen)?));
+            TokenKind::Anonymous | TokenKind::Numbered | TokenKind::Named => {
+                pieces.push(RowFragment::Param(*index.get(seen)?));
                 seen += 1;
             }
-            Kind::Number | Kind::Text => pieces.push(Piece::Text(format!(" {} ", token.text))),
-            Kind::Word if ["NULL", "TRUE", "FALSE", "DEFAULT"].iter().any(|w| token.is(w)) => {
-                pieces.push(Piece::Text(format!(" {} ", token.text)));
+            TokenKind::Number | TokenKind::Text => pieces.push(RowFragment::Text(format!(" {} ", token.text))),
+            TokenKind::Word if ["NULL", "TRUE", "FALSE", "DEFAULT"].iter().any(|w| token.is(w)) => {
+                pieces.push(RowFragment::Text(format!(" {} ", token.text)));
             }
-            Kind::Symbol if matches!(token.text, "," | "-" | "+") => pieces.push(Piece::Text(token.text.into())),
+            TokenKind::Symbol if matches!(token.text, "," | "-" | "+") => {
+                pieces.push(RowFragment::Text(token.text.into()));
+            }
             _ => return None,
         }
     }
-    pieces.push(Piece::Text(")".into()));
+    pieces.push(RowFragment::Text(")".into()));
     (seen > 0 && seen == index.len()).then_some(pieces)
 }

@@ -4,9 +4,9 @@
 
 use super::{Dialect, DialectError, MySqlModes};
 
-/// What a token is.
+/// The lexical class of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum TokenKind {
     /// White space.
     Space,
     /// A comment of any form.
@@ -35,7 +35,7 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Token<'a> {
     /// What it is.
-    pub kind: Kind,
+    pub kind: TokenKind,
     /// As written.
     pub text: &'a str,
 }
@@ -43,12 +43,12 @@ pub struct Token<'a> {
 impl Token<'_> {
     /// Whether it is the keyword `word`.
     pub fn is(&self, word: &str) -> bool {
-        self.kind == Kind::Word && self.text.eq_ignore_ascii_case(word)
+        self.kind == TokenKind::Word && self.text.eq_ignore_ascii_case(word)
     }
 
     /// Whether it means nothing to the database.
     pub fn is_blank(&self) -> bool {
-        matches!(self.kind, Kind::Space | Kind::Comment)
+        matches!(self.kind, TokenKind::Space | TokenKind::Comment)
     }
 }
 
@@ -79,9 +79,9 @@ pub fn scan(sql: &str) -> Vec<(usize, Token<'_>)> {
     let (mut tokens, mut at) = (Vec::new(), 0);
     while let Some(rest) = sql.get(at..).filter(|rest| !rest.is_empty()) {
         let (kind, end) = match lexer.next(at) {
-            Ok(_) if OPERATORS.iter().any(|operator| rest.starts_with(operator)) => (Kind::Symbol, at + 2),
+            Ok(_) if OPERATORS.iter().any(|operator| rest.starts_with(operator)) => (TokenKind::Symbol, at + 2),
             Ok(found) => found,
-            Err(_) => (if rest.starts_with("/*") { Kind::Comment } else { Kind::Symbol }, sql.len()),
+            Err(_) => (if rest.starts_with("/*") { TokenKind::Comment } else { TokenKind::Symbol }, sql.len()),
         };
         let token = Token { kind, text: sql.get(at..end).unwrap_or(rest) };
         tokens.extend((!token.is_blank()).then_some((at, token)));
@@ -121,44 +121,46 @@ impl Lexer<'_> {
         }
     }
 
-    fn next(&self, at: usize) -> Result<(Kind, usize), DialectError> {
+    fn next(&self, at: usize) -> Result<(TokenKind, usize), DialectError> {
         let c = self.peek(at);
         match c {
-            b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c => Ok((Kind::Space, self.run(at, is_space))),
-            b'-' if self.peek(at + 1) == b'-' && self.dashes_are_comment(at) => Ok((Kind::Comment, self.line_end(at))),
-            b'#' if self.modes().is_some() => Ok((Kind::Comment, self.line_end(at))),
+            b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c => Ok((TokenKind::Space, self.run(at, is_space))),
+            b'-' if self.peek(at + 1) == b'-' && self.dashes_are_comment(at) => {
+                Ok((TokenKind::Comment, self.line_end(at)))
+            }
+            b'#' if self.modes().is_some() => Ok((TokenKind::Comment, self.line_end(at))),
             b'/' if self.peek(at + 1) == b'*' => self.block_comment(at),
-            b'\'' => Ok((Kind::Text, self.quoted(at, at, b'\'', self.string_has_escapes(), "string")?)),
+            b'\'' => Ok((TokenKind::Text, self.quoted(at, at, b'\'', self.string_has_escapes(), "string")?)),
             b'"' => match self.modes() {
                 Some(modes) if !modes.ansi_quotes => {
-                    Ok((Kind::Text, self.quoted(at, at, b'"', !modes.no_backslash_escapes, "string")?))
+                    Ok((TokenKind::Text, self.quoted(at, at, b'"', !modes.no_backslash_escapes, "string")?))
                 }
-                _ => Ok((Kind::Name, self.quoted(at, at, b'"', false, "quoted name")?)),
+                _ => Ok((TokenKind::Name, self.quoted(at, at, b'"', false, "quoted name")?)),
             },
-            b'`' if !self.is_postgres() => Ok((Kind::Name, self.quoted(at, at, b'`', false, "quoted name")?)),
+            b'`' if !self.is_postgres() => Ok((TokenKind::Name, self.quoted(at, at, b'`', false, "quoted name")?)),
             b'[' if self.dialect == Dialect::Sqlite => match self.find(at, b"]") {
-                Some(end) => Ok((Kind::Name, end)),
+                Some(end) => Ok((TokenKind::Name, end)),
                 None => Err(self.unterminated("quoted name", at)),
             },
-            b';' => Ok((Kind::Semicolon, at + 1)),
+            b';' => Ok((TokenKind::Semicolon, at + 1)),
             b'?' => Ok(self.question(at)),
             b'$' => self.dollar(at),
             b':' => Ok(self.colon(at)),
             b'@' => Ok(self.at_sign(at)),
-            b'0'..=b'9' => Ok((Kind::Number, self.number(at))),
-            b'.' if self.peek(at + 1).is_ascii_digit() => Ok((Kind::Number, self.number(at))),
+            b'0'..=b'9' => Ok((TokenKind::Number, self.number(at))),
+            b'.' if self.peek(at + 1).is_ascii_digit() => Ok((TokenKind::Number, self.number(at))),
             _ if is_name_start(c) => self.word(at),
-            _ => Ok((Kind::Symbol, at + 1)),
+            _ => Ok((TokenKind::Symbol, at + 1)),
         }
     }
 
     /// Remembers what PostgreSQL's string continuation depends on.
-    fn note(&mut self, kind: Kind, text: &str) {
+    fn note(&mut self, kind: TokenKind, text: &str) {
         match kind {
-            Kind::Text => {
+            TokenKind::Text => {
                 self.escape_continues = self.is_postgres() && (self.escape_continues || is_escape_string(text));
             }
-            Kind::Space | Kind::Comment => {}
+            TokenKind::Space | TokenKind::Comment => {}
             _ => self.escape_continues = false,
         }
     }
@@ -196,7 +198,7 @@ impl Lexer<'_> {
         DialectError::Unterminated { what, at }
     }
 
-    fn block_comment(&self, at: usize) -> Result<(Kind, usize), DialectError> {
+    fn block_comment(&self, at: usize) -> Result<(TokenKind, usize), DialectError> {
         if self.modes().is_some()
             && (self.peek(at + 2) == b'!' || (self.peek(at + 2) == b'M' && self.peek(at + 3) == b'!'))
         {
@@ -208,7 +210,7 @@ impl Lexer<'_> {
         }
         if !self.is_postgres() {
             let end = self.find(at + 2, b"*/").ok_or_else(|| self.unterminated("comment", at))?;
-            return Ok((Kind::Comment, end));
+            return Ok((TokenKind::Comment, end));
         }
         let (mut depth, mut pos) = (1_usize, at + 2);
         while depth > 0 {
@@ -219,7 +221,7 @@ impl Lexer<'_> {
                 _ => pos += 1,
             }
         }
-        Ok((Kind::Comment, pos))
+        Ok((TokenKind::Comment, pos))
     }
 
     /// Where the literal whose opening quote stands at `open` ends. A doubled quote is part of it.
@@ -243,53 +245,53 @@ impl Lexer<'_> {
         }
     }
 
-    fn question(&self, at: usize) -> (Kind, usize) {
+    fn question(&self, at: usize) -> (TokenKind, usize) {
         // `?||` is a parameter and what is added to it.
         let joined = self.peek(at + 1) == b'|' && self.peek(at + 2) == b'|';
         if self.is_postgres() && matches!(self.peek(at + 1), b'|' | b'&') && !joined {
-            return (Kind::Symbol, at + 2);
+            return (TokenKind::Symbol, at + 2);
         }
         if self.is_postgres() && self.peek(at + 1) == b'?' {
-            return (Kind::Symbol, at + 2);
+            return (TokenKind::Symbol, at + 2);
         }
         match self.run(at + 1, |c| c.is_ascii_digit()) {
-            end if end > at + 1 => (Kind::Numbered, end),
-            end => (Kind::Anonymous, end),
+            end if end > at + 1 => (TokenKind::Numbered, end),
+            end => (TokenKind::Anonymous, end),
         }
     }
 
-    fn dollar(&self, at: usize) -> Result<(Kind, usize), DialectError> {
+    fn dollar(&self, at: usize) -> Result<(TokenKind, usize), DialectError> {
         let digits = self.run(at + 1, |c| c.is_ascii_digit());
         if digits > at + 1 {
-            return Ok((Kind::Numbered, digits));
+            return Ok((TokenKind::Numbered, digits));
         }
         let name = self.run(at + 1, |c| is_name_part(c) && c != b'$');
         if self.is_postgres() && self.peek(name) == b'$' {
             let tag = self.bytes.get(at..=name).unwrap_or(b"$$");
             let end = self.find(name + 1, tag).ok_or_else(|| self.unterminated("dollar-quoted string", at))?;
-            return Ok((Kind::Text, end));
+            return Ok((TokenKind::Text, end));
         }
-        Ok(if name > at + 1 { (Kind::Named, name) } else { (Kind::Symbol, at + 1) })
+        Ok(if name > at + 1 { (TokenKind::Named, name) } else { (TokenKind::Symbol, at + 1) })
     }
 
-    fn colon(&self, at: usize) -> (Kind, usize) {
+    fn colon(&self, at: usize) -> (TokenKind, usize) {
         if self.is_postgres() && self.peek(at + 1) == b':' {
-            return (Kind::Symbol, at + 2);
+            return (TokenKind::Symbol, at + 2);
         }
         self.named(at)
     }
 
-    fn at_sign(&self, at: usize) -> (Kind, usize) {
+    fn at_sign(&self, at: usize) -> (TokenKind, usize) {
         if self.modes().is_some() && self.peek(at + 1) == b'@' {
-            return (Kind::Symbol, self.run(at + 2, is_name_part));
+            return (TokenKind::Symbol, self.run(at + 2, is_name_part));
         }
         self.named(at)
     }
 
-    fn named(&self, at: usize) -> (Kind, usize) {
+    fn named(&self, at: usize) -> (TokenKind, usize) {
         let first = self.peek(at + 1);
         let starts = is_name_start(first) || (self.dialect == Dialect::Sqlite && first.is_ascii_digit());
-        if starts { (Kind::Named, self.run(at + 1, is_name_part)) } else { (Kind::Symbol, at + 1) }
+        if starts { (TokenKind::Named, self.run(at + 1, is_name_part)) } else { (TokenKind::Symbol, at + 1) }
     }
 
     fn number(&self, at: usize) -> usize {
@@ -309,13 +311,13 @@ impl Lexer<'_> {
         }
     }
 
-    fn word(&self, at: usize) -> Result<(Kind, usize), DialectError> {
+    fn word(&self, at: usize) -> Result<(TokenKind, usize), DialectError> {
         let end = self.run(at, is_name_part);
         let escape = self.is_postgres() && end == at + 1 && matches!(self.peek(at), b'e' | b'E');
         if escape && self.peek(end) == b'\'' {
-            return Ok((Kind::Text, self.quoted(at, end, b'\'', true, "string")?));
+            return Ok((TokenKind::Text, self.quoted(at, end, b'\'', true, "string")?));
         }
-        Ok((Kind::Word, end))
+        Ok((TokenKind::Word, end))
     }
 }
 

@@ -27,17 +27,23 @@ mod written_row;
 #[cfg(test)]
 mod tests;
 
-pub use assigned::{Assigned, Column};
+pub use assigned::{AssignedParameters, ColumnRef};
 pub use grammar::may_compile_later;
-pub use inject::{Injected, ORIGIN_COLUMN, SEQ_COLUMN, inject, inject_unless_present};
+pub use inject::{InjectionResult, ORIGIN_COLUMN, SEQ_COLUMN, inject, inject_unless_present};
 pub use insert::InsertShape;
-pub use operands::{Class, Operand};
+pub use operands::{Operand, TypeClass};
 #[cfg(feature = "postgres")]
-pub use outline::{Outline, Verb};
+pub use outline::{StatementKind, StatementOutline};
 pub use rules::own_table;
-pub use translate::{Arguments, Translated, translate, translate_with_writes};
-pub use writes::{Store, Table, Writes};
+pub use translate::{ArgumentShape, TranslatedStatement, translate, translate_with_writes};
+pub use writes::{StatementWrites, StoredParameter, TableRef};
 pub use written_row::written_row;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{
+    ArgumentShape as Arguments, AssignedParameters as Assigned, ColumnRef as Column, TranslatedStatement as Translated,
+};
 
 /// A database's way with SQL text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -4,8 +4,8 @@
 //! another. Invariant: conditions are left out, and so is anything whose type the text does not show.
 
 use super::Dialect;
-use super::lexer::{Kind, Token};
-use super::passed::{Expressions, NESTING_MAX};
+use super::lexer::{Token, TokenKind};
+use super::passed::{ExpressionParser, NESTING_MAX};
 use super::tokens::{Tokens, bracketed, is_any, is_name, starts, unquoted, until};
 
 /// Functions that return a float in MySQL and PostgreSQL.
@@ -18,7 +18,7 @@ const MYSQL_FLOAT_FUNCTIONS: [&str; 8] = ["POW", "POWER", "SQRT", "EXP", "LN", "
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operand {
     /// A literal, cast or function of a known type.
-    Known(Class),
+    Known(TypeClass),
     /// By its index, from 0.
     Parameter(usize),
     /// A name in lower case, without its table. It may also be a keyword.
@@ -27,7 +27,7 @@ pub enum Operand {
 
 /// A group of types that are converted alike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum TypeClass {
     /// Integers and decimals.
     Exact,
     /// Floats of four bytes.
@@ -38,7 +38,7 @@ pub enum Class {
     Text,
 }
 
-impl Expressions {
+impl ExpressionParser {
     /// Adds the operands of an expression to `found`.
     pub(super) fn operands(&self, mut tokens: Tokens<'_>, depth: usize, found: &mut Vec<Operand>) {
         let is_mysql = self.dialect != Dialect::Postgres;
@@ -62,7 +62,7 @@ impl Expressions {
                 }
             } else if is_name(token) && starts(rest, "(") {
                 if is_any(token, &FLOAT_FUNCTIONS) || is_mysql && is_any(token, &MYSQL_FLOAT_FUNCTIONS) {
-                    found.push(Operand::Known(Class::Double));
+                    found.push(Operand::Known(TypeClass::Double));
                 }
             } else if !starts(rest, ".") {
                 found.extend(self.operand(token, is_mysql));
@@ -79,12 +79,12 @@ impl Expressions {
 
     fn operand(&self, token: &Token<'_>, is_mysql: bool) -> Option<Operand> {
         Some(match token.kind {
-            Kind::Number if is_mysql && token.text.contains(['e', 'E']) && !token.text.contains(['x', 'X']) => {
-                Operand::Known(Class::Double)
+            TokenKind::Number if is_mysql && token.text.contains(['e', 'E']) && !token.text.contains(['x', 'X']) => {
+                Operand::Known(TypeClass::Double)
             }
-            Kind::Number => Operand::Known(Class::Exact),
-            Kind::Text => Operand::Known(Class::Text),
-            Kind::Word | Kind::Name => Operand::Column(unquoted(token).to_lowercase()),
+            TokenKind::Number => Operand::Known(TypeClass::Exact),
+            TokenKind::Text => Operand::Known(TypeClass::Text),
+            TokenKind::Word | TokenKind::Name => Operand::Column(unquoted(token).to_lowercase()),
             _ => Operand::Parameter(self.parameter(std::slice::from_ref(token))?),
         })
     }
@@ -93,10 +93,10 @@ impl Expressions {
 /// The operand that a cast to `ty` is.
 fn named(ty: &Token<'_>, is_mysql: bool) -> Option<Operand> {
     Some(Operand::Known(match &*ty.text.to_ascii_uppercase() {
-        "REAL" | "FLOAT4" if !is_mysql => Class::Single,
-        "REAL" | "FLOAT" | "FLOAT8" | "DOUBLE" => Class::Double,
-        "SIGNED" | "UNSIGNED" | "INT" | "INTEGER" | "DECIMAL" => Class::Exact,
-        "CHAR" => Class::Text,
+        "REAL" | "FLOAT4" if !is_mysql => TypeClass::Single,
+        "REAL" | "FLOAT" | "FLOAT8" | "DOUBLE" => TypeClass::Double,
+        "SIGNED" | "UNSIGNED" | "INT" | "INTEGER" | "DECIMAL" => TypeClass::Exact,
+        "CHAR" => TypeClass::Text,
         _ => return None,
     }))
 }

@@ -5,11 +5,11 @@
 use super::Dialect;
 use super::lexer::Token;
 use super::tokens::{self, Tokens, is_any, is_name, path, unquoted};
-use super::writes::{Store, Writes};
+use super::writes::{StatementWrites, StoredParameter};
 
 /// What a statement does, as far as its text shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum StatementKind {
     /// INSERT, UPDATE, DELETE or MERGE.
     Write,
     /// SELECT, VALUES or TABLE, usually for the functions that it calls.
@@ -22,9 +22,9 @@ pub enum Verb {
 
 /// What the sink needs to know about a statement's text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outline {
+pub struct StatementOutline {
     /// The kind of statement.
-    pub verb: Verb,
+    pub verb: StatementKind,
     /// Whether it has a result set.
     pub returns_rows: bool,
     /// Whether it calls `lastval` or `currval`, which read session state.
@@ -36,34 +36,37 @@ pub struct Outline {
     /// The procedure that it calls, without its schema.
     pub procedure: Option<String>,
     /// The parameters that it stores unchanged.
-    pub stores: Vec<Store>,
+    pub stores: Vec<StoredParameter>,
 }
 
 const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "MERGE"];
 const QUERIES: [&str; 3] = ["SELECT", "VALUES", "TABLE"];
 
-impl Outline {
+impl StatementOutline {
     /// Reads `sql`.
     pub fn of(sql: &str) -> Self {
         let tokens = tokens::read(sql, Dialect::Postgres);
         let names = |wanted: &str| tokens.iter().any(|token| is_name(token) && folded(token) == wanted);
         let (verb, returns_rows) = verb(&tokens);
-        let writes =
-            if verb == Verb::Utility { Writes::default() } else { Writes::read(&tokens, Dialect::Postgres, folded) };
+        let writes = if verb == StatementKind::Utility {
+            StatementWrites::default()
+        } else {
+            StatementWrites::read(&tokens, Dialect::Postgres, folded)
+        };
         Self {
             verb,
             returns_rows,
             reads_sequence: names("lastval") || names("currval"),
             names_found: names("found"),
             tables: writes.tables.into_iter().map(|table| table.written).collect(),
-            procedure: if verb == Verb::Call { path(&tokens[1..]).0.last().map(folded) } else { None },
+            procedure: if verb == StatementKind::Call { path(&tokens[1..]).0.last().map(folded) } else { None },
             stores: writes.stores,
         }
     }
 }
 
 /// The main verb, which follows any `WITH` queries, and whether the statement returns rows.
-fn verb(tokens: Tokens<'_>) -> (Verb, bool) {
+fn verb(tokens: Tokens<'_>) -> (StatementKind, bool) {
     let mut depth = 0_usize;
     let outer: Vec<&Token<'_>> = tokens
         .iter()
@@ -74,18 +77,18 @@ fn verb(tokens: Tokens<'_>) -> (Verb, bool) {
         .collect();
     let has = |word: &str| outer.iter().any(|token| token.is(word));
     let main = match tokens.first() {
-        Some(first) if first.text == "(" => return (Verb::Query, true),
+        Some(first) if first.text == "(" => return (StatementKind::Query, true),
         Some(first) if first.is("WITH") => {
             outer.iter().copied().find(|token| is_any(token, &WRITES) || is_any(token, &QUERIES))
         }
         first => first,
     };
     match main {
-        Some(main) if is_any(main, &WRITES) => (Verb::Write, has("RETURNING")),
+        Some(main) if is_any(main, &WRITES) => (StatementKind::Write, has("RETURNING")),
         // SELECT INTO creates a table.
-        Some(main) if is_any(main, &QUERIES) && !has("INTO") => (Verb::Query, true),
-        Some(main) if main.is("CALL") => (Verb::Call, false),
-        _ => (Verb::Utility, false),
+        Some(main) if is_any(main, &QUERIES) && !has("INTO") => (StatementKind::Query, true),
+        Some(main) if main.is("CALL") => (StatementKind::Call, false),
+        _ => (StatementKind::Utility, false),
     }
 }
 
@@ -96,10 +99,10 @@ fn folded(name: &Token<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dialect::Column;
+    use crate::dialect::ColumnRef;
 
     fn stores(sql: &str) -> String {
-        let outline = Outline::of(sql);
+        let outline = StatementOutline::of(sql);
         let shown = outline.stores.iter().map(|store| {
             let owner = store
                 .tables
@@ -108,8 +111,8 @@ mod tests {
                 .map_or(outline.procedure.as_ref(), |table| outline.tables.get(table))
                 .unwrap();
             match &store.column {
-                Column::Named(name) => format!("{}:{owner}.{name}", store.value.parameter + 1),
-                Column::At(place) => format!("{}:{owner}#{place}", store.value.parameter + 1),
+                ColumnRef::Named(name) => format!("{}:{owner}.{name}", store.value.parameter + 1),
+                ColumnRef::At(place) => format!("{}:{owner}#{place}", store.value.parameter + 1),
             }
         });
         shown.collect::<Vec<_>>().join(" ")
@@ -142,15 +145,15 @@ mod tests {
     #[test]
     fn the_verb_follows_any_with_queries() {
         for (sql, verb, returns_rows) in [
-            ("/* c */ delete from t", Verb::Write, false),
-            ("WITH w AS (DELETE FROM t RETURNING a) INSERT INTO u SELECT * FROM w", Verb::Write, false),
-            ("WITH w AS (DELETE FROM t RETURNING a) SELECT * FROM w", Verb::Query, true),
-            ("UPDATE t SET a = 1 RETURNING a", Verb::Write, true),
-            ("SELECT 1 INTO t", Verb::Utility, false),
-            ("CALL p()", Verb::Call, false),
-            ("ALTER TABLE t ADD a int", Verb::Utility, false),
+            ("/* c */ delete from t", StatementKind::Write, false),
+            ("WITH w AS (DELETE FROM t RETURNING a) INSERT INTO u SELECT * FROM w", StatementKind::Write, false),
+            ("WITH w AS (DELETE FROM t RETURNING a) SELECT * FROM w", StatementKind::Query, true),
+            ("UPDATE t SET a = 1 RETURNING a", StatementKind::Write, true),
+            ("SELECT 1 INTO t", StatementKind::Utility, false),
+            ("CALL p()", StatementKind::Call, false),
+            ("ALTER TABLE t ADD a int", StatementKind::Utility, false),
         ] {
-            let outline = Outline::of(sql);
+            let outline = StatementOutline::of(sql);
             assert_eq!((outline.verb, outline.returns_rows), (verb, returns_rows), "{sql}");
         }
     }

@@ -7,32 +7,32 @@ use std::sync::Arc;
 
 use litepost_core::BindValue;
 
-use super::lexer::{Kind, Token};
+use super::lexer::{Token, TokenKind};
 use super::tokens::{Tokens, after, bracketed, is_any, is_name, rows, starts, unquoted, until};
-use super::{Column, Dialect, Operand};
+use super::{ColumnRef, Dialect, Operand};
 
 /// Expressions are followed to this depth, and so many earlier arguments of `COALESCE` are remembered.
 pub(super) const NESTING_MAX: usize = 32;
 
 /// A parameter that may be the value of an expression, or a part of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Passed {
+pub struct PassedParameter {
     /// The parameter's index, from 0.
     pub parameter: usize,
     /// The field of a PostgreSQL composite value that it becomes, outermost first.
-    pub fields: Vec<Column>,
+    pub fields: Vec<ColumnRef>,
     /// Whether there is more than parentheses around it.
     pub is_indirect: bool,
     /// Whether it is an argument of `GREATEST` or `LEAST`.
     pub is_compared: bool,
     /// The operands of all values that it shares a type with, including itself. Empty if it stands alone.
     pub operands: Arc<[Operand]>,
-    unless: Vec<Unless>,
+    unless: Vec<PassException>,
 }
 
 /// A condition under which a parameter is not the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Unless {
+enum PassException {
     /// `NULLIF(?, literal)`
     IsLiteral(String),
     /// `NULLIF(?, ?)`
@@ -41,7 +41,7 @@ enum Unless {
     Given(usize),
 }
 
-impl Passed {
+impl PassedParameter {
     /// False if the values show that the parameter is not the result.
     pub fn is_taken(&self, values: &[BindValue]) -> bool {
         let text = |at: usize| match values.get(at)? {
@@ -56,29 +56,28 @@ impl Passed {
             _ => None,
         };
         !self.unless.iter().any(|unless| match unless {
-            Unless::IsLiteral(literal) => text(self.parameter).as_ref() == Some(literal),
-            Unless::IsParameter(other) => values.get(*other) == values.get(self.parameter),
-            Unless::Given(other) => !matches!(values.get(*other), None | Some(BindValue::Null)),
+            PassException::IsLiteral(literal) => text(self.parameter).as_ref() == Some(literal),
+            PassException::IsParameter(other) => values.get(*other) == values.get(self.parameter),
+            PassException::Given(other) => !matches!(values.get(*other), None | Some(BindValue::Null)),
         })
     }
 }
 
-/// Reads the expressions of one statement.
-pub(super) struct Expressions {
+pub(super) struct ExpressionParser {
     pub(super) dialect: Dialect,
     /// Where each `?` is in memory: in MySQL, a parameter's index is its rank.
     marks: Vec<usize>,
 }
 
-impl Expressions {
+impl ExpressionParser {
     pub(super) fn new(tokens: Tokens<'_>, dialect: Dialect) -> Self {
-        let marks = tokens.iter().filter(|token| token.kind == Kind::Anonymous && dialect != Dialect::Postgres);
+        let marks = tokens.iter().filter(|token| token.kind == TokenKind::Anonymous && dialect != Dialect::Postgres);
         Self { dialect, marks: marks.map(|token| token.text.as_ptr().addr()).collect() }
     }
 
     /// The parameters that `values` pass on. Several values are one column of a query, and are converted to one type.
-    pub(super) fn passed(&self, values: &[Tokens<'_>]) -> Vec<Passed> {
-        let mut found: Vec<Passed> = values.iter().flat_map(|value| self.follow(value, 0)).collect();
+    pub(super) fn passed(&self, values: &[Tokens<'_>]) -> Vec<PassedParameter> {
+        let mut found: Vec<PassedParameter> = values.iter().flat_map(|value| self.follow(value, 0)).collect();
         if self.dialect == Dialect::Sqlite || !found.iter().any(|passed| passed.is_indirect || values.len() > 1) {
             return found;
         }
@@ -96,20 +95,20 @@ impl Expressions {
 
     pub(super) fn parameter(&self, value: Tokens<'_>) -> Option<usize> {
         match value {
-            [Token { kind: Kind::Numbered, text }] => text[1..].parse::<usize>().ok()?.checked_sub(1),
-            [Token { kind: Kind::Anonymous, text }] => self.marks.binary_search(&text.as_ptr().addr()).ok(),
+            [Token { kind: TokenKind::Numbered, text }] => text[1..].parse::<usize>().ok()?.checked_sub(1),
+            [Token { kind: TokenKind::Anonymous, text }] => self.marks.binary_search(&text.as_ptr().addr()).ok(),
             _ => None,
         }
     }
 
-    fn follow(&self, value: Tokens<'_>, depth: usize) -> Vec<Passed> {
+    fn follow(&self, value: Tokens<'_>, depth: usize) -> Vec<PassedParameter> {
         let Some((first, rest)) = value.split_first().filter(|_| depth < NESTING_MAX) else { return Vec::new() };
         if let Some(parameter) = self.parameter(&value[..1]).filter(|_| is_alias(rest)) {
-            return vec![Passed { parameter, ..Passed::default() }];
+            return vec![PassedParameter { parameter, ..PassedParameter::default() }];
         }
         let whole = |tokens, open| bracketed(tokens, open).filter(|(_, rest)| is_alias(rest)).map(|(items, _)| items);
         let each = |items: &[Tokens<'_>]| items.iter().flat_map(|item| self.follow(item, depth + 1)).collect();
-        let mut found: Vec<Passed> = if first.is("CASE") {
+        let mut found: Vec<PassedParameter> = if first.is("CASE") {
             each(&branches(rest))
         } else if let Some(items) = whole(after(value, "ARRAY", 1), "[") {
             each(&items)
@@ -121,7 +120,7 @@ impl Expressions {
             } else {
                 self.call("ROW", &items, depth)
             }
-        } else if let Some(items) = whole(rest, "(").filter(|_| first.kind == Kind::Word) {
+        } else if let Some(items) = whole(rest, "(").filter(|_| first.kind == TokenKind::Word) {
             self.call(&first.text.to_ascii_uppercase(), &items, depth)
         } else {
             Vec::new()
@@ -132,7 +131,7 @@ impl Expressions {
         found
     }
 
-    fn call(&self, function: &str, arguments: &[Tokens<'_>], depth: usize) -> Vec<Passed> {
+    fn call(&self, function: &str, arguments: &[Tokens<'_>], depth: usize) -> Vec<PassedParameter> {
         let mut found = Vec::new();
         let compares = if self.dialect == Dialect::Sqlite { ["MAX", "MIN"] } else { ["GREATEST", "LEAST"] };
         let compares = compares.contains(&function);
@@ -141,13 +140,13 @@ impl Expressions {
             match (function, self.dialect == Dialect::Postgres) {
                 ("COALESCE", _) | ("IFNULL" | "NVL", false) => {
                     let earlier = arguments[..place].iter().take(NESTING_MAX);
-                    unless.extend(earlier.filter_map(|earlier| self.parameter(earlier)).map(Unless::Given));
+                    unless.extend(earlier.filter_map(|earlier| self.parameter(earlier)).map(PassException::Given));
                 }
                 ("NULLIF", _) if place == 0 => unless.extend(arguments.get(1).and_then(|other| self.sentinel(other))),
                 // Conditions and results alternate, and a last result may stand alone.
                 ("IF" | "IIF", false) if place % 2 == 1 || place + 1 == arguments.len() => {}
                 ("NVL2", false) if place > 0 => {}
-                ("ROW", true) => field = Some(Column::At(place)),
+                ("ROW", true) => field = Some(ColumnRef::At(place)),
                 _ if compares => {}
                 _ => continue,
             }
@@ -162,13 +161,15 @@ impl Expressions {
     }
 
     /// The second argument of `NULLIF`.
-    fn sentinel(&self, value: Tokens<'_>) -> Option<Unless> {
+    fn sentinel(&self, value: Tokens<'_>) -> Option<PassException> {
         match value {
-            [literal @ Token { kind: Kind::Text | Kind::Number, .. }] => Some(Unless::IsLiteral(unquoted(literal))),
-            [Token { text: "-", .. }, Token { kind: Kind::Number, text }] => {
-                Some(Unless::IsLiteral(format!("-{text}")))
+            [literal @ Token { kind: TokenKind::Text | TokenKind::Number, .. }] => {
+                Some(PassException::IsLiteral(unquoted(literal)))
             }
-            _ => self.parameter(value).map(Unless::IsParameter),
+            [Token { text: "-", .. }, Token { kind: TokenKind::Number, text }] => {
+                Some(PassException::IsLiteral(format!("-{text}")))
+            }
+            _ => self.parameter(value).map(PassException::IsParameter),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Called by `translate`. Invariant: whatever passes here runs inside the transaction that also writes the ledger row,
 //! so both commit or neither does.
 
-use super::lexer::{self, Kind, Token};
+use super::lexer::{self, Token, TokenKind};
 use super::{Dialect, DialectError};
 
 const TRANSACTION: &str = "it would end the transaction that commits the batch together with its ledger row";
@@ -18,7 +18,7 @@ pub(super) fn single<'t, 'a>(tokens: &'t [Token<'a>], dialect: Dialect) -> Resul
     let mut ended = false;
     for token in tokens.iter().filter(|t| !t.is_blank()) {
         match token.kind {
-            Kind::Semicolon => ended = !statement.is_empty(),
+            TokenKind::Semicolon => ended = !statement.is_empty(),
             _ if ended => return Err(DialectError::Several),
             _ => statement.push(token),
         }
@@ -34,17 +34,17 @@ pub(super) fn single<'t, 'a>(tokens: &'t [Token<'a>], dialect: Dialect) -> Resul
 
 /// Makes the semicolons in the body of a `CREATE TRIGGER` ordinary symbols. As in `sqlite3_complete`, it ends at the first `; END`.
 pub(super) fn join_trigger_body(tokens: &mut [Token<'_>]) {
-    let mut words = tokens.iter().filter(|t| !t.is_blank() && t.kind != Kind::Semicolon);
+    let mut words = tokens.iter().filter(|t| !t.is_blank() && t.kind != TokenKind::Semicolon);
     if !(words.next().is_some_and(|t| t.is("CREATE"))
         && words.find(|t| !t.is("TEMP") && !t.is("TEMPORARY")).is_some_and(|t| t.is("TRIGGER")))
     {
         return;
     }
     let words = tokens.iter_mut().filter(|t| !t.is_blank());
-    let mut statement: Vec<_> = words.skip_while(|t| t.kind == Kind::Semicolon).collect();
-    let end = statement.windows(2).position(|pair| pair[0].kind == Kind::Semicolon && pair[1].is("END"));
-    for token in statement.iter_mut().take(end.map_or(0, |at| at + 1)).filter(|t| t.kind == Kind::Semicolon) {
-        token.kind = Kind::Symbol;
+    let mut statement: Vec<_> = words.skip_while(|t| t.kind == TokenKind::Semicolon).collect();
+    let end = statement.windows(2).position(|pair| pair[0].kind == TokenKind::Semicolon && pair[1].is("END"));
+    for token in statement.iter_mut().take(end.map_or(0, |at| at + 1)).filter(|t| t.kind == TokenKind::Semicolon) {
+        token.kind = TokenKind::Symbol;
     }
 }
 
@@ -55,7 +55,7 @@ const OWN_TABLES: [&str; 4] =
 /// The relay's own table that the statement names, if it names one.
 pub fn own_table(sql: &str, dialect: Dialect) -> Option<&'static str> {
     let tokens = lexer::lex(sql, dialect).ok()?;
-    let named = tokens.iter().filter(|t| matches!(t.kind, Kind::Word | Kind::Name));
+    let named = tokens.iter().filter(|t| matches!(t.kind, TokenKind::Word | TokenKind::Name));
     let mut names = named.map(|t| t.text.trim_matches(['"', '`', '[', ']']));
     names.find_map(|name| OWN_TABLES.into_iter().find(|own| own.eq_ignore_ascii_case(name)))
 }

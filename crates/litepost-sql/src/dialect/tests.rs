@@ -8,15 +8,15 @@ use super::*;
 const MYSQL: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
 const ALL: [Dialect; 3] = [Dialect::Sqlite, Dialect::Postgres, MYSQL];
 
-fn positional(sql: &str, count: usize, dialect: Dialect) -> Result<Translated, DialectError> {
-    translate(sql, &Arguments::Positional(count), dialect)
+fn positional(sql: &str, count: usize, dialect: Dialect) -> Result<TranslatedStatement, DialectError> {
+    translate(sql, &ArgumentShape::Positional(count), dialect)
 }
 
-fn named(sql: &str, names: &[&str], dialect: Dialect) -> Result<Translated, DialectError> {
-    translate(sql, &Arguments::Named(names.to_vec()), dialect)
+fn named(sql: &str, names: &[&str], dialect: Dialect) -> Result<TranslatedStatement, DialectError> {
+    translate(sql, &ArgumentShape::Named(names.to_vec()), dialect)
 }
 
-fn ok(result: Result<Translated, DialectError>) -> (String, Vec<usize>) {
+fn ok(result: Result<TranslatedStatement, DialectError>) -> (String, Vec<usize>) {
     let t = result.unwrap();
     (t.sql, t.order)
 }

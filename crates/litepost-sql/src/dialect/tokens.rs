@@ -3,7 +3,7 @@
 //! Called by `writes`, `passed` and `outline`. Invariant: any sequence of tokens can be read; what is not understood is skipped.
 
 use super::Dialect;
-use super::lexer::{self, Kind, Token};
+use super::lexer::{self, Token, TokenKind};
 
 /// A part of a statement, without blanks.
 pub(super) type Tokens<'t> = &'t [Token<'t>];
@@ -21,9 +21,9 @@ pub(super) fn read(sql: &str, dialect: Dialect) -> Vec<Token<'_>> {
     for at in 1..tokens.len() {
         let (before, token) = (tokens[at - 1], tokens[at]);
         let wants_value =
-            || before.kind == Kind::Symbol && !matches!(before.text, ")" | "]") || is_any(&before, &BEFORE_VALUE);
-        if token.kind == Kind::Word && (before.text == "." || token.is("END") && wants_value()) {
-            tokens[at].kind = Kind::Name;
+            || before.kind == TokenKind::Symbol && !matches!(before.text, ")" | "]") || is_any(&before, &BEFORE_VALUE);
+        if token.kind == TokenKind::Word && (before.text == "." || token.is("END") && wants_value()) {
+            tokens[at].kind = TokenKind::Name;
         }
     }
     tokens
@@ -115,7 +115,7 @@ pub(super) fn path(mut tokens: Tokens<'_>) -> (Vec<Token<'_>>, Tokens<'_>) {
 
 /// Whether the first token is this keyword or symbol.
 pub(super) fn starts(tokens: Tokens<'_>, text: &str) -> bool {
-    tokens.first().is_some_and(|first| first.is(text) || first.kind == Kind::Symbol && first.text == text)
+    tokens.first().is_some_and(|first| first.is(text) || first.kind == TokenKind::Symbol && first.text == text)
 }
 
 /// Skips `count` tokens if the first is `text`.
@@ -142,7 +142,7 @@ pub(super) fn is_any(token: &Token<'_>, words: &[&str]) -> bool {
 }
 
 pub(super) fn is_name(token: &Token<'_>) -> bool {
-    matches!(token.kind, Kind::Word | Kind::Name)
+    matches!(token.kind, TokenKind::Word | TokenKind::Name)
 }
 
 /// A name or a string without its quotes.

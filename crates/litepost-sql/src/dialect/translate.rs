@@ -7,10 +7,10 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 
-use super::assigned::{self, Assigned};
+use super::assigned::{self, AssignedParameters};
 use super::insert::{self, InsertShape};
-use super::lexer::{self, Kind, Token};
-use super::writes::Writes;
+use super::lexer::{self, Token, TokenKind};
+use super::writes::StatementWrites;
 use super::{Dialect, DialectError, rules, tokens};
 
 /// The most parameters a statement can have in any of the databases.
@@ -18,16 +18,16 @@ const PARAMETERS_MAX: usize = 65_535;
 
 /// What the payload binds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Arguments<'a> {
+pub enum ArgumentShape<'a> {
     /// So many values, by position.
     Positional(usize),
     /// Values with these names.
     Named(Vec<&'a str>),
 }
 
-/// A statement in the target's form.
+/// A statement in the destination's dialect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Translated {
+pub struct TranslatedStatement {
     /// The text to prepare.
     pub sql: String,
     /// For each of its parameters, which of the payload's values it takes (from 0).
@@ -35,30 +35,34 @@ pub struct Translated {
     /// Its shape, when it is a plain single-row INSERT.
     pub insert: Option<InsertShape>,
     /// The columns that parameters are stored into as they are.
-    pub assigned: Option<Assigned>,
+    pub assigned: Option<AssignedParameters>,
     /// Whether it asks for the id that the statement before it was given.
     pub reads_last_id: bool,
 }
 
 /// Writes `sql` for `dialect`.
-pub fn translate(sql: &str, arguments: &Arguments<'_>, dialect: Dialect) -> Result<Translated, DialectError> {
+pub fn translate(
+    sql: &str,
+    arguments: &ArgumentShape<'_>,
+    dialect: Dialect,
+) -> Result<TranslatedStatement, DialectError> {
     translate_with_writes(sql, arguments, dialect).map(|(translated, _)| translated)
 }
 
 /// Also returns where the parameters of the result are stored.
 pub fn translate_with_writes(
     sql: &str,
-    arguments: &Arguments<'_>,
+    arguments: &ArgumentShape<'_>,
     dialect: Dialect,
-) -> Result<(Translated, Writes), DialectError> {
+) -> Result<(TranslatedStatement, StatementWrites), DialectError> {
     let mut tokens = lexer::lex(sql, dialect)?;
     if dialect == Dialect::Sqlite {
         rules::join_trigger_body(&mut tokens);
     }
     let statement = rules::single(&tokens, dialect)?;
-    let native_dollar = tokens.iter().any(|t| t.kind == Kind::Numbered && t.text.starts_with('$'));
+    let native_dollar = tokens.iter().any(|t| t.kind == TokenKind::Numbered && t.text.starts_with('$'));
     let mut numbering =
-        Numbering { arguments, dialect, native_dollar, names: HashMap::new(), largest: 0, anonymous: false };
+        ParameterNumbering { arguments, dialect, native_dollar, names: HashMap::new(), largest: 0, anonymous: false };
     let mut marks: Vec<Option<usize>> = Vec::with_capacity(tokens.len());
     for token in &tokens {
         marks.push(numbering.number(token)?);
@@ -77,18 +81,18 @@ pub fn translate_with_writes(
         if repeats { (0..order.len()).collect() } else { marks.iter().flatten().map(|&value| rank(value)).collect() };
     let insert = if all_marks { insert::recognise(&statement, &index, order.len()) } else { None };
     let writes = if order.is_empty() {
-        Writes::default()
+        StatementWrites::default()
     } else {
-        Writes::read(&tokens::read(&out, dialect), dialect, tokens::unquoted)
+        StatementWrites::read(&tokens::read(&out, dialect), dialect, tokens::unquoted)
     };
     let assigned = assigned::summary(&writes);
     let last_id = ["LAST_INSERT_ID", "LAST_INSERT_ROWID", "LASTVAL", "@@IDENTITY", "@@LAST_INSERT_ID"];
     let reads_last_id = statement.iter().any(|t| last_id.iter().any(|name| t.text.eq_ignore_ascii_case(name)));
-    Ok((Translated { sql: out, order, insert, assigned, reads_last_id }, writes))
+    Ok((TranslatedStatement { sql: out, order, insert, assigned, reads_last_id }, writes))
 }
 
-fn is_parameter(kind: Kind) -> bool {
-    matches!(kind, Kind::Anonymous | Kind::Numbered | Kind::Named)
+fn is_parameter(kind: TokenKind) -> bool {
+    matches!(kind, TokenKind::Anonymous | TokenKind::Numbered | TokenKind::Named)
 }
 
 fn render(tokens: &[Token<'_>], marks: &[Option<usize>], dialect: Dialect, rank: &dyn Fn(usize) -> usize) -> String {
@@ -113,7 +117,7 @@ fn render(tokens: &[Token<'_>], marks: &[Option<usize>], dialect: Dialect, rank:
                 }
                 push_parameter(&mut out, dialect, rank(*value));
             }
-            None if token.kind == Kind::Semicolon => {}
+            None if token.kind == TokenKind::Semicolon => {}
             // `??` is how a `?` operator is written where `?` is a parameter (JDBC's way).
             None if dialect == Dialect::Postgres && token.text == "??" => out.push('?'),
             None => out.push_str(token.text),
@@ -131,9 +135,9 @@ pub(crate) fn push_parameter(out: &mut String, dialect: Dialect, index: usize) {
     }
 }
 
-/// Gives parameters their values as they are met from left to right.
-struct Numbering<'a> {
-    arguments: &'a Arguments<'a>,
+/// Assigns values to parameters from left to right.
+struct ParameterNumbering<'a> {
+    arguments: &'a ArgumentShape<'a>,
     dialect: Dialect,
     /// The statement has `$1`: in PostgreSQL it is native then, and `?` is an operator.
     native_dollar: bool,
@@ -142,21 +146,21 @@ struct Numbering<'a> {
     anonymous: bool,
 }
 
-impl Numbering<'_> {
+impl ParameterNumbering<'_> {
     /// The index of the value that this token takes, or `None` when it is no parameter.
     fn number(&mut self, token: &Token<'_>) -> Result<Option<usize>, DialectError> {
         let postgres = self.dialect == Dialect::Postgres;
         match (token.kind, self.arguments) {
-            (Kind::Anonymous, Arguments::Positional(_)) if postgres && self.native_dollar => Ok(None),
-            (Kind::Anonymous, Arguments::Named(_)) if postgres => Ok(None),
-            (Kind::Anonymous | Kind::Numbered, Arguments::Named(_)) => {
+            (TokenKind::Anonymous, ArgumentShape::Positional(_)) if postgres && self.native_dollar => Ok(None),
+            (TokenKind::Anonymous, ArgumentShape::Named(_)) if postgres => Ok(None),
+            (TokenKind::Anonymous | TokenKind::Numbered, ArgumentShape::Named(_)) => {
                 Err(DialectError::Mixed { text: token.text.into() })
             }
-            (Kind::Anonymous, Arguments::Positional(_)) => {
+            (TokenKind::Anonymous, ArgumentShape::Positional(_)) => {
                 self.anonymous = true;
                 self.next().map(Some)
             }
-            (Kind::Numbered, Arguments::Positional(_)) => {
+            (TokenKind::Numbered, ArgumentShape::Positional(_)) => {
                 let number = token.text.get(1..).and_then(|digits| digits.parse::<usize>().ok());
                 match number.filter(|n| (1..=PARAMETERS_MAX).contains(n)) {
                     Some(number) => {
@@ -166,7 +170,7 @@ impl Numbering<'_> {
                     None => Err(DialectError::Number { text: token.text.into() }),
                 }
             }
-            (Kind::Named, Arguments::Named(names)) => {
+            (TokenKind::Named, ArgumentShape::Named(names)) => {
                 let name = token.text.get(1..).unwrap_or("");
                 match names.iter().position(|n| *n == name) {
                     Some(index) => Ok(Some(index)),
@@ -174,8 +178,8 @@ impl Numbering<'_> {
                     None => Err(DialectError::Missing { name: name.into() }),
                 }
             }
-            (Kind::Named, Arguments::Positional(_)) if self.is_variable(token) => Ok(None),
-            (Kind::Named, Arguments::Positional(_)) => {
+            (TokenKind::Named, ArgumentShape::Positional(_)) if self.is_variable(token) => Ok(None),
+            (TokenKind::Named, ArgumentShape::Positional(_)) => {
                 if let Some(&index) = self.names.get(token.text) {
                     return Ok(Some(index));
                 }
@@ -202,7 +206,7 @@ impl Numbering<'_> {
 
     fn check(&self) -> Result<(), DialectError> {
         match self.arguments {
-            Arguments::Positional(given) if *given != self.largest => Err(DialectError::Count {
+            ArgumentShape::Positional(given) if *given != self.largest => Err(DialectError::Count {
                 expected: self.largest,
                 given: *given,
                 operator_hint: self.dialect == Dialect::Postgres && self.anonymous,

@@ -6,12 +6,12 @@
 use std::ops::Range;
 
 use super::lexer::Token;
-use super::passed::{Expressions, Passed};
+use super::passed::{ExpressionParser, PassedParameter};
 use super::tokens::{
     LIST_ENDS, Tokens, after, after_all, after_group, bracketed, is_any, is_name, list, path, rows, starts, unquoted,
     until,
 };
-use super::{Column, Dialect, Operand, derived};
+use super::{ColumnRef, Dialect, Operand, derived};
 
 /// Words between the verb and the table, in MySQL and SQLite.
 const MODIFIERS: [&str; 5] = ["LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "IGNORE", "INTO"];
@@ -37,16 +37,16 @@ const FROMS_MAX: usize = 64;
 
 /// What a statement stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Writes {
+pub struct StatementWrites {
     /// Includes the tables that a MySQL statement only reads, if their columns can decide the type of a stored value.
-    pub tables: Vec<Table>,
+    pub tables: Vec<TableRef>,
     /// The parameters that it stores unchanged.
-    pub stores: Vec<Store>,
+    pub stores: Vec<StoredParameter>,
 }
 
 /// A table, as a statement names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
+pub struct TableRef {
     /// With its quotes.
     pub written: String,
     /// Its parts without quotes: the table, or the schema and the table.
@@ -56,20 +56,20 @@ pub struct Table {
 
 /// A parameter that is stored unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Store {
+pub struct StoredParameter {
     /// The parameter.
-    pub value: Passed,
-    /// Indexes into [`Writes::tables`], of which the first that has the column is meant. Empty for an argument of a procedure.
+    pub value: PassedParameter,
+    /// Indexes into [`StatementWrites::tables`], of which the first that has the column is meant. Empty for an argument of a procedure.
     pub tables: Range<usize>,
     /// The column that receives it.
-    pub column: Column,
+    pub column: ColumnRef,
 }
 
-impl Writes {
+impl StatementWrites {
     /// Reads a statement. `name` gives a column's name as the caller compares it.
     pub(super) fn read(tokens: Tokens<'_>, dialect: Dialect, name: fn(&Token<'_>) -> String) -> Self {
-        let expressions = Expressions::new(tokens, dialect);
-        let mut reader = Reader { dialect, name, expressions, writes: Self::default(), current: 0..0 };
+        let expressions = ExpressionParser::new(tokens, dialect);
+        let mut reader = WritesParser { dialect, name, expressions, writes: Self::default(), current: 0..0 };
         if starts(tokens, "CALL") {
             reader.call(path(&tokens[1..]).1);
         } else {
@@ -87,23 +87,23 @@ impl Writes {
     }
 
     /// The tables that may get a parameter, or decide its type.
-    pub fn targets(&self) -> impl Iterator<Item = &Table> {
+    pub fn targets(&self) -> impl Iterator<Item = &TableRef> {
         let all = self.tables.len() > 1 && self.has_column_operands();
         let is_target = move |at: &usize| all || self.stores.iter().any(|store| store.tables.contains(at));
         (0..self.tables.len()).filter(is_target).map(|at| &self.tables[at])
     }
 }
 
-struct Reader {
+struct WritesParser {
     dialect: Dialect,
     name: fn(&Token<'_>) -> String,
-    expressions: Expressions,
-    writes: Writes,
+    expressions: ExpressionParser,
+    writes: StatementWrites,
     /// The tables of the last INSERT, UPDATE or MERGE.
     current: Range<usize>,
 }
 
-impl Reader {
+impl WritesParser {
     fn statement(&mut self, tokens: Tokens<'_>) {
         let is_postgres = self.dialect == Dialect::Postgres;
         for (at, token) in tokens.iter().enumerate() {
@@ -157,7 +157,7 @@ impl Reader {
         let parts = &parts[parts.len().saturating_sub(2)..];
         if !parts.is_empty() {
             let alias = after(rest, "AS", 1).first().filter(|alias| is_name(alias) && !is_any(alias, &AFTER_TABLE));
-            self.writes.tables.push(Table {
+            self.writes.tables.push(TableRef {
                 written: parts.iter().map(|part| part.text).collect::<Vec<_>>().join("."),
                 path: parts.iter().map(unquoted).collect(),
                 alias: alias.map(unquoted),
@@ -209,7 +209,7 @@ impl Reader {
                 values.dedup_by(|a, b| std::ptr::eq(*a, *b));
                 match targets.get(place) {
                     Some(target) => self.assign(target, &values),
-                    None => self.store(self.current.clone(), &Column::At(place), &[], &values),
+                    None => self.store(self.current.clone(), &ColumnRef::At(place), &[], &values),
                 }
             }
         }
@@ -243,12 +243,12 @@ impl Reader {
         }
         let names: Vec<String> = names.iter().map(self.name).collect();
         if self.dialect == Dialect::Postgres {
-            let names: Vec<Column> = names.into_iter().map(Column::Named).collect();
+            let names: Vec<ColumnRef> = names.into_iter().map(ColumnRef::Named).collect();
             if let Some((column, fields)) = names.split_first() {
                 self.store(self.current.clone(), column, fields, values);
             }
         } else if let Some((column, qualifier)) = names.split_last() {
-            self.store(self.qualified(qualifier), &Column::Named(column.clone()), &[], values);
+            self.store(self.qualified(qualifier), &ColumnRef::Named(column.clone()), &[], values);
         }
     }
 
@@ -259,7 +259,7 @@ impl Reader {
         }
         let find = |is_same: fn(&str, &str) -> bool| {
             self.current.clone().find(|&at| {
-                let Table { path, alias, .. } = &self.writes.tables[at];
+                let TableRef { path, alias, .. } = &self.writes.tables[at];
                 let names = alias.iter().chain(path.iter().rev().skip(usize::from(alias.is_some())));
                 names.zip(qualifier.iter().rev()).all(|(name, part)| is_same(name, part))
             })
@@ -272,17 +272,17 @@ impl Reader {
         {
             match item {
                 [name, first, second, value @ ..] if matches!((first.text, second.text), ("=", ">") | (":", "=")) => {
-                    self.store(0..0, &Column::Named((self.name)(name)), &[], &[value]);
+                    self.store(0..0, &ColumnRef::Named((self.name)(name)), &[], &[value]);
                 }
-                _ => self.store(0..0, &Column::At(place), &[], &[item]),
+                _ => self.store(0..0, &ColumnRef::At(place), &[], &[item]),
             }
         }
     }
 
-    fn store(&mut self, tables: Range<usize>, column: &Column, fields: &[Column], values: &[Tokens<'_>]) {
+    fn store(&mut self, tables: Range<usize>, column: &ColumnRef, fields: &[ColumnRef], values: &[Tokens<'_>]) {
         for mut value in self.expressions.passed(values) {
             value.fields = [fields, &value.fields].concat();
-            self.writes.stores.push(Store { value, tables: tables.clone(), column: column.clone() });
+            self.writes.stores.push(StoredParameter { value, tables: tables.clone(), column: column.clone() });
         }
     }
 }
@@ -295,12 +295,12 @@ mod tests {
     const MYSQL: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
 
     fn stores(sql: &str, dialect: Dialect) -> String {
-        let writes = Writes::read(&tokens::read(sql, dialect), dialect, unquoted);
+        let writes = StatementWrites::read(&tokens::read(sql, dialect), dialect, unquoted);
         let shown = writes.stores.iter().map(|store| {
             let tables: Vec<&str> = writes.tables[store.tables.clone()].iter().map(|table| &*table.written).collect();
             let columns = [&store.column].into_iter().chain(&store.value.fields).map(|column| match column {
-                Column::Named(name) => format!(".{name}"),
-                Column::At(place) => format!("#{place}"),
+                ColumnRef::Named(name) => format!(".{name}"),
+                ColumnRef::At(place) => format!("#{place}"),
             });
             format!("{}:{}{}", store.value.parameter + 1, tables.join("|"), columns.collect::<String>())
         });

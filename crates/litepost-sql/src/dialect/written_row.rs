@@ -4,7 +4,7 @@
 //! is a bind parameter alone; names are returned as the statement spells them.
 
 use super::Dialect;
-use super::lexer::{self, Kind, Token};
+use super::lexer::{self, Token, TokenKind};
 
 /// Words that end an UPDATE's SET or WHERE clause.
 const CLAUSES: [&str; 5] = ["FROM", "WHERE", "RETURNING", "ORDER", "LIMIT"];
@@ -23,7 +23,7 @@ pub struct WrittenRow {
 }
 
 /// A token outside all parentheses has depth 0, and so have the outermost parentheses.
-struct Part<'a> {
+struct NestedToken<'a> {
     token: Token<'a>,
     depth: usize,
     parameter: Option<usize>,
@@ -52,31 +52,31 @@ pub fn written_row(sql: &str, dialect: Dialect) -> Option<WrittenRow> {
     Some(WrittenRow { table: name.iter().map(|part| part.token.text).collect(), columns, is_update, replaces })
 }
 
-fn parts(sql: &str, dialect: Dialect) -> Option<Vec<Part<'_>>> {
+fn parts(sql: &str, dialect: Dialect) -> Option<Vec<NestedToken<'_>>> {
     let (mut depth, mut anonymous, mut parts) = (0_usize, 0.., Vec::new());
     for token in lexer::lex(sql, dialect).ok()?.into_iter().filter(|token| !token.is_blank()) {
         let parameter = match token.kind {
-            Kind::Anonymous if dialect != Dialect::Postgres => anonymous.next(),
-            Kind::Numbered => token.text.get(1..)?.parse::<usize>().ok()?.checked_sub(1),
+            TokenKind::Anonymous if dialect != Dialect::Postgres => anonymous.next(),
+            TokenKind::Numbered => token.text.get(1..)?.parse::<usize>().ok()?.checked_sub(1),
             _ => None,
         };
         depth = depth.checked_sub(usize::from(token.text == ")"))?;
-        parts.push(Part { token, depth, parameter });
+        parts.push(NestedToken { token, depth, parameter });
         depth += usize::from(token.text == "(");
     }
     Some(parts)
 }
 
-fn is_name(part: &Part<'_>) -> bool {
-    matches!(part.token.kind, Kind::Word | Kind::Name)
+fn is_name(part: &NestedToken<'_>) -> bool {
+    matches!(part.token.kind, TokenKind::Word | TokenKind::Name)
 }
 
 /// Reads `(a, b) VALUES (?, ?)`.
-fn inserted(parts: &[Part<'_>]) -> Option<Vec<(String, usize)>> {
+fn inserted(parts: &[NestedToken<'_>]) -> Option<Vec<(String, usize)>> {
     let mut lists = parts.split(|part| part.depth == 0).filter(|list| !list.is_empty());
     let (names, values) = (lists.next()?, lists.next()?);
     parts.iter().find(|part| part.depth == 0 && part.token.is("VALUES"))?;
-    let comma = |part: &Part<'_>| part.depth == 1 && part.token.text == ",";
+    let comma = |part: &NestedToken<'_>| part.depth == 1 && part.token.text == ",";
     let pairs = names.split(comma).zip(values.split(comma)).filter_map(|pair| match pair {
         ([name], [value]) if is_name(name) => Some((name.token.text.to_owned(), value.parameter?)),
         _ => None,
@@ -85,12 +85,13 @@ fn inserted(parts: &[Part<'_>]) -> Option<Vec<(String, usize)>> {
 }
 
 /// Reads `SET a = ? WHERE b = ? AND c = ?`. The row still matches the conditions on columns that were not assigned.
-fn updated(parts: &[Part<'_>]) -> Option<Vec<(String, usize)>> {
+fn updated(parts: &[NestedToken<'_>]) -> Option<Vec<(String, usize)>> {
     let set = clause(parts, "SET")?;
     let mut columns: Vec<_> =
         set.split(|part| part.depth == 0 && part.token.text == ",").filter_map(equality).collect();
     let joins = clause(parts, "FROM").is_some();
-    let only_and = |filter: &&[Part<'_>]| !joins && !filter.iter().any(|part| part.depth == 0 && part.token.is("OR"));
+    let only_and =
+        |filter: &&[NestedToken<'_>]| !joins && !filter.iter().any(|part| part.depth == 0 && part.token.is("OR"));
     if let Some(filter) = clause(parts, "WHERE").filter(only_and) {
         let conditions = filter.split(|part| part.depth == 0 && part.token.is("AND")).filter_map(equality);
         let assigns = |name: &str| {
@@ -101,12 +102,12 @@ fn updated(parts: &[Part<'_>]) -> Option<Vec<(String, usize)>> {
     Some(columns)
 }
 
-fn clause<'p, 'a>(parts: &'p [Part<'a>], word: &str) -> Option<&'p [Part<'a>]> {
+fn clause<'p, 'a>(parts: &'p [NestedToken<'a>], word: &str) -> Option<&'p [NestedToken<'a>]> {
     let rest = parts.get(parts.iter().position(|part| part.depth == 0 && part.token.is(word))? + 1..)?;
     rest.split(|part| part.depth == 0 && CLAUSES.iter().any(|end| part.token.is(end))).next()
 }
 
-fn equality(parts: &[Part<'_>]) -> Option<(String, usize)> {
+fn equality(parts: &[NestedToken<'_>]) -> Option<(String, usize)> {
     match parts {
         [name, sign, value] if is_name(name) && sign.token.text == "=" => {
             Some((name.token.text.to_owned(), value.parameter?))

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use litepost_core::{BindValue, Unavailable, UnavailableKind};
 pub use litepost_engine::recovery::{integer, text};
 
-pub use self::state::{Claim, State};
-pub use self::statements::{Statements, whole};
-use crate::dialect::{Arguments, Dialect, translate};
+pub use self::state::{LedgerClaim, LedgerState};
+pub use self::statements::{LedgerStatements, whole};
+use crate::dialect::{ArgumentShape, Dialect, translate};
 
 /// The ledger's tables.
 pub const TABLES: [&str; 2] = ["litepost_ledger", "litepost_ledger_event"];
@@ -47,9 +47,9 @@ pub const fn schema_with_records(dialect: Dialect) -> &'static str {
     }
 }
 
-/// A statement of the ledger.
+/// A write to the ledger, with the number of rows that it must change.
 #[derive(Clone, Debug)]
-pub struct Guard {
+pub struct LedgerStatement {
     /// In the target's dialect.
     pub sql: Arc<str>,
     /// Its values.
@@ -61,28 +61,28 @@ pub struct Guard {
 /// A statement in the target's dialect, and which value each of its parameters takes: MySQL has a parameter per mark,
 /// so `?5` may stand for several.
 #[derive(Clone, Debug)]
-struct Text {
+struct LedgerSql {
     sql: Arc<str>,
     order: Arc<[usize]>,
 }
 
-impl Text {
+impl LedgerSql {
     fn new(sql: &str, values: usize, dialect: Dialect) -> Result<Self, Unavailable> {
-        match translate(sql, &Arguments::Positional(values), dialect) {
+        match translate(sql, &ArgumentShape::Positional(values), dialect) {
             Ok(translated) => Ok(Self { sql: translated.sql.into(), order: translated.order.into() }),
             Err(e) => Err(Unavailable::new(UnavailableKind::Server, format!("invalid ledger statement: {e}"))),
         }
     }
 
-    fn guard(&self, values: &[BindValue], rows: Option<u64>) -> Guard {
+    fn guard(&self, values: &[BindValue], rows: Option<u64>) -> LedgerStatement {
         let values = self.order.iter().filter_map(|&from| values.get(from).cloned()).collect();
-        Guard { sql: Arc::clone(&self.sql), values, rows }
+        LedgerStatement { sql: Arc::clone(&self.sql), values, rows }
     }
 }
 
 /// A statement that runs once, and may change any number of rows.
-fn once(sql: &str, values: &[BindValue], dialect: Dialect) -> Result<Guard, Unavailable> {
-    Ok(Text::new(sql, values.len(), dialect)?.guard(values, None))
+fn once(sql: &str, values: &[BindValue], dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
+    Ok(LedgerSql::new(sql, values.len(), dialect)?.guard(values, None))
 }
 
 /// The lane's row is not as this connection left it.

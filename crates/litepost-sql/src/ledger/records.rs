@@ -11,7 +11,7 @@ use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
 use super::statements::{WHO, key};
-use super::{Guard, integer, once};
+use super::{LedgerStatement, integer, once};
 use crate::dialect::Dialect;
 
 /// Its name. Older Python packages keep Alembic from dropping tables with this prefix.
@@ -40,7 +40,7 @@ pub const fn schema(dialect: Dialect) -> &'static str {
     }
 }
 
-impl Guard {
+impl LedgerStatement {
     /// Whether it inserts a record. That is the last write of its transaction, and cannot find the ledger changed.
     #[must_use]
     pub fn is_record(&self) -> bool {
@@ -49,21 +49,21 @@ impl Guard {
 }
 
 /// Statements that change nothing, and fail unless the relay may write the table.
-pub fn probes(dialect: Dialect) -> Result<[Guard; 2], Unavailable> {
+pub fn probes(dialect: Dialect) -> Result<[LedgerStatement; 2], Unavailable> {
     let insert = format!("INSERT INTO {TABLE} SELECT * FROM {TABLE} WHERE 1 = 0");
     Ok([once(&insert, &[], dialect)?, once(&format!("DELETE FROM {TABLE} WHERE 1 = 0"), &[], dialect)?])
 }
 
 /// The ends of a lane's records.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Kept {
+pub struct RecordBounds {
     /// The position, running total and time of the oldest and the newest.
     ends: Option<[[i64; 3]; 2]>,
 }
 
-impl Kept {
-    /// Selects what [`Kept::read`] needs.
-    pub fn query(context: &SinkContext, dialect: Dialect) -> Result<Guard, Unavailable> {
+impl RecordBounds {
+    /// Selects what [`RecordBounds::read`] needs.
+    pub fn query(context: &SinkContext, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
         let end = |order| {
             format!(
                 "SELECT * FROM (SELECT seq, total_bytes, applied_at FROM {TABLE} WHERE {WHO} ORDER BY seq {order} LIMIT 1) AS one"
@@ -72,7 +72,7 @@ impl Kept {
         once(&format!("{} UNION ALL {}", end("ASC"), end("DESC")), &key(context), dialect)
     }
 
-    /// Reads the answer to [`Kept::query`].
+    /// Reads the answer to [`RecordBounds::query`].
     #[must_use]
     pub fn read(rows: &[Vec<BindValue>]) -> Self {
         let ends = rows.iter().map(|row| [0, 1, 2].map(|at| integer(row.get(at))));
@@ -90,7 +90,7 @@ impl Kept {
         context: &SinkContext,
         watermark: i64,
         dialect: Dialect,
-    ) -> Result<Option<Guard>, Unavailable> {
+    ) -> Result<Option<LedgerStatement>, Unavailable> {
         let has_foreign = self.ends.is_some_and(|[_, [seq, ..]]| seq > watermark);
         has_foreign
             .then(|| once(&format!("DELETE FROM {TABLE} WHERE {WHO} AND seq > {watermark}"), &key(context), dialect))
@@ -103,7 +103,7 @@ impl Kept {
         context: &SinkContext,
         cleanup: &LedgerCleanup,
         dialect: Dialect,
-    ) -> Result<Vec<Guard>, Unavailable> {
+    ) -> Result<Vec<LedgerStatement>, Unavailable> {
         let (before, excess) = (cleanup.records_before, self.total_bytes() - share(context));
         // Each deletion reads all of the lane's records, so it waits until it is worth that.
         let slack = (clock::wall().0 - before) / 32;
@@ -143,14 +143,14 @@ fn share(context: &SinkContext) -> i64 {
 
 /// The queries for the records of another epoch's `row`.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct RecordQueries {
     key: Vec<BindValue>,
     filter: String,
     needed: String,
     dialect: Dialect,
 }
 
-impl Reading {
+impl RecordQueries {
     /// For the records that the lane of `context` wants.
     #[must_use]
     pub fn new(context: &SinkContext, row: &LaneLedgerRow, wanted: RecordRange, dialect: Dialect) -> Self {
@@ -162,14 +162,14 @@ impl Reading {
     }
 
     /// Selects the arguments of `LoadedRecords::set_extent`.
-    pub fn extent(&self) -> Result<Guard, Unavailable> {
+    pub fn extent(&self) -> Result<LedgerStatement, Unavailable> {
         let integer = if matches!(self.dialect, Dialect::MySql(_)) { "SIGNED" } else { "bigint" };
         let sql = format!("SELECT min(previous_seq), CAST(sum(seq - previous_seq) AS {integer}) {}", self.filter);
         once(&sql, &self.key, self.dialect)
     }
 
     /// Selects `seq`, `previous_seq` and `events` of the next `limit` records after the position `after`.
-    pub fn page(&self, after: i64, limit: usize) -> Result<Guard, Unavailable> {
+    pub fn page(&self, after: i64, limit: usize) -> Result<LedgerStatement, Unavailable> {
         let Self { filter, needed, .. } = self;
         let sql = format!(
             "SELECT seq, previous_seq, events {filter} AND seq > {after} AND {needed} ORDER BY seq LIMIT {limit}"
@@ -178,16 +178,16 @@ impl Reading {
     }
 }
 
-/// What other threads may ask about a connection's ledger.
+/// The state of a connection's ledger that other threads can read.
 #[derive(Debug)]
-pub struct Gauge {
+pub struct LedgerGauge {
     reached: AtomicI64,
     pub(super) total_bytes: AtomicI64,
     renew_at_bytes: i64,
     connected_at: i64,
 }
 
-impl Gauge {
+impl LedgerGauge {
     pub(super) fn new(context: &SinkContext, reached: i64, total_bytes: i64) -> Self {
         let renew_at_bytes = total_bytes + share(context) / RENEW_AFTER.1;
         Self { reached: reached.into(), total_bytes: total_bytes.into(), renew_at_bytes, connected_at: clock::wall().0 }

@@ -5,13 +5,13 @@
 use litepost_core::{BindValue, Unavailable};
 use litepost_engine::sink::LedgerSelector;
 
-use super::{Guard, Text};
+use super::{LedgerSql, LedgerStatement};
 use crate::dialect::Dialect;
 
 /// A query that returns a row if `from` has ledger rows, in any epoch.
-pub fn pending(from: &LedgerSelector, dialect: Dialect) -> Result<Guard, Unavailable> {
+pub fn pending(from: &LedgerSelector, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
     let sql = "SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2";
-    Ok(Text::new(sql, 2, dialect)?.guard(&names(from, &from.destination), None))
+    Ok(LedgerSql::new(sql, 2, dialect)?.guard(&names(from, &from.destination), None))
 }
 
 /// The writes, to be run only if [`pending`] has found a row. Rows that `to` has are from an earlier destination of that
@@ -21,7 +21,7 @@ pub fn writes(
     to: &str,
     with_records: bool,
     dialect: Dialect,
-) -> Result<Vec<Guard>, Unavailable> {
+) -> Result<Vec<LedgerStatement>, Unavailable> {
     // Asked again, for a second command that has moved the rows since. The derived table is for MySQL.
     let still =
         "EXISTS (SELECT 1 FROM (SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2 LIMIT 1) one)";
@@ -41,7 +41,7 @@ pub fn writes(
         }
     }
     let values = names(from, to);
-    statements.iter().map(|(count, sql)| Ok(Text::new(sql, *count, dialect)?.guard(&values, None))).collect()
+    statements.iter().map(|(count, sql)| Ok(LedgerSql::new(sql, *count, dialect)?.guard(&values, None))).collect()
 }
 
 fn names(from: &LedgerSelector, to: &str) -> [BindValue; 3] {

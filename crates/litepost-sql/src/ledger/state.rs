@@ -14,59 +14,63 @@ use litepost_engine::recovery::{
 use litepost_engine::sink::SinkContext;
 use litepost_store::clock;
 
-use super::records::{self, Gauge, Kept};
-use super::statements::{INSERT_ENTRY, Statements, TOUCH, WHO, entry_values, key};
-use super::{Guard, Text};
+use super::records::{self, LedgerGauge, RecordBounds};
+use super::statements::{INSERT_ENTRY, LedgerStatements, TOUCH, WHO, entry_values, key};
+use super::{LedgerSql, LedgerStatement};
 use crate::dialect::Dialect;
 
 const AS_LEFT: &str = "token = ?6 AND seq = ?7 AND updated_at = ?8";
 
 /// A lane that is claimed, and not compared with the log yet.
 #[derive(Debug)]
-pub struct Claim {
+pub struct LedgerClaim {
     /// What was read afterwards.
     pub ledger: Ledger,
     /// `None` if the lane keeps no records.
-    pub records: Option<Kept>,
+    pub records: Option<RecordBounds>,
     /// How long it keeps them, in milliseconds.
     pub period_ms: i64,
 }
 
 /// The ledger of a connected lane.
 #[derive(Clone, Debug)]
-pub struct State {
+pub struct LedgerState {
     context: SinkContext,
     key: Vec<BindValue>,
     progress: LedgerProgress,
-    gauge: Arc<Gauge>,
-    /// See [`State::take_cleanup`].
-    cleanup: Vec<Guard>,
-    read: Text,
-    advance: Text,
-    hold: Text,
-    fence: Text,
-    insert_entry: Text,
-    delete_stamp: Text,
-    insert_record: Text,
+    gauge: Arc<LedgerGauge>,
+    /// See [`LedgerState::take_cleanup`].
+    cleanup: Vec<LedgerStatement>,
+    read: LedgerSql,
+    advance: LedgerSql,
+    hold: LedgerSql,
+    fence: LedgerSql,
+    insert_entry: LedgerSql,
+    delete_stamp: LedgerSql,
+    insert_record: LedgerSql,
 }
 
-impl State {
+impl LedgerState {
     /// Compares the ledger of a claimed lane with the outbox, and fails if the lane must stop.
-    pub async fn admit(context: &SinkContext, claim: &Claim, dialect: Dialect) -> Result<Self, Unavailable> {
+    pub async fn admit(context: &SinkContext, claim: &LedgerClaim, dialect: Dialect) -> Result<Self, Unavailable> {
         let (mut progress, plan) = recovery::admit(context, &claim.ledger, claim.period_ms).await?;
         progress.keep_records(claim.records.is_some());
         let mut cleanup = Vec::new();
         if let Some(plan) = &plan {
-            cleanup = Statements::new(context, dialect).forget(plan, progress.mark().watermark())?;
+            cleanup = LedgerStatements::new(context, dialect).forget(plan, progress.mark().watermark())?;
             cleanup.extend(
                 claim.records.map(|kept| kept.delete_old(context, plan, dialect)).transpose()?.into_iter().flatten(),
             );
         }
-        let text = |sql: &str, values: usize| Text::new(sql, values, dialect);
+        let text = |sql: &str, values: usize| LedgerSql::new(sql, values, dialect);
         Ok(Self {
             context: context.clone(),
             key: key(context),
-            gauge: Arc::new(Gauge::new(context, progress.mark().seq, claim.records.map_or(0, Kept::total_bytes))),
+            gauge: Arc::new(LedgerGauge::new(
+                context,
+                progress.mark().seq,
+                claim.records.map_or(0, RecordBounds::total_bytes),
+            )),
             cleanup,
             progress,
             read: text(&format!("SELECT seq, last_hash, updated_at, token FROM litepost_ledger WHERE {WHO}"), 5)?,
@@ -98,14 +102,14 @@ impl State {
         self.progress.mark()
     }
 
-    /// Follows the transactions that [commit](State::committed).
+    /// Follows the transactions that [commit](LedgerState::committed).
     #[must_use]
-    pub fn gauge(&self) -> &Arc<Gauge> {
+    pub fn gauge(&self) -> &Arc<LedgerGauge> {
         &self.gauge
     }
 
     /// The writes that delete old rows. They must run before the lane applies anything, and may be refused.
-    pub fn take_cleanup(&mut self) -> Vec<Guard> {
+    pub fn take_cleanup(&mut self) -> Vec<LedgerStatement> {
         std::mem::take(&mut self.cleanup)
     }
 
@@ -128,7 +132,7 @@ impl State {
 
     /// Selects the lane's row, for [`LedgerMark::read`].
     #[must_use]
-    pub fn read(&self) -> Guard {
+    pub fn read(&self) -> LedgerStatement {
         self.read.guard(&self.key, None)
     }
 
@@ -146,13 +150,13 @@ impl State {
 
     /// Fails the transaction unless the row is as it was left, for targets that do not count rows.
     #[must_use]
-    pub fn fence(&self) -> Guard {
+    pub fn fence(&self) -> LedgerStatement {
         self.fence.guard(&self.as_left(self.mark()), None)
     }
 
     /// The ledger's part of a transaction that applies `events`.
     #[must_use]
-    pub fn after(&self, events: &[&EventRef], order: DeliveryOrder) -> (Vec<Guard>, LedgerChange) {
+    pub fn after(&self, events: &[&EventRef], order: DeliveryOrder) -> (Vec<LedgerStatement>, LedgerChange) {
         let now = clock::wall().0;
         let change = self.progress.change(events, order, &self.context.passed(), now);
         (self.writes(self.mark(), &change, now, &mut self.total_bytes()), change)
@@ -160,7 +164,7 @@ impl State {
 
     /// The same for consecutive transactions of `size` events in order; `None` if they must commit one by one.
     #[must_use]
-    pub fn after_each(&self, events: &[&EventRef], size: usize) -> Option<Vec<(Vec<Guard>, LedgerChange)>> {
+    pub fn after_each(&self, events: &[&EventRef], size: usize) -> Option<Vec<(Vec<LedgerStatement>, LedgerChange)>> {
         let (now, mut from, mut total_bytes) = (clock::wall().0, self.mark().clone(), self.total_bytes());
         let changes = self.progress.changes(events, size, &self.context.passed(), now)?;
         let with_writes = |change: LedgerChange| {
@@ -175,7 +179,7 @@ impl State {
 
     /// The only write of [`LedgerChange::Hold`].
     #[must_use]
-    pub fn hold(&self) -> Guard {
+    pub fn hold(&self) -> LedgerStatement {
         self.hold.guard(&self.as_left(self.mark()), Some(1))
     }
 
@@ -192,7 +196,13 @@ impl State {
         self.gauge.total_bytes.load(Ordering::Relaxed)
     }
 
-    fn writes(&self, from: &LedgerMark, change: &LedgerChange, now: i64, total_bytes: &mut i64) -> Vec<Guard> {
+    fn writes(
+        &self,
+        from: &LedgerMark,
+        change: &LedgerChange,
+        now: i64,
+        total_bytes: &mut i64,
+    ) -> Vec<LedgerStatement> {
         let mut writes = match change {
             LedgerChange::Advance { mark, .. } => {
                 let to = [

@@ -12,7 +12,7 @@ use litepost_engine::recovery::{
 };
 use litepost_engine::sink::{LedgerSelector, SinkContext};
 
-use super::{Guard, integer, once, text};
+use super::{LedgerStatement, integer, once, text};
 use crate::dialect::Dialect;
 
 pub(super) const WHO: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
@@ -24,12 +24,12 @@ pub(super) const INSERT_ENTRY: &str =
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
 
 /// Selects a destination's rows of all epochs. See [`litepost_engine::sink::SinkFactory::whole_ledger`].
-pub fn whole(owner: &LedgerSelector, with_events: bool, dialect: Dialect) -> Result<Guard, Unavailable> {
+pub fn whole(owner: &LedgerSelector, with_events: bool, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
     select(owner, &if with_events { format!(" OR epoch = {}", owner.epoch) } else { String::new() }, dialect)
 }
 
 /// The rows, with their signatures, stamps and recoveries, the events of later epochs, and the entries that `more` adds.
-fn select(owner: &LedgerSelector, more: &str, dialect: Dialect) -> Result<Guard, Unavailable> {
+fn select(owner: &LedgerSelector, more: &str, dialect: Dialect) -> Result<LedgerStatement, Unavailable> {
     let sql = format!(
         "SELECT epoch, generation, lane, lanes, seq, last_hash, updated_at, token FROM litepost_ledger \
          WHERE origin = ?1 AND destination = ?2 \
@@ -53,12 +53,12 @@ pub(super) fn key(context: &SinkContext) -> Vec<BindValue> {
 
 /// The statements of one lane. An error would be a mistake in this file.
 #[derive(Clone, Copy, Debug)]
-pub struct Statements<'a> {
+pub struct LedgerStatements<'a> {
     context: &'a SinkContext,
     dialect: Dialect,
 }
 
-impl<'a> Statements<'a> {
+impl<'a> LedgerStatements<'a> {
     /// For the lane of `context`.
     #[must_use]
     pub fn new(context: &'a SinkContext, dialect: Dialect) -> Self {
@@ -66,7 +66,7 @@ impl<'a> Statements<'a> {
     }
 
     /// `sql` takes the first `columns` of the lane's key, and then `more`.
-    fn with<const N: usize>(&self, sql: &str, columns: usize, more: [i64; N]) -> Result<Guard, Unavailable> {
+    fn with<const N: usize>(&self, sql: &str, columns: usize, more: [i64; N]) -> Result<LedgerStatement, Unavailable> {
         let values: Vec<BindValue> =
             key(self.context).into_iter().take(columns).chain(more.map(BindValue::Integer)).collect();
         once(sql, &values, self.dialect)
@@ -74,7 +74,7 @@ impl<'a> Statements<'a> {
 
     /// Selects the ledger with the entries of this lane and of earlier lane assignments. With `inherits_after`, it adds the gaps of other
     /// epochs, and their events after that position.
-    pub fn read(&self, inherits_after: Option<i64>) -> Result<Guard, Unavailable> {
+    pub fn read(&self, inherits_after: Option<i64>) -> Result<LedgerStatement, Unavailable> {
         let (epoch, generation, lane) = (self.context.epoch, self.context.generation, self.context.lane.index);
         let earlier = inherits_after.map(|after| format!(" OR (epoch <> {epoch} AND (seq < 0 OR seq > {after}))"));
         let more = format!(
@@ -85,7 +85,7 @@ impl<'a> Statements<'a> {
     }
 
     /// Selects the ledger under the outbox's first origin, while events from that time are pending.
-    pub fn read_first_origin(&self) -> Result<Option<Guard>, Unavailable> {
+    pub fn read_first_origin(&self) -> Result<Option<LedgerStatement>, Unavailable> {
         let first = self.context.lineage().first_origin.as_ref().filter(|(_, end)| end.head > self.context.acked);
         let owner =
             first.map(|(origin, _)| LedgerSelector { origin: origin.clone(), epoch: 0, ..self.context.ledger_of() });
@@ -93,7 +93,7 @@ impl<'a> Statements<'a> {
     }
 
     /// Creates the lane's row.
-    pub fn insert(&self, now: i64) -> Result<Guard, Unavailable> {
+    pub fn insert(&self, now: i64) -> Result<LedgerStatement, Unavailable> {
         let sql = "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, updated_at, last_hash)
             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
         let mark = LedgerMark::new(self.context.acked, self.context.token, now);
@@ -104,14 +104,14 @@ impl<'a> Statements<'a> {
     }
 
     /// Keeps older leases and earlier lane assignments from committing, and waits for the transactions that they have under way.
-    pub fn claim(&self) -> Result<[Guard; 2], Unavailable> {
+    pub fn claim(&self) -> Result<[LedgerStatement; 2], Unavailable> {
         let own = format!("UPDATE litepost_ledger SET token = ?6, {TOUCH} WHERE {WHO} AND token <= ?6");
         let former = format!("UPDATE litepost_ledger SET token = ?5 WHERE {WHOSE} AND generation < ?4 AND token < ?5");
         Ok([self.with(&own, 5, [self.context.token])?, self.with(&former, 4, [self.context.token])?])
     }
 
     /// Makes the relays that still deliver in an earlier epoch connect again. After a failover, it stops them.
-    pub fn fence_earlier_epochs(&self) -> Result<Guard, Unavailable> {
+    pub fn fence_earlier_epochs(&self) -> Result<LedgerStatement, Unavailable> {
         let earlier = "origin = ?1 AND epoch < ?2 AND destination = ?3";
         if self.context.lineage().failed_over_in(self.context.epoch - 1) {
             return self.with(
@@ -124,13 +124,13 @@ impl<'a> Statements<'a> {
     }
 
     /// Adds an entry to the lane's row.
-    pub fn add(&self, entry: &LedgerEventRow, now: i64) -> Result<Guard, Unavailable> {
+    pub fn add(&self, entry: &LedgerEventRow, now: i64) -> Result<LedgerStatement, Unavailable> {
         once(INSERT_ENTRY, &[key(self.context), entry_values(entry, now).into()].concat(), self.dialect)
     }
 
     /// Deletes old entries. Of each row's events, the last one stays as a marker, so that a restored outbox can tell how much is
     /// forgotten.
-    pub(super) fn forget(&self, cleanup: &LedgerCleanup, watermark: i64) -> Result<Vec<Guard>, Unavailable> {
+    pub(super) fn forget(&self, cleanup: &LedgerCleanup, watermark: i64) -> Result<Vec<LedgerStatement>, Unavailable> {
         let old = format!(
             "{WHOSE} AND seq > 0 AND applied_at < ?8 \
              AND ((generation = ?4 AND lane = ?5 AND seq <= ?6) OR (generation < ?4 AND seq <= ?7))"
@@ -159,7 +159,7 @@ impl<'a> Statements<'a> {
     }
 
     /// Selects what the rows that a repair has lost track of have applied at the lane's pending positions.
-    pub fn strays(&self) -> Result<Option<Guard>, Unavailable> {
+    pub fn strays(&self) -> Result<Option<LedgerStatement>, Unavailable> {
         let context = self.context;
         let Some(repair) = OutboxEvidence::of_lane(context).unfinished_repair() else { return Ok(None) };
         let unknown = "(l.origin <> ?1 OR l.generation < ?5) AND l.destination = ?2";
@@ -176,7 +176,7 @@ impl<'a> Statements<'a> {
         once(&sql, &values, self.dialect).map(Some)
     }
 
-    /// Adds the answer to [`Statements::strays`].
+    /// Adds the answer to [`LedgerStatements::strays`].
     pub fn add_strays(ledger: &mut Ledger, rows: &[Vec<BindValue>]) {
         ledger.strays.extend(rows.iter().map(|row| {
             let [seq, lane, lanes, generation] = [0, 2, 3, 4].map(|at| integer(row.get(at)));

@@ -6,9 +6,8 @@
 use litepost_connect::settings::SinkConfigError;
 use reqwest::Url;
 
-/// The address of a server.
 #[derive(Clone)]
-pub(super) struct Address {
+pub(super) struct LibSqlAddress {
     /// With a `/` at its end, so that `v3/pipeline` can be joined; without query and user.
     pub(super) base: Url,
     /// `authToken` of the query.
@@ -16,7 +15,7 @@ pub(super) struct Address {
 }
 
 /// Reads the URL of the configuration.
-pub(super) fn parse(text: &str) -> Result<Address, SinkConfigError> {
+pub(super) fn parse(text: &str) -> Result<LibSqlAddress, SinkConfigError> {
     let error = |message: String| SinkConfigError::new("connection.url", message);
     let url = Url::parse(text).map_err(|e| error(format!("is not a URL: {e}")))?;
     let (mut token, mut tls) = (None, None);
@@ -52,7 +51,7 @@ pub(super) fn parse(text: &str) -> Result<Address, SinkConfigError> {
     // `libsql:` is no scheme that the URL type lets us replace.
     let base =
         Url::parse(&format!("{scheme}://{host}{port}{path}/")).map_err(|e| error(format!("is not a URL: {e}")))?;
-    Ok(Address { base, token })
+    Ok(LibSqlAddress { base, token })
 }
 
 /// The address for the rest of a stream that the server has sent; an error when following it would be unsafe.

@@ -13,7 +13,10 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::redirect::{Attempt, Policy};
 use reqwest::{Response, Url};
 
-use super::wire::{Answer, Batch, Condition, Outcome, Pipeline, Request, Response as Reply, Step, Stmt};
+use super::wire::{
+    BatchStep, PipelineRequest, PipelineResponse, StepCondition, Stmt, StmtBatch, StreamRequest, StreamResponse,
+    StreamResult,
+};
 use super::{Database, address, errors};
 
 /// Largest answer that is read, bytes.
@@ -25,9 +28,9 @@ const SHOWN_MAX: usize = 300;
 /// Redirects within the same server that are followed.
 const REDIRECTS_MAX: usize = 5;
 
-/// A server and what it speaks.
+/// A client for one server, with its protocol version.
 #[derive(Debug)]
-pub struct Client {
+pub struct HranaClient {
     http: reqwest::Client,
     base: Url,
     shown: String,
@@ -40,7 +43,7 @@ pub struct Client {
 
 /// The state of a stream between two pipelines.
 #[derive(Debug, Default)]
-pub struct Stream {
+pub struct HranaStream {
     /// What the next pipeline must bring; `None` begins a new stream.
     pub baton: Option<String>,
     /// Where the rest of the stream goes, when the server has said so.
@@ -49,16 +52,16 @@ pub struct Stream {
     pub stored: HashMap<String, i32>,
 }
 
-/// No answer to a pipeline.
+/// Why a pipeline got no response.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct HranaHttpError {
     /// The HTTP status, when there was one.
     pub status: Option<u16>,
     /// The cause.
     pub why: Unavailable,
 }
 
-impl Refusal {
+impl HranaHttpError {
     fn new(kind: UnavailableKind, message: String) -> Self {
         Self { status: None, why: Unavailable::new(kind, message) }
     }
@@ -87,7 +90,7 @@ fn redirect(attempt: Attempt<'_>) -> reqwest::redirect::Action {
     if keeps && same && attempt.previous().len() <= REDIRECTS_MAX { attempt.follow() } else { attempt.stop() }
 }
 
-impl Client {
+impl HranaClient {
     /// Finds out what the server speaks, and whether it can hold a ledger at all.
     pub async fn connect(database: &Database) -> Result<Self, Unavailable> {
         litepost_connect::tls::ensure_provider();
@@ -130,8 +133,8 @@ impl Client {
     }
 
     /// The JSON answer to `requests` on a new stream, for a caller that reads floats without rounding them.
-    pub async fn unparsed(&self, requests: &[Request<'_>]) -> Result<Vec<u8>, Refusal> {
-        self.post(&self.base, &Pipeline { baton: None, requests }).await
+    pub async fn unparsed(&self, requests: &[StreamRequest<'_>]) -> Result<Vec<u8>, HranaHttpError> {
+        self.post(&self.base, &PipelineRequest { baton: None, requests }).await
     }
 
     /// Whether streams, stored texts and `describe` can be used.
@@ -159,32 +162,32 @@ impl Client {
     /// What the ledger stands on: a failed step stops those that depend on it, and only those.
     async fn probe(&mut self) -> Result<(), Unavailable> {
         let steps = || {
-            let step = |condition, sql| Step { condition, stmt: Stmt::plain(sql) };
+            let step = |condition, sql| BatchStep { condition, stmt: Stmt::plain(sql) };
             vec![
                 step(None, "SELECT abs(-9223372036854775807 - 1)"),
-                step(Some(Condition::Ok { step: 0 }), "SELECT 1"),
-                step(Some(Condition::Ok { step: 0 }.negated()), "SELECT 1"),
-                step(Some(Condition::And { conds: vec![Condition::Ok { step: 2 }] }), "SELECT 1"),
+                step(Some(StepCondition::Ok { step: 0 }), "SELECT 1"),
+                step(Some(StepCondition::Ok { step: 0 }.negated()), "SELECT 1"),
+                step(Some(StepCondition::And { conds: vec![StepCondition::Ok { step: 2 }] }), "SELECT 1"),
             ]
         };
-        let whole = [Request::Batch { batch: Batch { steps: steps() } }, Request::Close];
-        let answer = match self.pipeline(&mut Stream::default(), &whole).await {
+        let whole = [StreamRequest::Batch { batch: StmtBatch { steps: steps() } }, StreamRequest::Close];
+        let answer = match self.pipeline(&mut HranaStream::default(), &whole).await {
             Err(refusal) if refusal.is_unknown_request() => {
-                let least = [Request::Batch { batch: Batch { steps: steps() } }];
+                let least = [StreamRequest::Batch { batch: StmtBatch { steps: steps() } }];
                 // A server in trouble fails this one as well, and then nothing is decided.
-                let answer = self.pipeline(&mut Stream::default(), &least).await.map_err(|_| refusal.why)?;
+                let answer = self.pipeline(&mut HranaStream::default(), &least).await.map_err(|_| refusal.why)?;
                 self.whole = false;
                 answer
             }
             answer => answer.map_err(|refusal| refusal.why)?,
         };
         let holds = match answer.into_iter().next() {
-            Some(Outcome::Ok { response: Reply::Batch { result } }) => {
+            Some(StreamResult::Ok { response: StreamResponse::Batch { result } }) => {
                 let ran: Vec<bool> = result.step_results.iter().map(Option::is_some).collect();
                 let failed: Vec<bool> = result.step_errors.iter().map(Option::is_some).collect();
                 ran == [false, false, true, true] && failed == [true, false, false, false]
             }
-            Some(Outcome::Error { error }) => return Err(self.clean(errors::unavailable(&error))),
+            Some(StreamResult::Error { error }) => return Err(self.clean(errors::unavailable(&error))),
             _ => false,
         };
         if holds {
@@ -201,34 +204,41 @@ impl Client {
     }
 
     /// Sends requests on the stream; exactly one outcome per request.
-    pub async fn pipeline(&self, stream: &mut Stream, requests: &[Request<'_>]) -> Result<Vec<Outcome>, Refusal> {
+    pub async fn pipeline(
+        &self,
+        stream: &mut HranaStream,
+        requests: &[StreamRequest<'_>],
+    ) -> Result<Vec<StreamResult>, HranaHttpError> {
         let base = stream.base.clone().unwrap_or_else(|| self.base.clone());
         // A baton is good for one request: should the answer be lost, so is the stream.
         let baton = stream.baton.take();
-        let body = self.post(&base, &Pipeline { baton: baton.as_deref(), requests }).await?;
+        let body = self.post(&base, &PipelineRequest { baton: baton.as_deref(), requests }).await?;
         let strange = |what: String| {
-            Refusal::new(UnavailableKind::Server, format!("{} sent an invalid Hrana response: {what}", self.shown))
+            HranaHttpError::new(
+                UnavailableKind::Server,
+                format!("{} sent an invalid Hrana response: {what}", self.shown),
+            )
         };
-        let answer: Answer = serde_json::from_slice(&body).map_err(|e| strange(e.to_string()))?;
+        let answer: PipelineResponse = serde_json::from_slice(&body).map_err(|e| strange(e.to_string()))?;
         if answer.results.len() != requests.len() {
             return Err(strange(format!("{} results for {} requests", answer.results.len(), requests.len())));
         }
         stream.baton = answer.baton;
         if let Some(to) = answer.base_url.filter(|_| stream.baton.is_some()) {
             let followed = address::follow(&base, &to);
-            stream.base = Some(followed.map_err(|message| Refusal::new(UnavailableKind::Denied, message))?);
+            stream.base = Some(followed.map_err(|message| HranaHttpError::new(UnavailableKind::Denied, message))?);
         }
         if stream.baton.is_none() {
-            *stream = Stream::default();
+            *stream = HranaStream::default();
         }
         Ok(answer.results)
     }
 
     /// Sends one pipeline and returns the body of the answer.
-    pub async fn post(&self, base: &Url, pipeline: &Pipeline<'_>) -> Result<Vec<u8>, Refusal> {
+    pub async fn post(&self, base: &Url, pipeline: &PipelineRequest<'_>) -> Result<Vec<u8>, HranaHttpError> {
         let url = self.join(base, &format!("{}/pipeline", self.version))?;
         let body = serde_json::to_vec(pipeline)
-            .map_err(|e| Refusal::new(UnavailableKind::Server, format!("cannot encode the request: {e}")))?;
+            .map_err(|e| HranaHttpError::new(UnavailableKind::Server, format!("cannot encode the request: {e}")))?;
         let mut request = self.http.post(url).header(CONTENT_TYPE, "application/json").body(body);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.clone());
@@ -240,17 +250,17 @@ impl Client {
         self.read(response, ANSWER_MAX).await
     }
 
-    fn join(&self, base: &Url, path: &str) -> Result<Url, Refusal> {
-        base.join(path).map_err(|e| Refusal::new(UnavailableKind::Denied, format!("{}: {e}", self.shown)))
+    fn join(&self, base: &Url, path: &str) -> Result<Url, HranaHttpError> {
+        base.join(path).map_err(|e| HranaHttpError::new(UnavailableKind::Denied, format!("{}: {e}", self.shown)))
     }
 
-    async fn read(&self, mut response: Response, max: usize) -> Result<Vec<u8>, Refusal> {
+    async fn read(&self, mut response: Response, max: usize) -> Result<Vec<u8>, HranaHttpError> {
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|e| self.failed(e))? {
             if body.len() + chunk.len() > max {
                 let message = format!("{} sent a response larger than {max} bytes", self.shown);
                 let status = Some(response.status().as_u16());
-                return Err(Refusal { status, ..Refusal::new(UnavailableKind::Server, message) });
+                return Err(HranaHttpError { status, ..HranaHttpError::new(UnavailableKind::Server, message) });
             }
             body.extend_from_slice(&chunk);
         }
@@ -258,7 +268,7 @@ impl Client {
     }
 
     /// A status other than 2xx.
-    async fn refused(&self, mut response: Response) -> Refusal {
+    async fn refused(&self, mut response: Response) -> HranaHttpError {
         let status = response.status();
         let pause = response.headers().get(RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(retry_after);
         let mut message = format!("{} answered {status}", self.shown);
@@ -282,14 +292,14 @@ impl Client {
         }
         let kind = errors::by_status(status.as_u16());
         let why = Unavailable { retry_after_ms: pause, ..Unavailable::new(kind, message) };
-        Refusal { status: Some(status.as_u16()), why: self.clean(why) }
+        HranaHttpError { status: Some(status.as_u16()), why: self.clean(why) }
     }
 
     /// No answer at all, or half of one.
-    fn failed(&self, e: reqwest::Error) -> Refusal {
+    fn failed(&self, e: reqwest::Error) -> HranaHttpError {
         let kind = if e.is_timeout() { UnavailableKind::Timeout } else { UnavailableKind::Connect };
         let message = format!("{}: {}", self.shown, litepost_connect::one_line(&e.without_url()));
-        Refusal { status: None, why: self.clean(Unavailable::new(kind, message)) }
+        HranaHttpError { status: None, why: self.clean(Unavailable::new(kind, message)) }
     }
 
     /// Without what is secret, whatever the server has echoed.
@@ -298,7 +308,7 @@ impl Client {
         why
     }
 
-    /// As `Client::clean`, for a text.
+    /// As `HranaClient::clean`, for a text.
     pub fn clean_text(&self, text: &str) -> String {
         self.secrets.mask(text)
     }

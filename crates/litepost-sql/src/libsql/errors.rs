@@ -6,11 +6,11 @@
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 
 use super::proxied;
-use super::wire::Error;
-use crate::Fault;
+use super::wire::HranaError;
+use crate::SqlFault;
 
 /// The error's code; for a replica's error, the primary's if it can be recovered.
-fn code_of(error: &Error) -> &str {
+fn code_of(error: &HranaError) -> &str {
     match error.code.as_deref().unwrap_or("") {
         proxied::CODE => proxied::code(&error.message).unwrap_or(proxied::CODE),
         code => code,
@@ -19,7 +19,7 @@ fn code_of(error: &Error) -> &str {
 
 /// The rejection of a batch of `events` that exceeds one of the server's limits, so that a smaller one is tried. A
 /// response is the batch's fault only if it `returns_rows`: the server also limits the total size of all responses.
-pub fn too_much(error: &Error, events: usize, returns_rows: bool) -> Option<Rejection> {
+pub fn too_much(error: &HranaError, events: usize, returns_rows: bool) -> Option<Rejection> {
     match (code_of(error), events) {
         (code @ "TRANSACTION_TIMEOUT", 2..) => Some(Rejection::hold(code, &*error.message)),
         (code @ "RESPONSE_TOO_LARGE", 1..) if returns_rows => Some(Rejection::new(code, &*error.message)),
@@ -28,22 +28,22 @@ pub fn too_much(error: &Error, events: usize, returns_rows: bool) -> Option<Reje
 }
 
 /// Sorts the error of a statement. One with an unspecific code is a rejection.
-pub fn sort(error: &Error) -> Fault {
-    by_code(error).unwrap_or_else(|| Fault::Rejected(rejection(error)))
+pub fn sort(error: &HranaError) -> SqlFault {
+    by_code(error).unwrap_or_else(|| SqlFault::Rejected(rejection(error)))
 }
 
 /// The rejection for `error`, if the statement is at fault.
-pub fn rejection(error: &Error) -> Rejection {
+pub fn rejection(error: &HranaError) -> Rejection {
     Rejection::new(code_of(error), error.message.replace(['\n', '\r'], " "))
 }
 
 /// Sorts the error of a statement; `None` if its code does not say whose fault it is.
-pub fn by_code(error: &Error) -> Option<Fault> {
+pub fn by_code(error: &HranaError) -> Option<SqlFault> {
     use UnavailableKind::{Busy, Connect, Denied, Server, Timeout};
     let code = code_of(error);
     let message = error.message.replace(['\n', '\r'], " ");
-    let never = || Some(Fault::Rejected(Rejection::never(code, message.clone())));
-    let unavailable = |kind| Some(Fault::Unavailable(Unavailable::new(kind, format!("{message} ({code})"))));
+    let never = || Some(SqlFault::Rejected(Rejection::never(code, message.clone())));
+    let unavailable = |kind| Some(SqlFault::Unavailable(Unavailable::new(kind, format!("{message} ({code})"))));
     match code {
         "SQL_PARSE_ERROR"
         | "SQL_NO_STATEMENT"
@@ -62,7 +62,7 @@ pub fn by_code(error: &Error) -> Option<Fault> {
     }
     // Extended codes begin with their primary one: SQLITE_CONSTRAINT_UNIQUE, SQLITE_BUSY_SNAPSHOT.
     match code.strip_prefix("SQLITE_").map(|rest| rest.split('_').next().unwrap_or(rest)) {
-        Some("CONSTRAINT" | "MISMATCH") => Some(Fault::Rejected(rejection(error))),
+        Some("CONSTRAINT" | "MISMATCH") => Some(SqlFault::Rejected(rejection(error))),
         Some("TOOBIG" | "RANGE" | "AUTH") => never(),
         Some("BUSY" | "LOCKED" | "PROTOCOL" | "SCHEMA" | "ABORT") => unavailable(Busy),
         Some("INTERRUPT") => unavailable(Timeout),
@@ -76,10 +76,10 @@ pub fn by_code(error: &Error) -> Option<Fault> {
 }
 
 /// An error outside of any event's statement (BEGIN, COMMIT, the ledger): whatever it is, no event is at fault.
-pub fn unavailable(error: &Error) -> Unavailable {
+pub fn unavailable(error: &HranaError) -> Unavailable {
     match sort(error) {
-        Fault::Unavailable(u) => u,
-        Fault::Rejected(r) => Unavailable::new(UnavailableKind::Server, format!("{} ({})", r.message, r.code)),
+        SqlFault::Unavailable(u) => u,
+        SqlFault::Rejected(r) => Unavailable::new(UnavailableKind::Server, format!("{} ({})", r.message, r.code)),
     }
 }
 
@@ -102,10 +102,10 @@ mod tests {
 
     fn class(code: &str) -> String {
         // The message would mislead whoever read it.
-        match by_code(&Error { message: "no such table: database is locked".into(), code: Some(code.into()) }) {
-            Some(Fault::Rejected(r)) if r.retry == RetryHint::Never => "never".into(),
-            Some(Fault::Rejected(_)) => "rejected".into(),
-            Some(Fault::Unavailable(u)) => format!("{:?}", u.kind),
+        match by_code(&HranaError { message: "no such table: database is locked".into(), code: Some(code.into()) }) {
+            Some(SqlFault::Rejected(r)) if r.retry == RetryHint::Never => "never".into(),
+            Some(SqlFault::Rejected(_)) => "rejected".into(),
+            Some(SqlFault::Unavailable(u)) => format!("{:?}", u.kind),
             None => "unclear".into(),
         }
     }

@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 
 /// The body of `POST /v2/pipeline`.
 #[derive(Debug, Serialize)]
-pub struct Pipeline<'a> {
+pub struct PipelineRequest<'a> {
     pub baton: Option<&'a str>,
-    pub requests: &'a [Request<'a>],
+    pub requests: &'a [StreamRequest<'a>],
 }
 
 /// One request of a pipeline.
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub enum Request<'a> {
+pub enum StreamRequest<'a> {
     Execute { stmt: Stmt<'a> },
-    Batch { batch: Batch<'a> },
+    Batch { batch: StmtBatch<'a> },
     Describe { sql: &'a str },
     StoreSql { sql_id: i32, sql: &'a str },
     Close,
@@ -33,7 +33,7 @@ pub struct Stmt<'a> {
     pub sql: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sql_id: Option<i32>,
-    pub args: Vec<Wire>,
+    pub args: Vec<HranaValue>,
     pub want_rows: bool,
 }
 
@@ -46,35 +46,35 @@ impl<'a> Stmt<'a> {
 
 /// Statements that run one after the other, each under a condition.
 #[derive(Debug, Serialize)]
-pub struct Batch<'a> {
-    pub steps: Vec<Step<'a>>,
+pub struct StmtBatch<'a> {
+    pub steps: Vec<BatchStep<'a>>,
 }
 
-/// One of them.
+/// One statement of a batch.
 #[derive(Debug, Serialize)]
-pub struct Step<'a> {
+pub struct BatchStep<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub condition: Option<Condition>,
+    pub condition: Option<StepCondition>,
     pub stmt: Stmt<'a>,
 }
 
 /// When a step runs.
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub enum Condition {
+pub enum StepCondition {
     /// The step with this index has succeeded.
     Ok {
         step: usize,
     },
     Not {
-        cond: Box<Condition>,
+        cond: Box<StepCondition>,
     },
     And {
-        conds: Vec<Condition>,
+        conds: Vec<StepCondition>,
     },
 }
 
-impl Condition {
+impl StepCondition {
     /// Not `self`.
     #[must_use]
     pub fn negated(self) -> Self {
@@ -82,10 +82,10 @@ impl Condition {
     }
 }
 
-/// A value.
+/// A SQL value in the protocol's encoding.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub enum Wire {
+pub enum HranaValue {
     Null,
     Integer {
         value: String,
@@ -107,28 +107,28 @@ fn float_or_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f6
     Ok(Option::deserialize(deserializer)?.unwrap_or(f64::NAN))
 }
 
-/// The answer to a pipeline.
+/// The response to a pipeline.
 #[derive(Debug, Deserialize)]
-pub struct Answer {
+pub struct PipelineResponse {
     #[serde(default)]
     pub baton: Option<String>,
     #[serde(default)]
     pub base_url: Option<String>,
-    pub results: Vec<Outcome>,
+    pub results: Vec<StreamResult>,
 }
 
-/// The answer to one request.
+/// The result of one request.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub enum Outcome {
-    Ok { response: Response },
-    Error { error: Error },
+pub enum StreamResult {
+    Ok { response: StreamResponse },
+    Error { error: HranaError },
 }
 
-/// What a successful request brings.
+/// The response to a successful request.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
-pub enum Response {
+pub enum StreamResponse {
     Execute {
         result: StmtResult,
     },
@@ -143,7 +143,7 @@ pub enum Response {
 #[derive(Debug, Deserialize)]
 pub struct StmtResult {
     #[serde(default)]
-    pub rows: Vec<Vec<Wire>>,
+    pub rows: Vec<Vec<HranaValue>>,
     #[serde(default)]
     pub affected_row_count: u64,
 }
@@ -152,12 +152,12 @@ pub struct StmtResult {
 #[derive(Debug, Deserialize)]
 pub struct BatchResult {
     pub step_results: Vec<Option<StmtResult>>,
-    pub step_errors: Vec<Option<Error>>,
+    pub step_errors: Vec<Option<HranaError>>,
 }
 
-/// Why something failed.
+/// An error that the server reports.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Error {
+pub struct HranaError {
     #[serde(default)]
     pub message: String,
     #[serde(default)]
@@ -165,11 +165,11 @@ pub struct Error {
 }
 
 /// `value` as parameter `position` (from 1).
-pub fn encode(value: &BindValue, position: usize) -> Result<Wire, Rejection> {
+pub fn encode(value: &BindValue, position: usize) -> Result<HranaValue, Rejection> {
     Ok(match value {
-        BindValue::Null => Wire::Null,
-        BindValue::Bool(b) => Wire::Integer { value: i64::from(*b).to_string() },
-        BindValue::Integer(i) => Wire::Integer { value: i.to_string() },
+        BindValue::Null => HranaValue::Null,
+        BindValue::Bool(b) => HranaValue::Integer { value: i64::from(*b).to_string() },
+        BindValue::Integer(i) => HranaValue::Integer { value: i.to_string() },
         BindValue::Real(r) if !r.is_finite() => {
             let message = format!(
                 "parameter {position}: Hrana sends floats as JSON numbers, which cannot represent {r:?}; send null or \
@@ -177,28 +177,28 @@ pub fn encode(value: &BindValue, position: usize) -> Result<Wire, Rejection> {
             );
             return Err(Rejection::never("bind", message));
         }
-        BindValue::Real(r) => Wire::Float { value: *r },
-        BindValue::Blob(bytes) => Wire::Blob { base64: STANDARD_NO_PAD.encode(bytes) },
+        BindValue::Real(r) => HranaValue::Float { value: *r },
+        BindValue::Blob(bytes) => HranaValue::Blob { base64: STANDARD_NO_PAD.encode(bytes) },
         BindValue::Text(t)
         | BindValue::Decimal(t)
         | BindValue::Timestamp(t)
         | BindValue::Uuid(t)
-        | BindValue::Json(t) => Wire::Text { value: t.clone() },
+        | BindValue::Json(t) => HranaValue::Text { value: t.clone() },
     })
 }
 
 /// All of `values`.
-pub fn encode_all(values: &[BindValue]) -> Result<Vec<Wire>, Rejection> {
+pub fn encode_all(values: &[BindValue]) -> Result<Vec<HranaValue>, Rejection> {
     values.iter().enumerate().map(|(at, value)| encode(value, at + 1)).collect()
 }
 
 /// Integers as integers, everything else as text: what the ledger reads.
-pub fn decode(value: Wire) -> BindValue {
+pub fn decode(value: HranaValue) -> BindValue {
     match value {
-        Wire::Null => BindValue::Null,
-        Wire::Integer { value } => value.parse().map_or(BindValue::Text(value), BindValue::Integer),
-        Wire::Float { value } => BindValue::Text(value.to_string()),
-        Wire::Text { value } | Wire::Blob { base64: value } => BindValue::Text(value),
+        HranaValue::Null => BindValue::Null,
+        HranaValue::Integer { value } => value.parse().map_or(BindValue::Text(value), BindValue::Integer),
+        HranaValue::Float { value } => BindValue::Text(value.to_string()),
+        HranaValue::Text { value } | HranaValue::Blob { base64: value } => BindValue::Text(value),
     }
 }
 
@@ -209,12 +209,14 @@ pub fn decode(value: Wire) -> BindValue {
 /// When it is not so.
 #[cfg(any(test, fuzzing))]
 pub fn feed(answer: &[u8]) {
-    let Ok(answer) = serde_json::from_slice::<Answer>(answer) else { return };
+    let Ok(answer) = serde_json::from_slice::<PipelineResponse>(answer) else { return };
     for outcome in answer.results {
         let results = match outcome {
-            Outcome::Ok { response: Response::Batch { result } } => result.step_results.into_iter().flatten().collect(),
-            Outcome::Ok { response: Response::Execute { result } } => vec![result],
-            Outcome::Ok { response: Response::Other } | Outcome::Error { .. } => continue,
+            StreamResult::Ok { response: StreamResponse::Batch { result } } => {
+                result.step_results.into_iter().flatten().collect()
+            }
+            StreamResult::Ok { response: StreamResponse::Execute { result } } => vec![result],
+            StreamResult::Ok { response: StreamResponse::Other } | StreamResult::Error { .. } => continue,
         };
         for value in results.into_iter().flat_map(|result| result.rows).flatten() {
             let value = decode(value);
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn a_pipeline_is_written_as_the_specification_says() {
-        let condition = Condition::And { conds: vec![Condition::Ok { step: 0 }, Condition::Ok { step: 1 }.negated()] };
+        let condition =
+            StepCondition::And { conds: vec![StepCondition::Ok { step: 0 }, StepCondition::Ok { step: 1 }.negated()] };
         let stmt = Stmt {
             sql: Some("x"),
             sql_id: None,
@@ -246,11 +249,11 @@ mod tests {
             want_rows: false,
         };
         let requests = [
-            Request::Batch { batch: Batch { steps: vec![Step { condition: Some(condition), stmt }] } },
-            Request::StoreSql { sql_id: 3, sql: "y" },
-            Request::Close,
+            StreamRequest::Batch { batch: StmtBatch { steps: vec![BatchStep { condition: Some(condition), stmt }] } },
+            StreamRequest::StoreSql { sql_id: 3, sql: "y" },
+            StreamRequest::Close,
         ];
-        let json = serde_json::to_string(&Pipeline { baton: Some("b"), requests: &requests }).unwrap();
+        let json = serde_json::to_string(&PipelineRequest { baton: Some("b"), requests: &requests }).unwrap();
         assert_eq!(
             json,
             r#"{"baton":"b","requests":[{"type":"batch","batch":{"steps":[{"condition":{"type":"and","conds":[{"type":"ok","step":0},{"type":"not","cond":{"type":"ok","step":1}}]},"stmt":{"sql":"x","args":[{"type":"integer","value":"-9223372036854775808"},{"type":"float","value":1.0},{"type":"blob","base64":"AA"},{"type":"null"}],"want_rows":false}}]}},{"type":"store_sql","sql_id":3,"sql":"y"},{"type":"close"}]}"#
@@ -273,10 +276,12 @@ mod tests {
             {"type":"ok","response":{"type":"batch","result":{"step_results":[{"cols":[],"rows":[[{"type":"integer","value":"7"}]],
               "affected_row_count":1,"last_insert_rowid":null,"rows_read":1},null],"step_errors":[null,{"message":"m","code":"SQLITE_BUSY"}]}}},
             {"type":"error","error":{"message":"m"}}]}"#;
-        let answer: Answer = serde_json::from_str(text).unwrap();
-        assert!(matches!(&answer.results[0], Outcome::Ok { response: Response::Other }));
-        let Outcome::Ok { response: Response::Batch { result } } = &answer.results[1] else { panic!("{answer:?}") };
-        assert_eq!(result.step_results[0].as_ref().unwrap().rows[0][0], Wire::Integer { value: "7".into() });
+        let answer: PipelineResponse = serde_json::from_str(text).unwrap();
+        assert!(matches!(&answer.results[0], StreamResult::Ok { response: StreamResponse::Other }));
+        let StreamResult::Ok { response: StreamResponse::Batch { result } } = &answer.results[1] else {
+            panic!("{answer:?}")
+        };
+        assert_eq!(result.step_results[0].as_ref().unwrap().rows[0][0], HranaValue::Integer { value: "7".into() });
         assert_eq!(result.step_errors[1].as_ref().unwrap().code.as_deref(), Some("SQLITE_BUSY"));
     }
 
@@ -285,8 +290,11 @@ mod tests {
     fn an_infinity_in_a_result_does_not_hide_the_commit() {
         let text = r#"{"results":[{"type":"ok","response":{"type":"batch","result":{"step_results":
             [{"rows":[[{"type":"float","value":null}]],"affected_row_count":1}],"step_errors":[null]}}}]}"#;
-        let answer: Answer = serde_json::from_str(text).unwrap();
-        assert!(matches!(&answer.results[0], Outcome::Ok { response: Response::Batch { .. } }), "{answer:?}");
+        let answer: PipelineResponse = serde_json::from_str(text).unwrap();
+        assert!(
+            matches!(&answer.results[0], StreamResult::Ok { response: StreamResponse::Batch { .. } }),
+            "{answer:?}"
+        );
     }
 
     proptest::proptest! {
@@ -301,7 +309,7 @@ mod tests {
             feed(&damaged);
             // Nested deeper than anybody means: refused by the parser, and no stack is used up.
             let bomb = format!("{{\"results\":{}{}}}", "[".repeat(deep + 129), "]".repeat(deep + 129));
-            proptest::prop_assert!(serde_json::from_str::<Answer>(&bomb).is_err());
+            proptest::prop_assert!(serde_json::from_str::<PipelineResponse>(&bomb).is_err());
         }
     }
 }

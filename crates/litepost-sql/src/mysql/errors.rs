@@ -4,25 +4,25 @@ use litepost_connect::one_line;
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use mysql_async::{DriverError, Error};
 
-use crate::Fault;
+use crate::SqlFault;
 
 /// Sorts an error of the driver.
-pub fn sort(error: &Error) -> Fault {
+pub fn sort(error: &Error) -> SqlFault {
     match error {
         Error::Server(e) => by_number(e.code, &e.state, &e.message),
         // The driver reads the text once more for parameters, and what it finds is no fault of the connection's.
         Error::Driver(DriverError::Params(_) | DriverError::MixedParams | DriverError::StmtParamsMismatch { .. }) => {
-            Fault::Rejected(Rejection::never("bind", one_line(error)))
+            SqlFault::Rejected(Rejection::never("bind", one_line(error)))
         }
-        _ => Fault::Unavailable(Unavailable::new(UnavailableKind::Connect, one_line(error))),
+        _ => SqlFault::Unavailable(Unavailable::new(UnavailableKind::Connect, one_line(error))),
     }
 }
 
 /// Sorts the error of an event's statement. A database that only this statement names holds its key, not the lane.
-pub fn of_statement(error: &Error) -> Fault {
+pub fn of_statement(error: &Error) -> SqlFault {
     match error {
         Error::Server(e) if matches!(e.code, 1044 | 1049) => {
-            Fault::Rejected(Rejection::hold(e.code.to_string(), &*e.message))
+            SqlFault::Rejected(Rejection::hold(e.code.to_string(), &*e.message))
         }
         other => sort(other),
     }
@@ -63,13 +63,13 @@ const MISSING: &[u16] = &[1146, 1054, 1305, 1142, 1143, 1370, 3098, 3100, 1105];
 /// Syntax; not preparable; too many parameters.
 const WRONG: &[u16] = &[1064, 1149, 1295, 1390];
 
-fn by_number(code: u16, state: &str, message: &str) -> Fault {
+fn by_number(code: u16, state: &str, message: &str) -> SqlFault {
     use UnavailableKind::{Busy, Connect, Denied, Server, Timeout};
-    let unavailable = |kind| Fault::Unavailable(Unavailable::new(kind, format!("{message} ({code})")));
+    let unavailable = |kind| SqlFault::Unavailable(Unavailable::new(kind, format!("{message} ({code})")));
     let name = code.to_string();
     // A trigger's SIGNAL may carry any number.
     if state.starts_with("45") {
-        return Fault::Rejected(Rejection::new(name, message));
+        return SqlFault::Rejected(Rejection::new(name, message));
     }
     let kinds = [(BUSY, Busy), (GONE, Connect), (LATE, Timeout), (UNABLE, Server), (DENIED, Denied)];
     for (codes, kind) in kinds.into_iter().chain([(PASSING, Busy), (BROKEN, Server)]) {
@@ -83,12 +83,12 @@ fn by_number(code: u16, state: &str, message: &str) -> Fault {
         // A client library's errors, passed on by a proxy; ProxySQL's own, and those of TiDB's storage.
         2000..=2999 | 9000..=9099 => unavailable(Connect),
         _ if [MISSING, MISSING_TOO, EXHAUSTED].iter().any(|codes| codes.contains(&code)) => {
-            Fault::Rejected(Rejection::hold(name, message))
+            SqlFault::Rejected(Rejection::hold(name, message))
         }
-        _ if WRONG.contains(&code) => Fault::Rejected(Rejection::never(name, message)),
+        _ if WRONG.contains(&code) => SqlFault::Rejected(Rejection::never(name, message)),
         _ if state.starts_with("08") => unavailable(Connect),
         _ if state.starts_with("40") => unavailable(Busy),
-        _ => Fault::Rejected(Rejection::new(name, message)),
+        _ => SqlFault::Rejected(Rejection::new(name, message)),
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
             (2003, UnavailableKind::Connect),
             (9001, UnavailableKind::Connect),
         ] {
-            assert!(matches!(by_number(code, "HY000", "m"), Fault::Unavailable(u) if u.kind == kind), "{code}");
+            assert!(matches!(by_number(code, "HY000", "m"), SqlFault::Unavailable(u) if u.kind == kind), "{code}");
         }
         for (code, retry) in [
             (1062, RetryHint::Policy),
@@ -137,10 +137,10 @@ mod tests {
             (1197, RetryHint::Hold),
             (1390, RetryHint::Never),
         ] {
-            assert!(matches!(by_number(code, "42000", "m"), Fault::Rejected(r) if r.retry == retry), "{code}");
+            assert!(matches!(by_number(code, "42000", "m"), SqlFault::Rejected(r) if r.retry == retry), "{code}");
         }
         // What the driver finds in the text of one statement ends no connection.
         let found = Error::Driver(DriverError::MixedParams);
-        assert!(matches!(sort(&found), Fault::Rejected(r) if r.retry == RetryHint::Never));
+        assert!(matches!(sort(&found), SqlFault::Rejected(r) if r.retry == RetryHint::Never));
     }
 }

@@ -37,7 +37,7 @@ const IGNORED: [&str; 20] = [
 
 /// The values of `ssl-mode`, weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Mode {
+enum TlsMode {
     Disabled,
     Preferred,
     Required,
@@ -49,13 +49,13 @@ enum Mode {
 #[derive(Clone, Debug)]
 pub struct MySqlUrl {
     opts: Redacted<Opts>,
-    tls: Tls,
+    tls: TlsOptions,
 }
 
 /// The URL's TLS options, apart from the driver's own (`require_ssl`).
 #[derive(Clone, Debug, Default)]
-struct Tls {
-    mode: Option<Mode>,
+struct TlsOptions {
+    mode: Option<TlsMode>,
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -81,7 +81,7 @@ impl MySqlUrl {
             return Err(litepost_connect::uri::AMBIGUOUS.into());
         }
         url.set_query(None);
-        let (mut tls, mut user, mut password) = (Tls::default(), None, None);
+        let (mut tls, mut user, mut password) = (TlsOptions::default(), None, None);
         for (name, value) in options {
             match name.to_ascii_lowercase().replace(['-', '_'], "").as_str() {
                 "sslca" | "sslrootcert" => tls.ca = Some(directory.join(value)),
@@ -132,20 +132,21 @@ impl MySqlUrl {
 
     /// Demands a checked certificate, signed by `ca` if given. Only an explicit `VERIFY_CA` leaves the host name out.
     pub(super) fn verified(mut self, ca: Option<PathBuf>) -> Result<Self, String> {
-        if self.tls.mode == Some(Mode::Disabled) {
+        if self.tls.mode == Some(TlsMode::Disabled) {
             return Err("disables TLS, but connection.tls or connection.tls_root_cert requires it".into());
         }
-        self.tls.mode = self.tls.mode.filter(|mode| *mode == Mode::VerifyCa).or(Some(Mode::VerifyIdentity));
+        self.tls.mode = self.tls.mode.filter(|mode| *mode == TlsMode::VerifyCa).or(Some(TlsMode::VerifyIdentity));
         self.tls.ca = ca.or(self.tls.ca);
         Ok(self)
     }
 
     /// The mode in effect; `None` leaves TLS to the driver's own options. As in MySQL's client, a CA is always used.
-    fn mode(&self) -> Option<Mode> {
-        let Tls { mode, ca, cert, .. } = &self.tls;
-        let drivers = self.opts().ssl_opts().map(|_| Mode::VerifyIdentity).filter(|_| mode.is_some() || ca.is_some());
-        let implied = ca.as_ref().map(|_| Mode::VerifyCa).or(cert.as_ref().map(|_| Mode::Required));
-        drivers.max(if *mode == Some(Mode::Disabled) { *mode } else { implied.max(*mode) })
+    fn mode(&self) -> Option<TlsMode> {
+        let TlsOptions { mode, ca, cert, .. } = &self.tls;
+        let drivers =
+            self.opts().ssl_opts().map(|_| TlsMode::VerifyIdentity).filter(|_| mode.is_some() || ca.is_some());
+        let implied = ca.as_ref().map(|_| TlsMode::VerifyCa).or(cert.as_ref().map(|_| TlsMode::Required));
+        drivers.max(if *mode == Some(TlsMode::Disabled) { *mode } else { implied.max(*mode) })
     }
 
     /// Connects.
@@ -154,10 +155,10 @@ impl MySqlUrl {
         let with = |ssl: Option<SslOpts>| Conn::new(OptsBuilder::from_opts(self.opts().clone()).ssl_opts(ssl));
         let mode = match self.mode() {
             None => return Conn::new(self.opts().clone()).await,
-            Some(Mode::Disabled) => return with(None).await,
+            Some(TlsMode::Disabled) => return with(None).await,
             Some(mode) => mode,
         };
-        let mut ssl = SslOpts::default().with_danger_accept_invalid_certs(mode < Mode::VerifyCa);
+        let mut ssl = SslOpts::default().with_danger_accept_invalid_certs(mode < TlsMode::VerifyCa);
         if let Some(ca) = &self.tls.ca {
             ssl = ssl.with_root_certs(vec![read(ca).await?.into()]).with_disable_built_in_roots(true);
         }
@@ -166,9 +167,11 @@ impl MySqlUrl {
             ssl = ssl.with_client_identity(Some(identity));
         }
         match with(Some(ssl.clone())).await {
-            Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if mode == Mode::Preferred => with(None).await,
+            Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if mode == TlsMode::Preferred => {
+                with(None).await
+            }
             // The driver's switch for this does not recognise the error of current rustls. The chain is checked again.
-            Err(error) if mode == Mode::VerifyCa => match presented_name(&one_line(&error)) {
+            Err(error) if mode == TlsMode::VerifyCa => match presented_name(&one_line(&error)) {
                 Some(name) => with(Some(ssl.with_danger_tls_hostname_override(Some(name)))).await,
                 None => Err(error),
             },
@@ -190,17 +193,17 @@ fn is_mode(key: &str) -> bool {
 }
 
 /// The least that such an option asks for.
-fn mode(key: &str, value: &str) -> Option<Mode> {
+fn mode(key: &str, value: &str) -> Option<TlsMode> {
     let value = value.to_ascii_lowercase().replace(['-', '_', ' ', '"', '\''], "");
     Some(match (key, value.as_str()) {
-        (_, "disabled" | "disable") | ("ssl" | "tls" | "usessl", "false" | "0") => Mode::Disabled,
-        (_, "preferred" | "prefer") | ("requiressl", "false") => Mode::Preferred,
+        (_, "disabled" | "disable") | ("ssl" | "tls" | "usessl", "false" | "0") => TlsMode::Disabled,
+        (_, "preferred" | "prefer") | ("requiressl", "false") => TlsMode::Preferred,
         (_, "required" | "require" | "skipverify" | "acceptinvalidcerts" | "{rejectunauthorized:false}")
         | ("usessl" | "requiressl", "true")
-        | ("verifyservercertificate" | "sslverifycert" | "sslverifyidentity", "false" | "0") => Mode::Required,
-        (_, "verifyca") | ("verifyservercertificate" | "sslverifycert", "true" | "1") => Mode::VerifyCa,
+        | ("verifyservercertificate" | "sslverifycert" | "sslverifyidentity", "false" | "0") => TlsMode::Required,
+        (_, "verifyca") | ("verifyservercertificate" | "sslverifycert", "true" | "1") => TlsMode::VerifyCa,
         (_, "verifyidentity" | "verifyfull" | "strict" | "{rejectunauthorized:true}")
-        | ("ssl" | "tls" | "sslverifyidentity", "true" | "1") => Mode::VerifyIdentity,
+        | ("ssl" | "tls" | "sslverifyidentity", "true" | "1") => TlsMode::VerifyIdentity,
         _ => return None,
     })
 }
@@ -226,19 +229,19 @@ mod tests {
             ("mysql://u:p@h/d", None),
             ("mysql://u:p@h/d?require_ssl=true&verify_identity=false", None),
             ("mysql://u:p@h/d?reconnect=true&charset=utf8mb4", None),
-            ("mariadb://u:p@h/d?ssl-mode=DISABLED&ssl-ca=ca.pem", Some(Mode::Disabled)),
-            ("mysql://u:p@h/d?sslmode=preferred", Some(Mode::Preferred)),
-            ("mysql://u:p@h:25060/d?ssl-mode=REQUIRED", Some(Mode::Required)),
-            ("mysql://u:p@h/d?ssl-mode=REQUIRED&ssl-ca=ca.pem", Some(Mode::VerifyCa)),
-            ("mysql://u:p@h/d?ssl-mode=PREFERRED&require_ssl=true", Some(Mode::VerifyIdentity)),
-            ("mysql://u:p@h/d?sslaccept=strict", Some(Mode::VerifyIdentity)),
-            ("mysql://u:p@h/d?ssl={\"rejectUnauthorized\":true}", Some(Mode::VerifyIdentity)),
-            ("mysql2://u:p@h/d?ssl_mode=verify_identity", Some(Mode::VerifyIdentity)),
+            ("mariadb://u:p@h/d?ssl-mode=DISABLED&ssl-ca=ca.pem", Some(TlsMode::Disabled)),
+            ("mysql://u:p@h/d?sslmode=preferred", Some(TlsMode::Preferred)),
+            ("mysql://u:p@h:25060/d?ssl-mode=REQUIRED", Some(TlsMode::Required)),
+            ("mysql://u:p@h/d?ssl-mode=REQUIRED&ssl-ca=ca.pem", Some(TlsMode::VerifyCa)),
+            ("mysql://u:p@h/d?ssl-mode=PREFERRED&require_ssl=true", Some(TlsMode::VerifyIdentity)),
+            ("mysql://u:p@h/d?sslaccept=strict", Some(TlsMode::VerifyIdentity)),
+            ("mysql://u:p@h/d?ssl={\"rejectUnauthorized\":true}", Some(TlsMode::VerifyIdentity)),
+            ("mysql2://u:p@h/d?ssl_mode=verify_identity", Some(TlsMode::VerifyIdentity)),
             (
                 "mysql+pymysql://u:p@h/d?ssl_ca=c&ssl_verify_cert=true&ssl_verify_identity=true",
-                Some(Mode::VerifyIdentity),
+                Some(TlsMode::VerifyIdentity),
             ),
-            ("jdbc:mysql://h/d?user=u&password=p&useSSL=true&requireSSL=false", Some(Mode::Required)),
+            ("jdbc:mysql://h/d?user=u&password=p&useSSL=true&requireSSL=false", Some(TlsMode::Required)),
         ] {
             let read = parse(url).unwrap();
             assert_eq!(read.mode(), mode, "{url}");

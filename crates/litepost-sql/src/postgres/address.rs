@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio_postgres::Config;
 use tokio_postgres::config::SslNegotiation;
 
-use super::conninfo::{self, Keywords};
-use super::tls::{Mode, Tls};
+use super::conninfo::{self, ConninfoOptions};
+use super::tls::{TlsMode, TlsOptions};
 
 /// Options that the driver reads as libpq does.
 const DRIVER: [&str; 9] = [
@@ -46,10 +46,10 @@ const IGNORED: [&str; 13] = [
 pub struct PostgresAddress {
     /// Everything except the servers, TLS and `options`.
     pub(super) config: Config,
-    pub(super) servers: Vec<Server>,
+    pub(super) servers: Vec<HostEntry>,
     pub(super) shuffle: bool,
-    pub(super) wanted: Wanted,
-    pub(super) tls: Tls,
+    pub(super) wanted: TargetSessionAttrs,
+    pub(super) tls: TlsOptions,
     /// The startup parameter of that name.
     pub(super) options: Option<String>,
     /// The settings in `options`.
@@ -65,16 +65,15 @@ impl std::fmt::Debug for PostgresAddress {
 }
 
 /// One entry of the host list.
-pub(super) struct Server {
+pub(super) struct HostEntry {
     /// A name, an address, or the directory of a Unix socket.
     pub(super) host: String,
     pub(super) address: Option<IpAddr>,
     pub(super) port: u16,
 }
 
-/// `target_session_attrs`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum TargetSessionAttrs {
     Any,
     ReadWrite,
     ReadOnly,
@@ -83,10 +82,9 @@ pub(super) enum Wanted {
     PreferStandby,
 }
 
-/// Options that have not been read yet.
-struct Unread(Keywords);
+struct UnreadOptions(ConninfoOptions);
 
-impl Unread {
+impl UnreadOptions {
     /// An empty value counts as none.
     fn text(&mut self, key: &str) -> Result<Option<String>, String> {
         let value = self.0.remove(key).filter(|value| !value.is_empty());
@@ -129,15 +127,15 @@ fn invalid(key: &str) -> String {
 impl PostgresAddress {
     /// Reads a URL or a `keyword=value` list. Relative file names start at `directory`.
     pub fn parse(text: &str, directory: &Path, application_name: &str) -> Result<Self, String> {
-        let mut unread = Unread(conninfo::parse(text)?);
+        let mut unread = UnreadOptions(conninfo::parse(text)?);
         let config = driver(&mut unread, application_name)?;
         let wanted = [
-            ("any", Wanted::Any),
-            ("read-write", Wanted::ReadWrite),
-            ("read-only", Wanted::ReadOnly),
-            ("primary", Wanted::Primary),
-            ("standby", Wanted::Standby),
-            ("prefer-standby", Wanted::PreferStandby),
+            ("any", TargetSessionAttrs::Any),
+            ("read-write", TargetSessionAttrs::ReadWrite),
+            ("read-only", TargetSessionAttrs::ReadOnly),
+            ("primary", TargetSessionAttrs::Primary),
+            ("standby", TargetSessionAttrs::Standby),
+            ("prefer-standby", TargetSessionAttrs::PreferStandby),
         ];
         let mut options = unread.text("options")?;
         // Prisma's spelling of the search path.
@@ -148,7 +146,7 @@ impl PostgresAddress {
         let address = Self {
             servers: servers(&mut unread)?,
             shuffle: unread.choice("load_balance_hosts", &[("disable", false), ("random", true)])?.unwrap_or(false),
-            wanted: unread.choice("target_session_attrs", &wanted)?.unwrap_or(Wanted::Any),
+            wanted: unread.choice("target_session_attrs", &wanted)?.unwrap_or(TargetSessionAttrs::Any),
             tls: tls(&mut unread, directory, config.get_ssl_negotiation() == SslNegotiation::Direct)?,
             settings: conninfo::settings(options.as_deref().unwrap_or_default()),
             options,
@@ -166,7 +164,7 @@ impl PostgresAddress {
     }
 }
 
-fn driver(unread: &mut Unread, application_name: &str) -> Result<Config, String> {
+fn driver(unread: &mut UnreadOptions, application_name: &str) -> Result<Config, String> {
     let mut pairs = Vec::new();
     for key in DRIVER {
         let value = unread.text(key)?;
@@ -190,7 +188,7 @@ fn driver(unread: &mut Unread, application_name: &str) -> Result<Config, String>
     Ok(config)
 }
 
-fn servers(unread: &mut Unread) -> Result<Vec<Server>, String> {
+fn servers(unread: &mut UnreadOptions) -> Result<Vec<HostEntry>, String> {
     let (hosts, addresses, ports) = (unread.list("host")?, unread.list("hostaddr")?, unread.list("port")?);
     let count = hosts.len().max(addresses.len());
     if [hosts.len(), addresses.len()].iter().any(|len| ![0, count].contains(len))
@@ -199,10 +197,10 @@ fn servers(unread: &mut Unread) -> Result<Vec<Server>, String> {
         return Err("`host`, `hostaddr` and `port` list different numbers of servers".to_owned());
     }
     let entry = |list: &[String], at: usize| list.get(at).filter(|entry| !entry.is_empty()).cloned();
-    let server = |at: usize| -> Result<Server, String> {
+    let server = |at: usize| -> Result<HostEntry, String> {
         let host = entry(&hosts, at).or(entry(&addresses, at));
         let port = entry(&ports, if ports.len() == 1 { 0 } else { at });
-        Ok(Server {
+        Ok(HostEntry {
             host: host.ok_or("has no host; use postgres://user:password@host:port/database")?,
             address: entry(&addresses, at).map(|text| text.parse().map_err(|_| invalid("hostaddr"))).transpose()?,
             port: port.map_or(Ok(5432), |text| text.parse().map_err(|_| invalid("port")))?,
@@ -211,27 +209,28 @@ fn servers(unread: &mut Unread) -> Result<Vec<Server>, String> {
     (0..count.max(1)).map(server).collect()
 }
 
-fn tls(unread: &mut Unread, directory: &Path, direct: bool) -> Result<Tls, String> {
+fn tls(unread: &mut UnreadOptions, directory: &Path, direct: bool) -> Result<TlsOptions, String> {
     let modes = [
-        ("disable", Mode::Disable),
-        ("allow", Mode::Allow),
-        ("prefer", Mode::Prefer),
-        ("require", Mode::Require),
-        ("no-verify", Mode::Require),
-        ("verify-ca", Mode::VerifyCa),
-        ("verify-full", Mode::VerifyFull),
+        ("disable", TlsMode::Disable),
+        ("allow", TlsMode::Allow),
+        ("prefer", TlsMode::Prefer),
+        ("require", TlsMode::Require),
+        ("no-verify", TlsMode::Require),
+        ("verify-ca", TlsMode::VerifyCa),
+        ("verify-full", TlsMode::VerifyFull),
     ];
-    let switch = [("true", Mode::Require), ("1", Mode::Require), ("false", Mode::Prefer), ("0", Mode::Prefer)];
+    let switch =
+        [("true", TlsMode::Require), ("1", TlsMode::Require), ("false", TlsMode::Prefer), ("0", TlsMode::Prefer)];
     let mode =
         unread.choice("sslmode", &modes)?.or(unread.choice("ssl", &switch)?).or(unread.choice("requiressl", &switch)?);
     let root = unread.text("sslrootcert")?;
     let system = root.as_deref() == Some("system");
     let mode = match mode {
-        None | Some(Mode::VerifyFull) if system => Mode::VerifyFull,
+        None | Some(TlsMode::VerifyFull) if system => TlsMode::VerifyFull,
         Some(_) if system => return Err("sslrootcert=system needs sslmode=verify-full".to_owned()),
-        mode => mode.unwrap_or(Mode::Prefer),
+        mode => mode.unwrap_or(TlsMode::Prefer),
     };
-    if direct && mode < Mode::Require {
+    if direct && mode < TlsMode::Require {
         return Err("sslnegotiation=direct needs sslmode=require or stricter".to_owned());
     }
     let mut file = |key: &str| unread.text(key).map(|name| name.map(|name| directory.join(name)));
@@ -240,7 +239,7 @@ fn tls(unread: &mut Unread, directory: &Path, direct: bool) -> Result<Tls, Strin
         return Err("sslkey needs sslcert".to_owned());
     }
     let versions = [("TLSv1", false), ("TLSv1.1", false), ("TLSv1.2", false), ("TLSv1.3", true)];
-    Ok(Tls {
+    Ok(TlsOptions {
         mode,
         root: root.filter(|_| !system).map(|name| directory.join(name)),
         configured_root: None,
@@ -264,11 +263,11 @@ mod tests {
     #[test]
     fn the_urls_of_hosting_consoles_are_accepted() {
         for (query, mode) in [
-            ("sslmode=require&channel_binding=require&options=endpoint%3Dep-1", Mode::Require),
-            ("pgbouncer=true&connection_limit=1&supa=base-pooler.x&schema=public", Mode::Prefer),
-            ("sslmode=verify-full&sslrootcert=global-bundle.pem", Mode::VerifyFull),
-            ("sslrootcert=system&sslnegotiation=direct", Mode::VerifyFull),
-            ("ssl=true&gssencmode=disable&keepalives_count=3&connect_timeout=15", Mode::Require),
+            ("sslmode=require&channel_binding=require&options=endpoint%3Dep-1", TlsMode::Require),
+            ("pgbouncer=true&connection_limit=1&supa=base-pooler.x&schema=public", TlsMode::Prefer),
+            ("sslmode=verify-full&sslrootcert=global-bundle.pem", TlsMode::VerifyFull),
+            ("sslrootcert=system&sslnegotiation=direct", TlsMode::VerifyFull),
+            ("ssl=true&gssencmode=disable&keepalives_count=3&connect_timeout=15", TlsMode::Require),
         ] {
             let address = parse(&format!("postgresql://postgres.ref:secret@db.example:6543/postgres?{query}")).unwrap();
             assert_eq!((address.tls.mode, address.servers[0].port), (mode, 6543), "{query}");

@@ -15,12 +15,12 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::address::{PostgresAddress, Server, Wanted};
+use super::address::{HostEntry, PostgresAddress, TargetSessionAttrs};
 use super::errors::refused;
-use super::tls::Mode;
+use super::tls::TlsMode;
 
 /// An open connection.
-pub struct Connected {
+pub struct OpenConnection {
     /// The driver's client.
     pub client: Client,
     /// Whether TLS is used with a certificate that could not be verified.
@@ -34,7 +34,7 @@ impl PostgresAddress {
     pub async fn connect(&self, timeout: Duration) -> Result<Client, Unavailable> {
         const APPLIED: &str =
             "SELECT pg_catalog.current_setting($1, true) IS NOT DISTINCT FROM pg_catalog.set_config($1, $2, true)";
-        let Connected { client, settings, .. } = self.open(timeout).await?;
+        let OpenConnection { client, settings, .. } = self.open(timeout).await?;
         for (at, (name, value)) in settings.iter().enumerate() {
             let row = client.query_typed_one(APPLIED, &[(name, Type::TEXT), (value, Type::TEXT)]).await;
             let applied: bool = row.and_then(|row| row.try_get(0)).map_err(|error| refused(&error))?;
@@ -49,9 +49,9 @@ impl PostgresAddress {
         Ok(client)
     }
 
-    /// Connects. The caller applies [`Connected::settings`].
-    pub async fn open(&self, timeout: Duration) -> Result<Connected, Unavailable> {
-        let mut servers: Vec<&Server> = self.servers.iter().collect();
+    /// Connects. The caller applies [`OpenConnection::settings`].
+    pub async fn open(&self, timeout: Duration) -> Result<OpenConnection, Unavailable> {
+        let mut servers: Vec<&HostEntry> = self.servers.iter().collect();
         if self.shuffle {
             servers.sort_by_cached_key(|_| rng::identity());
         }
@@ -67,7 +67,7 @@ impl PostgresAddress {
             });
             match answer {
                 Ok((connected, None)) => return Ok(connected),
-                Ok((connected, Some(_))) if self.wanted == Wanted::PreferStandby => {
+                Ok((connected, Some(_))) if self.wanted == TargetSessionAttrs::PreferStandby => {
                     primary = primary.or(Some(connected));
                 }
                 Ok((_, Some(role))) => {
@@ -86,7 +86,7 @@ impl PostgresAddress {
     }
 
     /// With the server's role, when that is not the wanted one.
-    async fn open_server(&self, server: &Server) -> Result<(Connected, Option<&'static str>), Unavailable> {
+    async fn open_server(&self, server: &HostEntry) -> Result<(OpenConnection, Option<&'static str>), Unavailable> {
         let untrusted = Arc::new(AtomicBool::new(false));
         let tls = self
             .tls
@@ -101,11 +101,11 @@ impl PostgresAddress {
         let client = client.map_err(|error| refused(&error))?;
         let role = self.unwanted_role(&client).await.map_err(|error| refused(&error))?;
         let settings = self.local_settings(&client, with_options).await.map_err(|error| refused(&error))?;
-        Ok((Connected { client, untrusted: untrusted.load(Ordering::Relaxed), settings }, role))
+        Ok((OpenConnection { client, untrusted: untrusted.load(Ordering::Relaxed), settings }, role))
     }
 
     /// Tries the transports of `sslmode` in libpq's order.
-    async fn log_in(&self, server: &Server, tls: &MakeRustlsConnect, with_options: bool) -> Result<Client, Error> {
+    async fn log_in(&self, server: &HostEntry, tls: &MakeRustlsConnect, with_options: bool) -> Result<Client, Error> {
         let mut config = self.config.clone();
         config.host(&server.host).port(server.port);
         if let Some(address) = server.address {
@@ -116,10 +116,10 @@ impl PostgresAddress {
         }
         let (first, second) = match self.tls.mode {
             _ if server.host.starts_with('/') && server.address.is_none() => (SslMode::Disable, None),
-            Mode::Disable => (SslMode::Disable, None),
-            Mode::Allow => (SslMode::Disable, Some(SslMode::Require)),
-            Mode::Prefer => (SslMode::Prefer, (!self.tls.verifies()).then_some(SslMode::Disable)),
-            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => (SslMode::Require, None),
+            TlsMode::Disable => (SslMode::Disable, None),
+            TlsMode::Allow => (SslMode::Disable, Some(SslMode::Require)),
+            TlsMode::Prefer => (SslMode::Prefer, (!self.tls.verifies()).then_some(SslMode::Disable)),
+            TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => (SslMode::Require, None),
         };
         config.ssl_mode(first);
         let (client, connection) = match (config.connect(tls.clone()).await, second) {
@@ -140,16 +140,16 @@ impl PostgresAddress {
     async fn unwanted_role(&self, client: &Client) -> Result<Option<&'static str>, Error> {
         const ROLE: &str =
             "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('transaction_read_only') = 'on'";
-        if self.wanted == Wanted::Any {
+        if self.wanted == TargetSessionAttrs::Any {
             return Ok(None);
         }
         let row = client.query_typed_one(ROLE, &[]).await?;
         let (standby, read_only): (bool, bool) = (row.try_get(0)?, row.try_get(1)?);
         Ok(match self.wanted {
-            Wanted::ReadWrite if read_only => Some("read-only"),
-            Wanted::ReadOnly if !read_only => Some("writable"),
-            Wanted::Primary if standby => Some("a standby"),
-            Wanted::Standby | Wanted::PreferStandby if !standby => Some("a primary"),
+            TargetSessionAttrs::ReadWrite if read_only => Some("read-only"),
+            TargetSessionAttrs::ReadOnly if !read_only => Some("writable"),
+            TargetSessionAttrs::Primary if standby => Some("a standby"),
+            TargetSessionAttrs::Standby | TargetSessionAttrs::PreferStandby if !standby => Some("a primary"),
             _ => None,
         })
     }

@@ -5,18 +5,18 @@
 use std::collections::BTreeMap;
 
 /// Keywords and their values. Values are bytes because a percent-encoded password need not be UTF-8.
-pub(super) type Keywords = BTreeMap<String, Vec<u8>>;
+pub(super) type ConninfoOptions = BTreeMap<String, Vec<u8>>;
 
 /// Reads either form.
-pub(super) fn parse(text: &str) -> Result<Keywords, String> {
+pub(super) fn parse(text: &str) -> Result<ConninfoOptions, String> {
     match text.trim_start().strip_prefix("postgres://").or_else(|| text.trim_start().strip_prefix("postgresql://")) {
         Some(rest) => url(rest),
         None => keywords(text),
     }
 }
 
-fn url(mut rest: &str) -> Result<Keywords, String> {
-    let mut found = Keywords::new();
+fn url(mut rest: &str) -> Result<ConninfoOptions, String> {
+    let mut found = ConninfoOptions::new();
     let is_query = |before: &str| {
         before
             .split_once('?')
@@ -48,7 +48,7 @@ fn url(mut rest: &str) -> Result<Keywords, String> {
     for (keyword, value) in [("host", hosts.join(",")), ("port", ports.join(",")), ("dbname", database.to_owned())] {
         found.insert(keyword.to_owned(), decoded(&value));
     }
-    let mut parameters = Keywords::new();
+    let mut parameters = ConninfoOptions::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (keyword, value) = pair.split_once('=').ok_or("a query parameter has no `=`")?;
         add(&mut parameters, &String::from_utf8_lossy(&decoded(keyword)), decoded(value));
@@ -57,8 +57,8 @@ fn url(mut rest: &str) -> Result<Keywords, String> {
     Ok(found)
 }
 
-fn keywords(text: &str) -> Result<Keywords, String> {
-    let mut found = Keywords::new();
+fn keywords(text: &str) -> Result<ConninfoOptions, String> {
+    let mut found = ConninfoOptions::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let expected = "expected postgres://user:password@host:port/database, or keyword=value pairs";
@@ -81,7 +81,7 @@ fn keywords(text: &str) -> Result<Keywords, String> {
 }
 
 /// A repeated host, address or port adds a server. Any other keyword replaces its earlier value.
-fn add(found: &mut Keywords, keyword: &str, value: Vec<u8>) {
+fn add(found: &mut ConninfoOptions, keyword: &str, value: Vec<u8>) {
     match found.get_mut(keyword) {
         Some(list) if ["host", "hostaddr", "port"].contains(&keyword) => {
             list.push(b',');

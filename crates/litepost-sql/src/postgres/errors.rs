@@ -4,10 +4,10 @@ use litepost_connect::one_line;
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use tokio_postgres::error::{DbError, Severity};
 
-use crate::Fault;
+use crate::SqlFault;
 
 /// Sorts an error of the driver.
-pub fn sort(error: &tokio_postgres::Error) -> Fault {
+pub fn sort(error: &tokio_postgres::Error) -> SqlFault {
     let message = one_line(error);
     match error.as_db_error() {
         Some(db) => {
@@ -20,9 +20,9 @@ pub fn sort(error: &tokio_postgres::Error) -> Fault {
         // The words of rustls; its error is deep in those of others.
         None if message.contains("invalid peer certificate") => {
             let ways = "name the host as its certificate does, and give its authority with sslrootcert in the URL";
-            Fault::Unavailable(Unavailable::new(UnavailableKind::Denied, format!("{message}; {ways}")))
+            SqlFault::Unavailable(Unavailable::new(UnavailableKind::Denied, format!("{message}; {ways}")))
         }
-        None => Fault::Unavailable(Unavailable::new(UnavailableKind::Connect, message)),
+        None => SqlFault::Unavailable(Unavailable::new(UnavailableKind::Connect, message)),
     }
 }
 
@@ -32,29 +32,32 @@ pub fn refused(error: &tokio_postgres::Error) -> Unavailable {
     // PgBouncer reports a failed login as a protocol violation, and the driver reports a missing password without a code.
     let failed = ["authentication failed", "no such user", "password missing"].iter().any(|words| said.contains(words));
     match sort(error) {
-        Fault::Unavailable(u) if failed && u.kind != UnavailableKind::Denied => {
+        SqlFault::Unavailable(u) if failed && u.kind != UnavailableKind::Denied => {
             Unavailable::new(UnavailableKind::Denied, format!("{}: the login was refused (28000)", u.message))
         }
-        Fault::Unavailable(u) => u,
-        Fault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
+        SqlFault::Unavailable(u) => u,
+        SqlFault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
     }
 }
 
 /// Routine names, unlike messages, are not translated.
-fn by_cause(error: &DbError, message: String) -> Fault {
+fn by_cause(error: &DbError, message: String) -> SqlFault {
     let state = error.code().code();
-    let server =
-        |message: &str| Fault::Unavailable(Unavailable::new(UnavailableKind::Server, format!("{message} ({state})")));
+    let server = |message: &str| {
+        SqlFault::Unavailable(Unavailable::new(UnavailableKind::Server, format!("{message} ({state})")))
+    };
     match (state, error.routine().unwrap_or_default()) {
         // No partition takes the row yet.
-        ("23514", "ExecFindPartition") => Fault::Rejected(Rejection::hold(state, message)),
+        ("23514", "ExecFindPartition") => SqlFault::Rejected(Rejection::hold(state, message)),
         // Wraparound protection, or a table at its size limit.
         ("54000", "GetNewTransactionId" | "GetNewMultiXactId" | "mdextend" | "mdzeroextend") => server(&message),
         // The event relies on the session of an earlier one.
-        ("55000", "lastval" | "currval_oid") => Fault::Rejected(Rejection::new(state, message)),
+        ("55000", "lastval" | "currval_oid") => SqlFault::Rejected(Rejection::new(state, message)),
         _ => match by_state(state, message) {
             // The server or a pooler has ended the connection.
-            Fault::Rejected(r) if error.parsed_severity() != Some(Severity::Error) && error.severity() != "ERROR" => {
+            SqlFault::Rejected(r)
+                if error.parsed_severity() != Some(Severity::Error) && error.severity() != "ERROR" =>
+            {
                 server(&r.message)
             }
             fault => fault,
@@ -62,12 +65,12 @@ fn by_cause(error: &DbError, message: String) -> Fault {
     }
 }
 
-fn by_state(state: &str, message: String) -> Fault {
+fn by_state(state: &str, message: String) -> SqlFault {
     use UnavailableKind::{Busy, Connect, Denied, Server, Timeout};
-    let unavailable = |kind| Fault::Unavailable(Unavailable::new(kind, format!("{message} ({state})")));
+    let unavailable = |kind| SqlFault::Unavailable(Unavailable::new(kind, format!("{message} ({state})")));
     match state {
         // The one member of class 40 that a retry cannot cure.
-        "40002" => Fault::Rejected(Rejection::new(state, message)),
+        "40002" => SqlFault::Rejected(Rejection::new(state, message)),
         // A pooler has lost a statement or handed over a failed transaction; lock not available, too many connections, old snapshot.
         "26000" | "25P02" | "55P03" | "53300" | "72000" => unavailable(Busy),
         "57014" | "25P03" | "25P04" | "57P05" => unavailable(Timeout),
@@ -75,21 +78,21 @@ fn by_state(state: &str, message: String) -> Fault {
         "3D000" | "0P000" => unavailable(Denied),
         // Missing: table, column, schema, function, type, the index of ON CONFLICT; and the right to use one.
         "42P01" | "42703" | "3F000" | "42883" | "42704" | "42501" | "42P10" => {
-            Fault::Rejected(Rejection::hold(state, message))
+            SqlFault::Rejected(Rejection::hold(state, message))
         }
         // An internal error in this statement (an extension's, as a rule); the others of its class are about the server's data.
         // Also an exhausted sequence, and names that another client of a pool has left behind.
-        "XX000" | "2200H" | "42P05" | "42P03" => Fault::Rejected(Rejection::hold(state, message)),
+        "XX000" | "2200H" | "42P05" | "42P03" => SqlFault::Rejected(Rejection::hold(state, message)),
         // A syntax error; a statement that cannot run in a transaction.
-        "42601" | "25001" => Fault::Rejected(Rejection::never(state, message)),
+        "42601" | "25001" => SqlFault::Rejected(Rejection::never(state, message)),
         _ => match state.get(..2) {
             Some("08") => unavailable(Connect),
             Some("40") => unavailable(Busy),
             Some("28") => unavailable(Denied),
             Some("53" | "57" | "58" | "XX" | "F0") => unavailable(Server),
             // An object is in use or not ready (no replica identity, an uncommitted enum value); a foreign server fails.
-            Some("55" | "HV") => Fault::Rejected(Rejection::hold(state, message)),
-            _ => Fault::Rejected(Rejection::new(state, message)),
+            Some("55" | "HV") => SqlFault::Rejected(Rejection::hold(state, message)),
+            _ => SqlFault::Rejected(Rejection::new(state, message)),
         },
     }
 }
@@ -117,7 +120,7 @@ mod tests {
             ("72000", UnavailableKind::Busy),
             ("28P01", UnavailableKind::Denied),
         ] {
-            assert!(matches!(by_state(state, "m".into()), Fault::Unavailable(u) if u.kind == kind), "{state}");
+            assert!(matches!(by_state(state, "m".into()), SqlFault::Unavailable(u) if u.kind == kind), "{state}");
         }
         for (state, retry) in [
             ("23505", RetryHint::Policy),
@@ -131,7 +134,7 @@ mod tests {
             ("HV00N", RetryHint::Hold),
             ("25001", RetryHint::Never),
         ] {
-            assert!(matches!(by_state(state, "m".into()), Fault::Rejected(r) if r.retry == retry), "{state}");
+            assert!(matches!(by_state(state, "m".into()), SqlFault::Rejected(r) if r.retry == retry), "{state}");
         }
     }
 }

@@ -20,9 +20,9 @@ use litepost_engine::inspect::InspectionFinding;
 use serde::Deserialize;
 
 pub use self::address::PostgresAddress;
-pub use self::connect::Connected;
+pub use self::connect::OpenConnection;
 #[doc(hidden)]
-pub use self::outbox::Sharing;
+pub use self::outbox::PoolKey;
 use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
 
 const UNTRUSTED: &str = "the connection is encrypted, but the server's certificate is not trusted";
@@ -77,7 +77,7 @@ impl Database {
     }
 
     /// Connects in order to write. The first connection with an untrusted certificate logs a warning.
-    pub async fn connect(&self) -> Result<Connected, Unavailable> {
+    pub async fn connect(&self) -> Result<OpenConnection, Unavailable> {
         let connected = self.address.open(self.limits.connect).await?;
         if connected.untrusted {
             self.warned.call_once(|| tracing::warn!(destination = %self.destination, "{UNTRUSTED}; {TRUST}"));
@@ -86,7 +86,7 @@ impl Database {
     }
 }
 
-impl Connected {
+impl OpenConnection {
     /// The same warning as a finding.
     pub fn tls_finding(&self) -> Option<InspectionFinding> {
         self.untrusted.then(|| InspectionFinding::weaker(UNTRUSTED, TRUST))

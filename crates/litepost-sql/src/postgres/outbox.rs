@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use litepost_connect::uri::AMBIGUOUS;
 
-use super::address::{PostgresAddress, Server};
+use super::address::{HostEntry, PostgresAddress};
 use super::conninfo;
 
 /// Keyed, because the hash of a login covers its password.
@@ -17,7 +17,7 @@ static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 /// Which outboxes can use each other's connections.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct Sharing {
+pub struct PoolKey {
     /// The hosts and ports.
     pub server: String,
     /// Equal within a process for addresses that differ only in the value of `search_path`.
@@ -60,16 +60,16 @@ impl PostgresAddress {
 
     /// `url` and `directory` are those that this address was read from.
     #[doc(hidden)]
-    pub fn sharing(&self, url: &str, directory: &Path) -> Result<Sharing, String> {
+    pub fn sharing(&self, url: &str, directory: &Path) -> Result<PoolKey, String> {
         let mut keywords = conninfo::parse(url)?;
         keywords.retain(|key, _| key != "schema" && key != "options");
         let options = self.options.as_deref().map(conninfo::without_search_path);
         let login = HASHER.hash_one((keywords, options, directory, self.config.get_password()));
-        Ok(Sharing { server: self.server_list(), login, search_path: self.search_path().cloned() })
+        Ok(PoolKey { server: self.server_list(), login, search_path: self.search_path().cloned() })
     }
 
     fn server_list(&self) -> String {
-        let server = |server: &Server| match &server.host {
+        let server = |server: &HostEntry| match &server.host {
             host if host.contains(':') => format!("[{host}]:{}", server.port),
             host => format!("{}:{}", host.replace('/', "%2F"), server.port),
         };

@@ -20,7 +20,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 /// `sslmode`, from the weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Mode {
+pub(super) enum TlsMode {
     Disable,
     Allow,
     Prefer,
@@ -29,9 +29,8 @@ pub(super) enum Mode {
     VerifyFull,
 }
 
-/// The TLS options of a connection.
-pub(super) struct Tls {
-    pub(super) mode: Mode,
+pub(super) struct TlsOptions {
+    pub(super) mode: TlsMode,
     /// `sslrootcert`, unless it is `system`.
     pub(super) root: Option<PathBuf>,
     /// `connection.tls_root_cert`. It also requires the host name to match, except with `verify-ca`.
@@ -46,16 +45,16 @@ pub(super) struct Tls {
     pub(super) alpn: bool,
 }
 
-impl Tls {
+impl TlsOptions {
     /// Whether an untrusted certificate is refused.
     pub(super) fn verifies(&self) -> bool {
-        self.mode >= Mode::VerifyCa || self.root.is_some() || self.configured_root.is_some()
+        self.mode >= TlsMode::VerifyCa || self.root.is_some() || self.configured_root.is_some()
     }
 
     /// The driver's connector. It sets `untrusted` when it accepts a certificate that it cannot verify.
     pub(super) fn connector(&self, untrusted: Arc<AtomicBool>) -> Result<MakeRustlsConnect, String> {
         let provider = Arc::new(crypto::ring::default_provider());
-        let used = self.mode != Mode::Disable;
+        let used = self.mode != TlsMode::Disable;
         let root = self.configured_root.as_ref().or(self.root.as_ref()).filter(|_| used);
         let pinned: Vec<CertificateDer<'static>> = root.map(|path| read(path)).transpose()?.unwrap_or_default();
         let mut roots = RootCertStore::empty();
@@ -73,11 +72,16 @@ impl Tls {
         };
         // Any site can get a certificate from a public authority, so without a root of one's own the name must match.
         let check_name = root.is_none()
-            || self.mode == Mode::VerifyFull
-            || self.configured_root.is_some() && self.mode != Mode::VerifyCa;
+            || self.mode == TlsMode::VerifyFull
+            || self.configured_root.is_some() && self.mode != TlsMode::VerifyCa;
         let algorithms = provider.signature_verification_algorithms;
-        let verifier =
-            Verifier { chain, pinned, check_name, untrusted: (!self.verifies()).then_some(untrusted), algorithms };
+        let verifier = CertificateVerifier {
+            chain,
+            pinned,
+            check_name,
+            untrusted: (!self.verifies()).then_some(untrusted),
+            algorithms,
+        };
         let versions = if self.only_tls13 { &[&rustls::version::TLS13][..] } else { rustls::ALL_VERSIONS };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions);
         let builder =
@@ -113,7 +117,7 @@ fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct CertificateVerifier {
     chain: Option<Arc<WebPkiServerVerifier>>,
     /// The certificates of the root file. A self-signed server presents one of them.
     pinned: Vec<CertificateDer<'static>>,
@@ -123,7 +127,7 @@ struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

@@ -6,56 +6,58 @@
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use rusqlite::ffi;
 
-use crate::Fault;
+use crate::SqlFault;
 use crate::dialect::may_compile_later;
 
-impl From<rusqlite::Error> for Fault {
+impl From<rusqlite::Error> for SqlFault {
     fn from(e: rusqlite::Error) -> Self {
         classify(&e)
     }
 }
 
 /// Sorts an error from executing an event's statement.
-pub fn classify(e: &rusqlite::Error) -> Fault {
+pub fn classify(e: &rusqlite::Error) -> SqlFault {
     let Some(code) = code_of(e) else {
-        return Fault::Rejected(Rejection::never("driver", e.to_string()));
+        return SqlFault::Rejected(Rejection::never("driver", e.to_string()));
     };
     let message = message_of(e);
     let name = name_of(code);
     match code & 0xff {
         // SQLITE_ERROR: it compiles, so it failed at its own values.
         ffi::SQLITE_CONSTRAINT | ffi::SQLITE_MISMATCH | ffi::SQLITE_ERROR => {
-            Fault::Rejected(Rejection::new(name, message))
+            SqlFault::Rejected(Rejection::new(name, message))
         }
-        ffi::SQLITE_TOOBIG | ffi::SQLITE_RANGE => Fault::Rejected(Rejection::never(name, message)),
+        ffi::SQLITE_TOOBIG | ffi::SQLITE_RANGE => SqlFault::Rejected(Rejection::never(name, message)),
         // The connection's authorizer, see `guard`.
-        ffi::SQLITE_AUTH => Fault::Rejected(Rejection::never(
+        ffi::SQLITE_AUTH => SqlFault::Rejected(Rejection::never(
             name,
             format!(
                 "{message}: a statement event may not begin or end transactions, attach files, set pragmas, create \
                  temporary objects, or access the ledger"
             ),
         )),
-        _ => Fault::Unavailable(unavailable(e)),
+        _ => SqlFault::Unavailable(unavailable(e)),
     }
 }
 
 /// Sorts an error from compiling an event's statement. `SQLITE_ERROR` then means that the text is no SQL (the grammar
 /// tells), or that something it names is missing in the target.
-pub fn compiling(e: &rusqlite::Error, sql: &str) -> Fault {
+pub fn compiling(e: &rusqlite::Error, sql: &str) -> SqlFault {
     match code_of(e) {
-        Some(code) if code & 0xff == ffi::SQLITE_ERROR => Fault::Rejected(if may_compile_later(sql, &message_of(e)) {
-            Rejection::hold(name_of(code), message_of(e))
-        } else {
-            Rejection::never(name_of(code), message_of(e))
-        }),
+        Some(code) if code & 0xff == ffi::SQLITE_ERROR => {
+            SqlFault::Rejected(if may_compile_later(sql, &message_of(e)) {
+                Rejection::hold(name_of(code), message_of(e))
+            } else {
+                Rejection::never(name_of(code), message_of(e))
+            })
+        }
         _ => classify(e),
     }
 }
 
 /// Sorts an error from running a statement that was compiled earlier. SQLite compiles it again after DDL, and reports a
 /// table that has gone since then as an error of the run.
-pub fn running(db: &rusqlite::Connection, e: &rusqlite::Error, sql: &str) -> Fault {
+pub fn running(db: &rusqlite::Connection, e: &rusqlite::Error, sql: &str) -> SqlFault {
     if code_of(e).is_some_and(|code| code & 0xff == ffi::SQLITE_ERROR)
         && let Err(again) = db.prepare(sql)
     {
@@ -65,12 +67,12 @@ pub fn running(db: &rusqlite::Connection, e: &rusqlite::Error, sql: &str) -> Fau
 }
 
 /// Sorts an error of COMMIT: only a constraint that was deferred until then is an event's.
-pub fn committing(e: &rusqlite::Error) -> Fault {
+pub fn committing(e: &rusqlite::Error) -> SqlFault {
     match code_of(e) {
         Some(code) if code & 0xff == ffi::SQLITE_CONSTRAINT => {
-            Fault::Rejected(Rejection::new(name_of(code), message_of(e)))
+            SqlFault::Rejected(Rejection::new(name_of(code), message_of(e)))
         }
-        _ => Fault::Unavailable(unavailable(e)),
+        _ => SqlFault::Unavailable(unavailable(e)),
     }
 }
 

@@ -10,8 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use litepost_core::UnavailableKind;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::libsql::client::{Client, Stream};
-use litepost_sql::libsql::wire::{self, Condition, Request, Stmt};
+use litepost_sql::libsql::client::{HranaClient, HranaStream};
+use litepost_sql::libsql::wire::{self, StepCondition, Stmt, StreamRequest};
 use litepost_sql::libsql::{Database, errors};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -23,7 +23,7 @@ use crate::destination::dialect::{Engine, digest};
 use crate::table::{Row, Value};
 
 pub(in crate::destination) struct Libsql {
-    client: Client,
+    client: HranaClient,
     runtime: Runtime,
     engine: Engine,
     timeout: Duration,
@@ -40,8 +40,8 @@ pub(in crate::destination) struct Libsql {
 impl Libsql {
     pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
-        let client =
-            runtime.wait(server.limits.connect, async { Client::connect(server).await.map_err(Fault::Unavailable) })?;
+        let client = runtime
+            .wait(server.limits.connect, async { HranaClient::connect(server).await.map_err(Fault::Unavailable) })?;
         let engine = Engine { is_libsql: true, ..Engine::new(Dialect::Sqlite) };
         let timeout = server.limits.batch;
         Ok(Self {
@@ -59,26 +59,26 @@ impl Libsql {
 
     /// Runs `statements` in one transaction, without enforcing foreign keys.
     fn transaction(&self, statements: &[String], limit: Duration) -> Result<(), Fault> {
-        let step = |condition, sql| wire::Step { condition, stmt: Stmt::plain(sql) };
+        let step = |condition, sql| wire::BatchStep { condition, stmt: Stmt::plain(sql) };
         let mut steps = vec![step(None, "PRAGMA foreign_keys = OFF")];
         for sql in ["BEGIN IMMEDIATE"].into_iter().chain(statements.iter().map(String::as_str)).chain(["COMMIT"]) {
-            steps.push(step(Some(Condition::Ok { step: steps.len() - 1 }), sql));
+            steps.push(step(Some(StepCondition::Ok { step: steps.len() - 1 }), sql));
         }
         let commit = steps.len() - 1;
-        let failed = vec![Condition::Ok { step: 1 }, Condition::Ok { step: commit }.negated()];
-        steps.push(step(Some(Condition::And { conds: failed }), "ROLLBACK"));
-        let requests = self.closing(Request::Batch { batch: wire::Batch { steps } });
+        let failed = vec![StepCondition::Ok { step: 1 }, StepCondition::Ok { step: commit }.negated()];
+        steps.push(step(Some(StepCondition::And { conds: failed }), "ROLLBACK"));
+        let requests = self.closing(StreamRequest::Batch { batch: wire::StmtBatch { steps } });
         let sent = async {
-            self.client.pipeline(&mut Stream::default(), &requests).await.map_err(|no| Fault::Unavailable(no.why))
+            self.client.pipeline(&mut HranaStream::default(), &requests).await.map_err(|no| Fault::Unavailable(no.why))
         };
         let error = match self.runtime.wait(limit, sent)?.into_iter().next() {
-            Some(wire::Outcome::Ok { response: wire::Response::Batch { result } }) => {
+            Some(wire::StreamResult::Ok { response: wire::StreamResponse::Batch { result } }) => {
                 if result.step_results.get(commit).is_some_and(Option::is_some) {
                     return Ok(());
                 }
                 result.step_errors.into_iter().flatten().next()
             }
-            Some(wire::Outcome::Error { error }) => Some(error),
+            Some(wire::StreamResult::Error { error }) => Some(error),
             _ => None,
         };
         Err(match error.map(|error| self.fault(error)) {
@@ -91,12 +91,12 @@ impl Libsql {
     }
 
     /// No stream stays open between two requests, because servers limit its duration.
-    fn closing<'a>(&self, request: Request<'a>) -> Vec<Request<'a>> {
-        [request].into_iter().chain(self.client.is_whole().then_some(Request::Close)).collect()
+    fn closing<'a>(&self, request: StreamRequest<'a>) -> Vec<StreamRequest<'a>> {
+        [request].into_iter().chain(self.client.is_whole().then_some(StreamRequest::Close)).collect()
     }
 
-    fn fault(&self, error: wire::Error) -> Fault {
-        errors::sort(&wire::Error { message: self.client.clean_text(&error.message), ..error }).into()
+    fn fault(&self, error: wire::HranaError) -> Fault {
+        errors::sort(&wire::HranaError { message: self.client.clean_text(&error.message), ..error }).into()
     }
 
     fn stage(&mut self, batch: &Batch) -> Result<(), Fault> {
@@ -142,11 +142,11 @@ impl Session for Libsql {
 
     fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
         let invalid = || unavailable(UnavailableKind::Server, "the target sent an invalid Hrana response");
-        let mut requests = self.closing(Request::Execute { stmt: Stmt { want_rows: true, ..Stmt::plain(sql) } });
+        let mut requests = self.closing(StreamRequest::Execute { stmt: Stmt { want_rows: true, ..Stmt::plain(sql) } });
         // A replica of the server answers from its own, older copy unless a transaction is open. Closing the stream ends it.
         let begins = self.client.is_whole();
         if begins {
-            requests.insert(0, Request::Execute { stmt: Stmt::plain("BEGIN") });
+            requests.insert(0, StreamRequest::Execute { stmt: Stmt::plain("BEGIN") });
         }
         let sent = async { self.client.unparsed(&requests).await.map_err(|no| Fault::Unavailable(no.why)) };
         let body = self.runtime.wait(self.timeout, sent)?;
@@ -211,7 +211,7 @@ struct Answer<'a> {
 struct Outcome<'a> {
     #[serde(borrow)]
     response: Option<Response<'a>>,
-    error: Option<wire::Error>,
+    error: Option<wire::HranaError>,
 }
 
 #[derive(Deserialize)]

@@ -69,7 +69,7 @@ impl Step {
     }
 }
 
-/// Why a step failed: a [`litepost_sql::Fault`] without the row's values, or a failed fencing check.
+/// Why a step failed: a [`litepost_sql::SqlFault`] without the row's values, or a failed fencing check.
 #[derive(Debug)]
 pub(super) enum Fault {
     /// Another connection has changed the ledger's row, or taken a table.
@@ -83,11 +83,11 @@ pub(super) enum Fault {
     Unavailable(Unavailable),
 }
 
-impl From<litepost_sql::Fault> for Fault {
-    fn from(fault: litepost_sql::Fault) -> Self {
+impl From<litepost_sql::SqlFault> for Fault {
+    fn from(fault: litepost_sql::SqlFault) -> Self {
         match fault {
-            litepost_sql::Fault::Rejected(rejection) => rejection.into(),
-            litepost_sql::Fault::Unavailable(unavailable) => Self::Unavailable(unavailable),
+            litepost_sql::SqlFault::Rejected(rejection) => rejection.into(),
+            litepost_sql::SqlFault::Unavailable(unavailable) => Self::Unavailable(unavailable),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::SinkExt as _;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::postgres::{Connected, Database, errors, vanished};
+use litepost_sql::postgres::{Database, OpenConnection, errors, vanished};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{Fault, MOVED, Runtime, Session, Step, WHOLE_TABLE, silence_limit, text, time_limit};
@@ -43,7 +43,7 @@ pub(in crate::destination) struct Postgres {
 impl Postgres {
     pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
-        let Connected { client, settings, .. } =
+        let OpenConnection { client, settings, .. } =
             runtime.wait(WHOLE_TABLE, async { server.connect().await.map_err(Fault::Unavailable) })?;
         let engine = Engine::new(Dialect::Postgres);
         let set = |(name, value): &(String, String)| {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use litepost_core::{BindValue, Unavailable};
 use litepost_sql::TimeLimits;
-use litepost_sql::libsql::client::Client;
+use litepost_sql::libsql::client::HranaClient;
 use litepost_sql::libsql::{Connection, Database};
 
 use self::session::HranaSession;
@@ -60,7 +60,7 @@ impl Server for LibSql {
 
     async fn session(&self, _read_only: bool) -> Result<HranaSession, Unavailable> {
         let late = format!("{self}: no answer within {} ms", self.database.limits.connect.as_millis());
-        within(self.database.limits.connect, late, Client::connect(&self.database))
+        within(self.database.limits.connect, late, HranaClient::connect(&self.database))
             .await
             .map(|client| HranaSession::new(client, self.allows_affinity))
     }

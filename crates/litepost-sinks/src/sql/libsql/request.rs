@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use litepost_sql::libsql::wire::{Batch, Condition, Request, Step, Stmt, Wire};
+use litepost_sql::libsql::wire::{BatchStep, HranaValue, StepCondition, Stmt, StmtBatch, StreamRequest};
 
 /// The most SQL texts that sqld stores for one stream.
 const STORED_MAX: usize = 50;
@@ -36,7 +36,7 @@ impl Part {
 /// A statement of a batch.
 pub(super) struct Item<'a> {
     pub(super) sql: &'a str,
-    pub(super) args: Vec<Wire>,
+    pub(super) args: Vec<HranaValue>,
     /// Its text comes again with each batch.
     pub(super) returns: bool,
 }
@@ -70,16 +70,16 @@ pub(super) fn may_return_rows(items: &[Item<'_>]) -> bool {
 }
 
 /// A batch in which the server parses `sql` and does not execute it.
-pub(super) fn parse_only(sql: &str) -> Request<'_> {
-    let never = Condition::Ok { step: 0 }.negated();
+pub(super) fn parse_only(sql: &str) -> StreamRequest<'_> {
+    let never = StepCondition::Ok { step: 0 }.negated();
     let steps = vec![
-        Step { condition: None, stmt: Stmt::plain("SELECT 1") },
-        Step {
-            condition: Some(Condition::And { conds: vec![Condition::Ok { step: 0 }, never] }),
+        BatchStep { condition: None, stmt: Stmt::plain("SELECT 1") },
+        BatchStep {
+            condition: Some(StepCondition::And { conds: vec![StepCondition::Ok { step: 0 }, never] }),
             stmt: Stmt::plain(sql),
         },
     ];
-    Request::Batch { batch: Batch { steps } }
+    StreamRequest::Batch { batch: StmtBatch { steps } }
 }
 
 /// The requests for `part` of a transaction.
@@ -88,25 +88,25 @@ pub(super) fn pipeline<'a>(
     items: &[Item<'a>],
     returning: &[&'a str],
     stored: &HashMap<String, i32>,
-) -> Vec<Request<'a>> {
+) -> Vec<StreamRequest<'a>> {
     let fresh = unstored(returning, stored);
     let new: HashMap<&str, i32> = fresh.iter().copied().collect();
-    let mut requests: Vec<Request<'a>> = Vec::with_capacity(fresh.len() + 1);
-    requests.extend(fresh.iter().map(|&(sql, sql_id)| Request::StoreSql { sql_id, sql }));
+    let mut requests: Vec<StreamRequest<'a>> = Vec::with_capacity(fresh.len() + 1);
+    requests.extend(fresh.iter().map(|&(sql, sql_id)| StreamRequest::StoreSql { sql_id, sql }));
     let mut steps = Vec::with_capacity(items.len() + 3);
-    let after = |steps: &Vec<Step<'a>>| Condition::Ok { step: steps.len() - 1 };
+    let after = |steps: &Vec<BatchStep<'a>>| StepCondition::Ok { step: steps.len() - 1 };
     let [first, last] = part.ends();
-    steps.push(Step { condition: None, stmt: Stmt::plain(first) });
+    steps.push(BatchStep { condition: None, stmt: Stmt::plain(first) });
     for item in items {
         let sql_id = stored.get(item.sql).or_else(|| new.get(item.sql)).copied();
         let sql = if sql_id.is_some() { None } else { Some(item.sql) };
         let stmt = Stmt { sql, sql_id, args: item.args.clone(), want_rows: false };
-        steps.push(Step { condition: Some(after(&steps)), stmt });
+        steps.push(BatchStep { condition: Some(after(&steps)), stmt });
     }
-    steps.push(Step { condition: Some(after(&steps)), stmt: Stmt::plain(last) });
-    let undone = Condition::And { conds: vec![Condition::Ok { step: 0 }, after(&steps).negated()] };
-    steps.push(Step { condition: Some(undone), stmt: Stmt::plain("ROLLBACK") });
-    requests.push(Request::Batch { batch: Batch { steps } });
+    steps.push(BatchStep { condition: Some(after(&steps)), stmt: Stmt::plain(last) });
+    let undone = StepCondition::And { conds: vec![StepCondition::Ok { step: 0 }, after(&steps).negated()] };
+    steps.push(BatchStep { condition: Some(undone), stmt: Stmt::plain("ROLLBACK") });
+    requests.push(StreamRequest::Batch { batch: StmtBatch { steps } });
     requests
 }
 

@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{BindValue, Rejection, RetryHint, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::dialect::{Dialect, may_compile_later};
-use litepost_sql::libsql::client::{Client, Refusal, Stream};
-use litepost_sql::libsql::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
+use litepost_sql::libsql::client::{HranaClient, HranaHttpError, HranaStream};
+use litepost_sql::libsql::wire::{
+    self, BatchResult, HranaError, Stmt, StmtResult, StreamRequest, StreamResponse, StreamResult,
+};
 use litepost_sql::libsql::{errors, proxied};
 
 use super::request::{self, Item, Part, pipeline, returning, unstored};
@@ -31,8 +33,8 @@ fn is_about_missing_table(message: &str) -> bool {
 }
 
 pub(crate) struct HranaSession {
-    client: Client,
-    stream: Stream,
+    client: HranaClient,
+    stream: HranaStream,
     /// Whether SQL texts are stored on the server. Off once it has refused to store one.
     stores: bool,
     allows_affinity: bool,
@@ -60,33 +62,33 @@ impl From<Unavailable> for Stop {
 }
 
 impl HranaSession {
-    pub(super) fn new(client: Client, allows_affinity: bool) -> Self {
-        Self { allows_affinity, stores: client.is_whole(), client, stream: Stream::default() }
+    pub(super) fn new(client: HranaClient, allows_affinity: bool) -> Self {
+        Self { allows_affinity, stores: client.is_whole(), client, stream: HranaStream::default() }
     }
 
     /// Why the server would refuse every write, if it would. Changes nothing.
     pub(super) async fn refuses_writes(&mut self) -> Option<Unavailable> {
         match self.run(WRITE_NOTHING, &[], false).await {
-            Err(Fault::Unavailable(why)) if why.kind != UnavailableKind::Busy => Some(why),
+            Err(SqlFault::Unavailable(why)) if why.kind != UnavailableKind::Busy => Some(why),
             _ => None,
         }
     }
 
     /// One pipeline on the kept stream. If the server no longer knows the stream, the same requests go out once more on a
     /// new one, where a lone COMMIT fails. `build` is told which texts the stream has stored.
-    async fn send<'a, F>(&mut self, build: F) -> Result<Vec<Outcome>, Refusal>
+    async fn send<'a, F>(&mut self, build: F) -> Result<Vec<StreamResult>, HranaHttpError>
     where
-        F: Fn(&HashMap<String, i32>) -> Vec<Request<'a>>,
+        F: Fn(&HashMap<String, i32>) -> Vec<StreamRequest<'a>>,
     {
         let had_baton = self.stream.baton.is_some();
         let requests = build(&self.stream.stored);
         match self.client.pipeline(&mut self.stream, &requests).await {
             Err(refusal) if had_baton && refusal.is_lost_stream() => {
-                self.stream = Stream::default();
+                self.stream = HranaStream::default();
                 self.client.pipeline(&mut self.stream, &build(&HashMap::new())).await
             }
             Err(refusal) => {
-                self.stream = Stream::default();
+                self.stream = HranaStream::default();
                 Err(refusal)
             }
             answer => answer,
@@ -97,38 +99,41 @@ impl HranaSession {
     async fn end_stream(&mut self) {
         if self.stream.baton.is_some() {
             // A server that cannot hear it lets the stream expire.
-            let _ = self.client.pipeline(&mut self.stream, &[Request::Close]).await;
+            let _ = self.client.pipeline(&mut self.stream, &[StreamRequest::Close]).await;
         }
-        self.stream = Stream::default();
+        self.stream = HranaStream::default();
     }
 
-    async fn run(&mut self, sql: &str, values: &[BindValue], want_rows: bool) -> Result<StmtResult, Fault> {
-        let args = wire::encode_all(values).map_err(Fault::Rejected)?;
+    async fn run(&mut self, sql: &str, values: &[BindValue], want_rows: bool) -> Result<StmtResult, SqlFault> {
+        let args = wire::encode_all(values).map_err(SqlFault::Rejected)?;
         // A replica answers from its own copy, which can lack the stream's own writes, unless a transaction is open.
         let on_primary = want_rows && self.client.is_whole();
-        let plain = |sql| Request::Execute { stmt: Stmt::plain(sql) };
+        let plain = |sql| StreamRequest::Execute { stmt: Stmt::plain(sql) };
         let sent = self.send(|_| {
-            let request = Request::Execute { stmt: Stmt { args: args.clone(), want_rows, ..Stmt::plain(sql) } };
+            let request = StreamRequest::Execute { stmt: Stmt { args: args.clone(), want_rows, ..Stmt::plain(sql) } };
             if on_primary { vec![plain("BEGIN"), request, plain("ROLLBACK")] } else { vec![request] }
         });
-        let mut outcomes = sent.await.map_err(|refusal| Fault::Unavailable(refusal.why))?.into_iter();
-        if on_primary && let Some(Outcome::Error { error }) = outcomes.next() {
-            return Err(Fault::Unavailable(errors::unavailable(&self.clean(&error))));
+        let mut outcomes = sent.await.map_err(|refusal| SqlFault::Unavailable(refusal.why))?.into_iter();
+        if on_primary && let Some(StreamResult::Error { error }) = outcomes.next() {
+            return Err(SqlFault::Unavailable(errors::unavailable(&self.clean(&error))));
         }
         match outcomes.next() {
-            Some(Outcome::Ok { response: Response::Execute { result } }) => Ok(result),
-            Some(Outcome::Error { error }) => Err(self.blame(&error, sql).await),
-            _ => Err(Fault::Unavailable(unfitting())),
+            Some(StreamResult::Ok { response: StreamResponse::Execute { result } }) => Ok(result),
+            Some(StreamResult::Error { error }) => Err(self.blame(&error, sql).await),
+            _ => Err(SqlFault::Unavailable(unfitting())),
         }
     }
 
     /// Whose fault a failed statement is. Where the code does not say, the server is asked whether the statement
     /// compiles: if it does, it failed at its own values; if not, it is no SQL, or something is missing in the database.
-    async fn blame(&mut self, error: &Error, sql: &str) -> Fault {
+    async fn blame(&mut self, error: &HranaError, sql: &str) -> SqlFault {
         let error = self.clean(error);
         match errors::by_code(&error) {
             Some(fault) => fault,
-            None => self.explain(errors::rejection(&error), sql).await.map_or_else(Fault::Unavailable, Fault::Rejected),
+            None => self
+                .explain(errors::rejection(&error), sql)
+                .await
+                .map_or_else(SqlFault::Unavailable, SqlFault::Rejected),
         }
     }
 
@@ -151,11 +156,11 @@ impl HranaSession {
     /// Whether `message` is that of a `RAISE` in a trigger.
     async fn is_raised(&mut self, message: &str) -> Result<bool, Unavailable> {
         let sent = self.send(|_| {
-            let args = vec![wire::Wire::Text { value: message.to_owned() }];
-            vec![Request::Execute { stmt: Stmt { args, want_rows: true, ..Stmt::plain(RAISED) } }]
+            let args = vec![wire::HranaValue::Text { value: message.to_owned() }];
+            vec![StreamRequest::Execute { stmt: Stmt { args, want_rows: true, ..Stmt::plain(RAISED) } }]
         });
         let found = sent.await.map_err(|refusal| refusal.why)?.into_iter().next();
-        let Some(Outcome::Ok { response: Response::Execute { result } }) = found else { return Ok(false) };
+        let Some(StreamResult::Ok { response: StreamResponse::Execute { result } }) = found else { return Ok(false) };
         Ok(!message.is_empty() && !result.rows.is_empty())
     }
 
@@ -164,16 +169,16 @@ impl HranaSession {
         let whole = self.client.is_whole();
         let sent = self.send(|_| {
             vec![if whole {
-                Request::Describe { sql }
+                StreamRequest::Describe { sql }
             } else {
                 // What it prints is of no interest; that it can is.
-                Request::Execute { stmt: Stmt::plain(&explain) }
+                StreamRequest::Execute { stmt: Stmt::plain(&explain) }
             }]
         });
         match sent.await.map_err(|refusal| refusal.why)?.into_iter().next() {
-            Some(Outcome::Ok { .. }) => Ok(true),
-            Some(Outcome::Error { error }) => match errors::by_code(&error) {
-                Some(Fault::Unavailable(u)) => Err(u),
+            Some(StreamResult::Ok { .. }) => Ok(true),
+            Some(StreamResult::Error { error }) => match errors::by_code(&error) {
+                Some(SqlFault::Unavailable(u)) => Err(u),
                 _ => Ok(false),
             },
             None => Err(unfitting()),
@@ -202,7 +207,9 @@ impl HranaSession {
         let last = match sent {
             // A server with lower limits has not stored a text, and refuses the batch that refers to it.
             Err(refusal) if refusal.status == Some(400) && !texts.is_empty() => None,
-            Ok(answer) if answer.iter().rev().skip(1).any(|outcome| matches!(outcome, Outcome::Error { .. })) => None,
+            Ok(answer) if answer.iter().rev().skip(1).any(|outcome| matches!(outcome, StreamResult::Error { .. })) => {
+                None
+            }
             // Fewer statements may fit; one alone that does not never will.
             Err(refusal) if refusal.status == Some(413) => {
                 return Err(Stop::Other(Failure::Whole(Rejection::never("413", refusal.why.message))));
@@ -225,13 +232,13 @@ impl HranaSession {
         }
         let steps = items.len() + 3;
         match last {
-            Outcome::Ok { response: Response::Batch { result } }
+            StreamResult::Ok { response: StreamResponse::Batch { result } }
                 if result.step_results.len() == steps && result.step_errors.len() == steps =>
             {
                 self.judge(&result, part, items, events).await
             }
-            Outcome::Ok { .. } => Err(unfitting().into()),
-            Outcome::Error { error } => {
+            StreamResult::Ok { .. } => Err(unfitting().into()),
+            StreamResult::Error { error } => {
                 // The batch may have left its transaction open.
                 self.end_stream().await;
                 Err(self.refused_whole(&error, part, items, events).await)
@@ -240,7 +247,7 @@ impl HranaSession {
     }
 
     /// Decides whether the results of uncommitted statements, or the server, caused `refusal`.
-    async fn without_result(&mut self, refusal: Refusal, events: usize) -> Stop {
+    async fn without_result(&mut self, refusal: HranaHttpError, events: usize) -> Stop {
         let (code, message) = (refusal.status.unwrap_or_default().to_string(), refusal.why.message);
         if message.contains("utf-8") {
             return Stop::fewer(Rejection::new(code, message), events);
@@ -250,13 +257,13 @@ impl HranaSession {
     }
 
     /// Explains an error that the server reports for the whole batch.
-    async fn refused_whole(&mut self, error: &Error, part: Part, items: &[Item<'_>], events: usize) -> Stop {
+    async fn refused_whole(&mut self, error: &HranaError, part: Part, items: &[Item<'_>], events: usize) -> Stop {
         let error = &self.clean(error);
         if let Some(rejection) = errors::too_much(error, events, part == Part::Statements) {
             return Stop::fewer(rejection, events);
         }
         match errors::by_code(error) {
-            Some(Fault::Rejected(_)) => {
+            Some(SqlFault::Rejected(_)) => {
                 self.find_unparsed(items).await.unwrap_or_else(|| errors::unavailable(error).into())
             }
             _ => errors::unavailable(error).into(),
@@ -270,16 +277,16 @@ impl HranaSession {
         let distinct: Vec<usize> = (0..items.len()).filter(|&at| seen.insert(items[at].sql)).collect();
         let sent = self.send(|_| distinct.iter().map(|&at| request::parse_only(items[at].sql)).collect()).await;
         sent.ok()?.iter().zip(distinct).find_map(|(outcome, at)| match outcome {
-            Outcome::Error { error } => match errors::by_code(&self.clean(error)) {
-                Some(Fault::Rejected(rejection)) => Some(Stop::Item(at, rejection)),
+            StreamResult::Error { error } => match errors::by_code(&self.clean(error)) {
+                Some(SqlFault::Rejected(rejection)) => Some(Stop::Item(at, rejection)),
                 _ => None,
             },
-            Outcome::Ok { .. } => None,
+            StreamResult::Ok { .. } => None,
         })
     }
 
-    fn clean(&self, error: &Error) -> Error {
-        Error { message: self.client.clean_text(&error.message), code: error.code.clone() }
+    fn clean(&self, error: &HranaError) -> HranaError {
+        HranaError { message: self.client.clean_text(&error.message), code: error.code.clone() }
     }
 
     async fn judge(&mut self, result: &BatchResult, part: Part, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
@@ -304,13 +311,13 @@ impl HranaSession {
         }
         if let Some(item) = items.get(at - 1) {
             return Err(match self.blame(&error, item.sql).await {
-                Fault::Unavailable(u) => u.into(),
-                Fault::Rejected(r) => Stop::Item(at - 1, r),
+                SqlFault::Unavailable(u) => u.into(),
+                SqlFault::Rejected(r) => Stop::Item(at - 1, r),
             });
         }
         Err(match errors::by_code(&error) {
             // Deferred constraints speak here.
-            Some(Fault::Rejected(r)) => Stop::Other(Failure::Whole(r)),
+            Some(SqlFault::Rejected(r)) => Stop::Other(Failure::Whole(r)),
             // A server without SQLite's codes: as with its statements, the events are taken to be wrong.
             None if !self.client.is_whole() => Stop::Other(Failure::Whole(errors::rejection(&error))),
             _ => errors::unavailable(&error).into(),
@@ -337,15 +344,15 @@ impl Session for HranaSession {
         self.client.is_whole()
     }
 
-    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>> {
         Box::pin(async move {
             // In one transaction: half a ledger would be taken for a whole one.
             let statements = ddl.split(';').map(str::trim).filter(|sql| !sql.is_empty());
             let items: Vec<Item<'_>> = statements.map(|sql| Item { sql, args: Vec::new(), returns: false }).collect();
             self.transaction(&items, 0).await.map_err(|stop| match stop {
-                Stop::Item(_, r) | Stop::Other(Failure::Step(_, r) | Failure::Whole(r)) => Fault::Rejected(r),
-                Stop::Other(Failure::Unavailable(u)) => Fault::Unavailable(u),
-                Stop::Other(Failure::Guard) => Fault::Unavailable(unfitting()),
+                Stop::Item(_, r) | Stop::Other(Failure::Step(_, r) | Failure::Whole(r)) => SqlFault::Rejected(r),
+                Stop::Other(Failure::Unavailable(u)) => SqlFault::Unavailable(u),
+                Stop::Other(Failure::Guard) => SqlFault::Unavailable(unfitting()),
             })
         })
     }
@@ -354,14 +361,14 @@ impl Session for HranaSession {
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>> {
         Box::pin(async move {
             let result = self.run(sql, values, true).await?;
             Ok(result.rows.into_iter().map(|row| row.into_iter().map(wire::decode).collect()).collect())
         })
     }
 
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>> {
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, SqlFault>> {
         Box::pin(async move { Ok(self.run(sql, values, false).await?.affected_row_count) })
     }
 

@@ -6,29 +6,34 @@
 use std::time::Duration;
 
 use litepost_core::{Unavailable, UnavailableKind};
-use litepost_sql::libsql::client::{Client, Stream};
+use litepost_sql::libsql::client::{HranaClient, HranaStream};
 use litepost_sql::libsql::errors;
-use litepost_sql::libsql::wire::{self, Batch, Condition, Error, Outcome, Request, Response, Step, Stmt};
+use litepost_sql::libsql::wire::{
+    self, BatchStep, HranaError, StepCondition, Stmt, StmtBatch, StreamRequest, StreamResponse, StreamResult,
+};
 use tokio::time::timeout;
 
 use crate::clock;
 use crate::sql::shared::{Failure, Planned, timeouts};
 
 /// Runs `step` and rolls it back. `Ok` if there is enough time left to apply it.
-pub(super) async fn dry_run(client: &Client, step: &Planned, limit: Duration) -> Result<(), Failure> {
+pub(super) async fn dry_run(client: &HranaClient, step: &Planned, limit: Duration) -> Result<(), Failure> {
     let args = wire::encode_all(&step.values).map_err(|rejection| Failure::Step(0, rejection))?;
     let busy = |why: &str| Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, why));
-    let (began, mut stream) = (clock::instant(), Stream::default());
+    let (began, mut stream) = (clock::instant(), HranaStream::default());
     let elapsed = || clock::instant().duration_since(began);
     let locked = timeout(limit / 4, lock(client, &mut stream)).await;
     locked.map_err(|_| busy("the write lock was not granted in time"))?.map_err(Failure::Unavailable)?;
     let steps = vec![
         // Starts a transaction if the server has ended the first one.
-        Step { condition: None, stmt: Stmt::plain("SAVEPOINT litepost_trial") },
-        Step { condition: Some(Condition::Ok { step: 0 }), stmt: Stmt { args, ..Stmt::plain(&step.text.sql) } },
-        Step { condition: None, stmt: Stmt::plain("ROLLBACK") },
+        BatchStep { condition: None, stmt: Stmt::plain("SAVEPOINT litepost_trial") },
+        BatchStep {
+            condition: Some(StepCondition::Ok { step: 0 }),
+            stmt: Stmt { args, ..Stmt::plain(&step.text.sql) },
+        },
+        BatchStep { condition: None, stmt: Stmt::plain("ROLLBACK") },
     ];
-    let requests = [Request::Batch { batch: Batch { steps } }, Request::Close];
+    let requests = [StreamRequest::Batch { batch: StmtBatch { steps } }, StreamRequest::Close];
     // sqld interrupts a statement when its request is dropped.
     let Ok(answer) = timeout(limit.saturating_sub(elapsed()), client.pipeline(&mut stream, &requests)).await else {
         return Err(Failure::Step(0, timeouts::stopped(limit, "the server did not answer")));
@@ -42,24 +47,24 @@ pub(super) async fn dry_run(client: &Client, step: &Planned, limit: Duration) ->
     if elapsed() > limit / 2 { Err(busy("a slow statement finished its trial and will be sent again")) } else { Ok(()) }
 }
 
-async fn lock(client: &Client, stream: &mut Stream) -> Result<(), Unavailable> {
-    let begin = [Request::Execute { stmt: Stmt::plain("BEGIN IMMEDIATE") }];
+async fn lock(client: &HranaClient, stream: &mut HranaStream) -> Result<(), Unavailable> {
+    let begin = [StreamRequest::Execute { stmt: Stmt::plain("BEGIN IMMEDIATE") }];
     match client.pipeline(stream, &begin).await.map_err(|refusal| refusal.why)?.pop() {
-        Some(Outcome::Error { error }) => {
-            Err(errors::unavailable(&Error { message: client.clean_text(&error.message), ..error }))
+        Some(StreamResult::Error { error }) => {
+            Err(errors::unavailable(&HranaError { message: client.clean_text(&error.message), ..error }))
         }
         _ => Ok(()),
     }
 }
 
 /// Whether the server ended the transaction while the statement ran.
-fn has_timed_out(outcome: &Outcome) -> bool {
-    let is_timeout = |error: &Error| errors::unavailable(error).kind == UnavailableKind::Timeout;
+fn has_timed_out(outcome: &StreamResult) -> bool {
+    let is_timeout = |error: &HranaError| errors::unavailable(error).kind == UnavailableKind::Timeout;
     match outcome {
-        Outcome::Error { error } => is_timeout(error),
-        Outcome::Ok { response: Response::Batch { result } } => {
+        StreamResult::Error { error } => is_timeout(error),
+        StreamResult::Ok { response: StreamResponse::Batch { result } } => {
             matches!(&result.step_errors[..], [None, rest @ ..] if rest.iter().flatten().any(is_timeout))
         }
-        Outcome::Ok { .. } => false,
+        StreamResult::Ok { .. } => false,
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use litepost_core::BindValue;
 use litepost_sql::dialect::MySqlModes;
-use litepost_sql::ledger::{self, Guard};
+use litepost_sql::ledger::{self, LedgerStatement};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error, Row, Value as My};
 
@@ -25,7 +25,7 @@ pub(super) struct Brackets {
 
 impl Brackets {
     /// One message that runs `write` and commits; `None` if the connection takes one statement per message.
-    pub(super) fn commit_after(&self, write: &Guard, modes: MySqlModes) -> Option<String> {
+    pub(super) fn commit_after(&self, write: &LedgerStatement, modes: MySqlModes) -> Option<String> {
         let [commit] = &self.commit[..] else { return None };
         let literals = write.values.iter().map(|value| match value {
             BindValue::Integer(number) => number.to_string(),

@@ -8,7 +8,7 @@
 use std::fmt::Write as _;
 
 use litepost_core::BindValue;
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::mysql::errors;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Value as My};
@@ -37,7 +37,7 @@ impl Compound {
     }
 
     /// Has the texts prepared that the steps have often.
-    pub(super) async fn prepare(&mut self, conn: &mut Conn, steps: &[&Planned]) -> Result<(), Fault> {
+    pub(super) async fn prepare(&mut self, conn: &mut Conn, steps: &[&Planned]) -> Result<(), SqlFault> {
         let (wanted, no_room) = self.named.wanted(steps.iter().map(|step| step.text.sql.as_str()));
         if no_room {
             self.forget(conn).await?;
@@ -53,7 +53,7 @@ impl Compound {
             let prepared = conn.query_drop(format!("PREPARE {name} FROM {quoted}")).await;
             let name = match prepared.map_err(|e| errors::of_statement(&e)) {
                 Ok(()) => Some(name),
-                Err(Fault::Rejected(_)) => None,
+                Err(SqlFault::Rejected(_)) => None,
                 Err(unavailable) => return Err(unavailable),
             };
             self.named.keep(text, name);
@@ -62,7 +62,7 @@ impl Compound {
     }
 
     /// Forgets what is prepared: texts may mean something else now.
-    pub(super) async fn forget(&mut self, conn: &mut Conn) -> Result<(), Fault> {
+    pub(super) async fn forget(&mut self, conn: &mut Conn) -> Result<(), SqlFault> {
         for name in self.named.forget() {
             conn.query_drop(format!("DEALLOCATE PREPARE {name}")).await.map_err(|e| errors::sort(&e))?;
         }
@@ -124,10 +124,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use litepost_sql::dialect::{Arguments, Dialect, MySqlModes, translate};
+    use litepost_sql::dialect::{ArgumentShape, Dialect, MySqlModes, translate};
 
     fn planned(sql: &str, values: Vec<BindValue>) -> Planned {
-        let text = translate(sql, &Arguments::Positional(values.len()), Dialect::MySql(MySqlModes::default()));
+        let text = translate(sql, &ArgumentShape::Positional(values.len()), Dialect::MySql(MySqlModes::default()));
         Planned { text: Arc::new(text.unwrap()), writes: Arc::default(), values }
     }
 

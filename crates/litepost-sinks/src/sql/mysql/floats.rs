@@ -4,12 +4,16 @@
 //! statement, a column or the server shows a float next to it, and the conversion would change its value.
 
 use litepost_core::{BindValue, Rejection};
-use litepost_sql::dialect::{Class, Operand, Store};
+use litepost_sql::dialect::{Operand, StoredParameter, TypeClass};
 
 use crate::sql::shared::{Columns, FromFloat, Holds, Planned};
 
 /// Refuses a value of `step` that a float would change. `is_float` tells whether the parameter of a store becomes one.
-pub(super) fn check(columns: &Columns, step: &Planned, is_float: impl Fn(&Store) -> bool) -> Result<(), Rejection> {
+pub(super) fn check(
+    columns: &Columns,
+    step: &Planned,
+    is_float: impl Fn(&StoredParameter) -> bool,
+) -> Result<(), Rejection> {
     for store in step.writes.stores.iter().filter(|store| !store.value.operands.is_empty()) {
         let at = store.value.parameter;
         let Some((_, column)) = columns.find(&step.writes, store).filter(|(_, column)| !column.is_float) else {
@@ -36,28 +40,28 @@ pub(super) fn check(columns: &Columns, step: &Planned, is_float: impl Fn(&Store)
 }
 
 /// Whether the operands next to the parameter of `store` make it a float.
-pub(super) fn is_converted(columns: &Columns, step: &Planned, store: &Store, is_mariadb: bool) -> bool {
+pub(super) fn is_converted(columns: &Columns, step: &Planned, store: &StoredParameter, is_mariadb: bool) -> bool {
     let bound = |at: usize| match step.values.get(at)? {
         BindValue::Null => None,
-        BindValue::Real(_) => Some(Class::Double),
-        BindValue::Integer(_) | BindValue::Bool(_) => Some(Class::Exact),
-        _ => Some(Class::Text),
+        BindValue::Real(_) => Some(TypeClass::Double),
+        BindValue::Integer(_) | BindValue::Bool(_) => Some(TypeClass::Exact),
+        _ => Some(TypeClass::Text),
     };
-    let has = |class: Class| {
+    let has = |class: TypeClass| {
         store.value.operands.iter().any(|operand| match operand {
             Operand::Known(known) => *known == class,
             Operand::Parameter(at) => bound(*at) == Some(class),
             Operand::Column(name) => columns.named(&step.writes, name).any(|column| match column.holds {
-                _ if column.is_float => class == Class::Double,
-                Holds::Whole | Holds::Scaled(_) => class == Class::Exact,
-                _ => column.is_text && class == Class::Text,
+                _ if column.is_float => class == TypeClass::Double,
+                Holds::Whole | Holds::Scaled(_) => class == TypeClass::Exact,
+                _ => column.is_text && class == TypeClass::Text,
             }),
         })
     };
     // MariaDB takes a parameter's type from its value. It compares text with numbers as floats; otherwise text stays text.
     match (is_mariadb, store.value.is_compared) {
-        (true, true) => has(Class::Double) || has(Class::Text) && has(Class::Exact),
-        (true, false) => has(Class::Double) && bound(store.value.parameter) != Some(Class::Text),
-        (false, _) => has(Class::Double),
+        (true, true) => has(TypeClass::Double) || has(TypeClass::Text) && has(TypeClass::Exact),
+        (true, false) => has(TypeClass::Double) && bound(store.value.parameter) != Some(TypeClass::Text),
+        (false, _) => has(TypeClass::Double),
     }
 }

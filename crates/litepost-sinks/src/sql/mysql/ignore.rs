@@ -4,7 +4,7 @@
 //! Invariant: rows that IGNORE skips (duplicates) are accepted; a changed value is the event's error.
 
 use litepost_core::Rejection;
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::mysql::errors;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
@@ -18,17 +18,17 @@ pub(super) fn is_in(sql: &str) -> bool {
 }
 
 /// Reads the warnings of the statement that was just executed. `joined`: it was made of several events.
-pub(super) async fn must_be_exact(conn: &mut Conn, joined: bool) -> Result<(), Fault> {
+pub(super) async fn must_be_exact(conn: &mut Conn, joined: bool) -> Result<(), SqlFault> {
     let count = usize::from(conn.get_warnings());
     let warnings: Vec<(String, u16, Vec<u8>)> = conn.query("SHOW WARNINGS").await.map_err(|e| errors::sort(&e))?;
     if let Some((_, code, message)) = warnings.iter().find(|(level, code, _)| level != "Note" && CHANGED.contains(code))
     {
         let message = format!("{}; IGNORE would store a changed value", String::from_utf8_lossy(message));
-        return Err(Fault::Rejected(Rejection::new(code.to_string(), message)));
+        return Err(SqlFault::Rejected(Rejection::new(code.to_string(), message)));
     }
     // The server lists only `max_error_count` of them. The caller sends the events again, one by one.
     if joined && warnings.len() < count {
-        return Err(Fault::Rejected(Rejection::hold("warnings", "the server did not list all warnings")));
+        return Err(SqlFault::Rejected(Rejection::hold("warnings", "the server did not list all warnings")));
     }
     Ok(())
 }

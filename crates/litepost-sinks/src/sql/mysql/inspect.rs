@@ -6,7 +6,7 @@
 use litepost_core::Unavailable;
 use litepost_sql::dialect::{Dialect, MySqlModes};
 use litepost_sql::mysql::errors;
-use litepost_sql::{Fault, ledger};
+use litepost_sql::{SqlFault, ledger};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
 
@@ -74,8 +74,8 @@ fn refusal(result: Result<(), Error>) -> Result<Option<(u16, String)>, Unavailab
         Ok(()) => Ok(None),
         Err(Error::Server(e)) => Ok(Some((e.code, format!("{} ({})", e.message, e.code)))),
         Err(other) => match errors::sort(&other) {
-            Fault::Unavailable(why) => Err(why),
-            Fault::Rejected(_) => Ok(None),
+            SqlFault::Unavailable(why) => Err(why),
+            SqlFault::Rejected(_) => Ok(None),
         },
     }
 }

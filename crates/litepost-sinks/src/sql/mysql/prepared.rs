@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::mysql::errors;
 use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
@@ -40,7 +40,7 @@ impl Prepared {
         sql: &str,
         step: &Planned,
         values: &[My],
-    ) -> Result<Statement, Fault> {
+    ) -> Result<Statement, SqlFault> {
         if let Some(known) = self.0.get(sql)
             && (known.types.is_none() || known.types != types(&known.open, values))
         {
@@ -60,7 +60,7 @@ impl Prepared {
     }
 
     /// Closes all statements. With `compare`, returns whether their parameters had the types that they would get now.
-    pub(super) async fn close(&mut self, conn: &mut Conn, compare: bool) -> Result<bool, Fault> {
+    pub(super) async fn close(&mut self, conn: &mut Conn, compare: bool) -> Result<bool, SqlFault> {
         let statements = std::mem::take(&mut self.0);
         // First all of them: the driver answers from its cache for as long as a text is open.
         for entry in statements.values() {

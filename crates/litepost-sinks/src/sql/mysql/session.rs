@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
-use litepost_sql::dialect::{Dialect, MySqlModes, Table};
+use litepost_sql::SqlFault;
+use litepost_sql::dialect::{Dialect, MySqlModes, TableRef};
 use litepost_sql::mysql::{MySqlUrl, errors};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Params, Value as My};
@@ -56,8 +56,8 @@ impl MySqlSession {
     /// Connects, and changes nothing in the session.
     pub(super) async fn connect(url: &MySqlUrl, batch_timeout: Duration, combines: bool) -> Result<Self, Unavailable> {
         let refused = |e: &mysql_async::Error| match errors::sort(e) {
-            Fault::Unavailable(u) => u,
-            Fault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
+            SqlFault::Unavailable(u) => u,
+            SqlFault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
         };
         let mut conn = url.connect().await.map_err(|e| refused(&e))?;
         let server = Server::ask(&mut conn, batch_timeout.as_secs().max(1)).await.map_err(|e| refused(&e))?;
@@ -78,7 +78,7 @@ impl MySqlSession {
     }
 
     /// A table among `names` whose engine knows no transactions, with its engine.
-    pub(super) async fn without_rollback(&mut self, names: &[BindValue]) -> Result<Option<(String, String)>, Fault> {
+    pub(super) async fn without_rollback(&mut self, names: &[BindValue]) -> Result<Option<(String, String)>, SqlFault> {
         let places = vec!["?"; names.len()].join(", ");
         let sql = format!(
             "SELECT t.table_name, t.engine FROM information_schema.tables t JOIN information_schema.engines e ON e.engine = t.engine
@@ -111,7 +111,7 @@ impl MySqlSession {
         self.tables.check(step, self.brackets.is_mariadb)
     }
 
-    pub(super) fn conn(&mut self) -> Result<&mut Conn, Fault> {
+    pub(super) fn conn(&mut self) -> Result<&mut Conn, SqlFault> {
         self.conn.as_mut().ok_or_else(closed)
     }
 
@@ -177,16 +177,16 @@ impl MySqlSession {
     }
 
     /// Only a direct MariaDB keeps statements across transactions.
-    async fn prepare(&mut self, sql: &str, step: &Planned, values: &[My]) -> Result<(), Fault> {
+    async fn prepare(&mut self, sql: &str, step: &Planned, values: &[My]) -> Result<(), SqlFault> {
         let Some(conn) = &mut self.conn else { return Err(closed()) };
         if self.compound.is_none() {
             let statement = self.prepared.add(conn, sql, step, values).await?;
-            self.tables.check_spelling(step, statement.params()).map_err(Fault::Rejected)?;
+            self.tables.check_spelling(step, statement.params()).map_err(SqlFault::Rejected)?;
         }
         Ok(())
     }
 
-    async fn exec(&mut self, sql: &str, values: Vec<My>) -> Result<u64, Fault> {
+    async fn exec(&mut self, sql: &str, values: Vec<My>) -> Result<u64, SqlFault> {
         let params = if values.is_empty() { Params::Empty } else { Params::Positional(values) };
         let conn = self.conn()?;
         conn.exec_drop(sql, params).await.map_err(|e| errors::of_statement(&e))?;
@@ -223,7 +223,7 @@ impl MySqlSession {
     }
 
     /// Everything between begin and commit; `false` if it must be undone because a table is not as it was known.
-    async fn run_checked(&mut self, work: &Work<'_>, written: &[&Table], join: bool) -> Result<bool, Failure> {
+    async fn run_checked(&mut self, work: &Work<'_>, written: &[&TableRef], join: bool) -> Result<bool, Failure> {
         if !self.are_current(written).await? {
             return Ok(false);
         }
@@ -238,7 +238,7 @@ impl MySqlSession {
     }
 
     /// The same under a time limit. What reaches it is undone even if it reports success, as an interrupted `SLEEP()` does.
-    async fn run_limited(&mut self, work: &Work<'_>, written: &[&Table], time: Duration) -> Result<bool, Failure> {
+    async fn run_limited(&mut self, work: &Work<'_>, written: &[&TableRef], time: Duration) -> Result<bool, Failure> {
         let (url, settings) = (self.url.clone(), self.brackets.limited(time));
         let conn = self.conn().map_err(whole)?;
         if let Some(settings) = &settings {
@@ -272,13 +272,13 @@ impl MySqlSession {
         }
     }
 
-    async fn are_current(&mut self, written: &[&Table]) -> Result<bool, Failure> {
+    async fn are_current(&mut self, written: &[&TableRef]) -> Result<bool, Failure> {
         let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
         self.tables.are_current(conn, written).await.map_err(Failure::Unavailable)
     }
 
     /// Commits the open transaction if `done` is a success, and rolls it back otherwise, also after a refused COMMIT.
-    async fn end<T: Send, E: Send>(&mut self, done: Result<T, E>, error: fn(Fault) -> E) -> Result<T, E> {
+    async fn end<T: Send, E: Send>(&mut self, done: Result<T, E>, error: fn(SqlFault) -> E) -> Result<T, E> {
         let ended = match done {
             Ok(value) => self.bracket(|b| &b.commit).await.map(|()| value).map_err(error),
             failed => failed,
@@ -293,7 +293,7 @@ impl MySqlSession {
         ended
     }
 
-    async fn bracket(&mut self, which: impl Fn(&Brackets) -> &Vec<String> + Send) -> Result<(), Fault> {
+    async fn bracket(&mut self, which: impl Fn(&Brackets) -> &Vec<String> + Send) -> Result<(), SqlFault> {
         let Some(conn) = &mut self.conn else { return Err(closed()) };
         for message in which(&self.brackets) {
             conn.query_drop(message.as_str()).await.map_err(|e| errors::sort(&e))?;
@@ -302,26 +302,26 @@ impl MySqlSession {
     }
 
     /// Begins a transaction. No event is at fault if that fails.
-    async fn begin(&mut self) -> Result<(), Fault> {
-        self.bracket(|b| &b.begin).await.map_err(|fault| Fault::Unavailable(crate::sql::shared::unavailable(fault)))
+    async fn begin(&mut self) -> Result<(), SqlFault> {
+        self.bracket(|b| &b.begin).await.map_err(|fault| SqlFault::Unavailable(crate::sql::shared::unavailable(fault)))
     }
 }
 
-fn closed() -> Fault {
-    Fault::Unavailable(Unavailable::new(UnavailableKind::Connect, "the connection is closed"))
+fn closed() -> SqlFault {
+    SqlFault::Unavailable(Unavailable::new(UnavailableKind::Connect, "the connection is closed"))
 }
 
-fn of_step(fault: Fault, at: usize) -> Failure {
+fn of_step(fault: SqlFault, at: usize) -> Failure {
     match fault {
-        Fault::Rejected(r) => Failure::Step(at, r),
-        Fault::Unavailable(u) => Failure::Unavailable(u),
+        SqlFault::Rejected(r) => Failure::Step(at, r),
+        SqlFault::Unavailable(u) => Failure::Unavailable(u),
     }
 }
 
-fn whole(fault: Fault) -> Failure {
+fn whole(fault: SqlFault) -> Failure {
     match fault {
-        Fault::Rejected(r) => Failure::Whole(r),
-        Fault::Unavailable(u) => Failure::Unavailable(u),
+        SqlFault::Rejected(r) => Failure::Whole(r),
+        SqlFault::Unavailable(u) => Failure::Unavailable(u),
     }
 }
 
@@ -361,7 +361,7 @@ impl Session for MySqlSession {
         Dialect::MySql(self.modes)
     }
 
-    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>> {
         Box::pin(async move { self.conn()?.query_drop(ddl).await.map_err(|e| errors::sort(&e)) })
     }
 
@@ -369,18 +369,18 @@ impl Session for MySqlSession {
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>> {
         Box::pin(async move {
-            let params = Params::Positional(encode_all(values).map_err(Fault::Rejected)?);
+            let params = Params::Positional(encode_all(values).map_err(SqlFault::Rejected)?);
             self.begin().await?;
             let rows = self.conn()?.exec(sql, params).await.map(types::decode).map_err(|e| errors::sort(&e));
             self.end(rows, |fault| fault).await
         })
     }
 
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>> {
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, SqlFault>> {
         Box::pin(async move {
-            let values = encode_all(values).map_err(Fault::Rejected)?;
+            let values = encode_all(values).map_err(SqlFault::Rejected)?;
             self.begin().await?;
             let changed = async {
                 // A new lane's ledger row has an empty hash.

@@ -7,8 +7,8 @@
 use std::collections::{HashMap, HashSet};
 
 use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
-use litepost_sql::dialect::{Store, Table};
+use litepost_sql::SqlFault;
+use litepost_sql::dialect::{StoredParameter, TableRef};
 use litepost_sql::mysql::errors;
 use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
@@ -27,8 +27,8 @@ pub(super) struct Tables {
 }
 
 /// The tables that `steps` store parameters in, each once.
-pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a Table> {
-    let mut tables: Vec<&Table> = Vec::new();
+pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a TableRef> {
+    let mut tables: Vec<&TableRef> = Vec::new();
     for table in steps.iter().flat_map(|step| step.writes.targets()) {
         if !tables.iter().any(|known| known.written == table.written) {
             tables.push(table);
@@ -40,7 +40,7 @@ pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a Table> {
 impl Tables {
     /// Whether the tables are defined as they were when their columns were read. If not, the columns are forgotten.
     /// Called inside a transaction, whose settings decide how the server prints a definition.
-    pub(super) async fn are_current(&mut self, conn: &mut Conn, tables: &[&Table]) -> Result<bool, Unavailable> {
+    pub(super) async fn are_current(&mut self, conn: &mut Conn, tables: &[&TableRef]) -> Result<bool, Unavailable> {
         let mut current = true;
         for table in tables {
             let now = definition(conn, table).await?;
@@ -55,7 +55,7 @@ impl Tables {
 
     /// Reads the columns that are not known. Called after [`Tables::are_current`], in a new transaction: MySQL reads
     /// `information_schema` from the transaction's snapshot.
-    pub(super) async fn learn(&mut self, conn: &mut Conn, tables: &[&Table]) -> Result<(), Unavailable> {
+    pub(super) async fn learn(&mut self, conn: &mut Conn, tables: &[&TableRef]) -> Result<(), Unavailable> {
         for table in tables {
             if !self.columns.misses(table) {
                 continue;
@@ -111,7 +111,7 @@ impl Tables {
                 must_keep_spelling(text, &column.name, at + 1)?;
             }
         }
-        floats::check(&self.columns, step, |store: &Store| {
+        floats::check(&self.columns, step, |store: &StoredParameter| {
             let ty = parameters.get(store.value.parameter).map(Column::column_type);
             matches!(ty, Some(ColumnType::MYSQL_TYPE_DOUBLE | ColumnType::MYSQL_TYPE_FLOAT))
         })
@@ -119,7 +119,7 @@ impl Tables {
 }
 
 /// A text that changes whenever the table's columns or engine do.
-async fn definition(conn: &mut Conn, table: &Table) -> Result<String, Unavailable> {
+async fn definition(conn: &mut Conn, table: &TableRef) -> Result<String, Unavailable> {
     let shown: Result<Option<Row>, _> = conn.query_first(format!("SHOW CREATE TABLE {}", table.written)).await;
     match shown.map_err(|e| errors::of_statement(&e)) {
         // A view has four columns, and its text does not change with the table under it.
@@ -128,21 +128,21 @@ async fn definition(conn: &mut Conn, table: &Table) -> Result<String, Unavailabl
             Ok(text.split(' ').filter(|word| !word.starts_with("AUTO_INCREMENT=")).collect::<Vec<_>>().join(" "))
         }
         // Also for a missing table, and for a user with privileges on single columns.
-        Ok(_) | Err(Fault::Rejected(_)) => Ok(format!("{:?}", columns(conn, table).await?)),
-        Err(Fault::Unavailable(why)) => Err(why),
+        Ok(_) | Err(SqlFault::Rejected(_)) => Ok(format!("{:?}", columns(conn, table).await?)),
+        Err(SqlFault::Unavailable(why)) => Err(why),
     }
 }
 
-async fn columns(conn: &mut Conn, table: &Table) -> Result<Vec<Vec<BindValue>>, Unavailable> {
+async fn columns(conn: &mut Conn, table: &TableRef) -> Result<Vec<Vec<BindValue>>, Unavailable> {
     let mut path = table.path.iter().rev().cloned();
     let (name, schema) = (path.next(), path.next());
     let rows: Result<Vec<Row>, _> = conn.exec(types::COLUMNS, (schema, name)).await;
     rows.map(types::decode).map_err(|e| match errors::sort(&e) {
         // The event's names are bound, so it is never at fault. Nothing is written unchecked.
-        Fault::Rejected(r) => {
+        SqlFault::Rejected(r) => {
             let message = format!("information_schema cannot be read: {} ({})", r.message, r.code);
             Unavailable::new(UnavailableKind::Server, message)
         }
-        Fault::Unavailable(why) => why,
+        SqlFault::Unavailable(why) => why,
     })
 }

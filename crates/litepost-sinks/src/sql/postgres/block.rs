@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use litepost_sql::dialect::Verb;
+use litepost_sql::dialect::StatementKind;
 
 use super::describe::Described;
 use super::transaction::{INPUT, Message, Purpose, literal};
@@ -55,7 +55,7 @@ pub(super) fn combine(statements: Vec<Bound>) -> Vec<Message> {
 
 /// Whether the statement means the same in PL/pgSQL.
 fn suits(described: &Described) -> bool {
-    matches!(described.outline.verb, Verb::Write | Verb::Query)
+    matches!(described.outline.verb, StatementKind::Write | StatementKind::Query)
         && !described.outline.names_found
         && described.parameters.iter().all(|parameter| parameter.declaration.is_some())
 }

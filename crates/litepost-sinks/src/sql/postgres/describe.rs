@@ -9,8 +9,8 @@ use std::sync::LazyLock;
 use futures_util::future::join3;
 use litepost_connect::one_line;
 use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
-use litepost_sql::dialect::{Class, Column, Operand, Outline, Store, Verb};
+use litepost_sql::SqlFault;
+use litepost_sql::dialect::{ColumnRef, Operand, StatementKind, StatementOutline, StoredParameter, TypeClass};
 use litepost_sql::postgres::errors;
 use tokio_postgres::types::{Kind, Type};
 use tokio_postgres::{Client, Error, Row};
@@ -25,7 +25,7 @@ use crate::sql::shared::{FromFloat, must_keep_spelling};
 #[derive(Debug)]
 pub(super) struct Described {
     pub(super) sql: String,
-    pub(super) outline: Outline,
+    pub(super) outline: StatementOutline,
     /// Changes when DDL changes any of the types below.
     pub(super) fingerprint: String,
     /// The composite types that the fingerprint covers, by their relations.
@@ -41,9 +41,9 @@ pub(super) struct Parameter {
     /// The type as PL/pgSQL declares it; `None` when assigning text to it differs from binding that text.
     pub(super) declaration: Option<String>,
     /// The columns that store it unchanged.
-    targets: Vec<(Store, Target)>,
+    targets: Vec<(StoredParameter, Target)>,
     /// The columns that get it as a float, and whether that has 32 bits.
-    floats: Vec<(Store, Target, bool)>,
+    floats: Vec<(StoredParameter, Target, bool)>,
 }
 
 impl Described {
@@ -157,7 +157,7 @@ pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d Descr
     let mut given = vec![Some(name.to_owned())];
     for described in statements.filter(|described| described.is_typed()) {
         let Described { sql, outline, fingerprint, composites, .. } = described;
-        let sql = (outline.verb != Verb::Call).then(|| sql.clone());
+        let sql = (outline.verb != StatementKind::Call).then(|| sql.clone());
         given.extend([sql, Some(quoted_array(&outline.tables)), outline.procedure.clone()]);
         given.extend([
             Some(quoted_array(&composites.iter().map(u32::to_string).collect::<Vec<_>>())),
@@ -169,12 +169,12 @@ pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d Descr
 
 /// Describes `sql`, which has `count` parameters. `name` is unique to the session.
 ///
-/// After [`Fault::Unavailable`] the prepared statement may remain. The caller must then close the connection without ending the
+/// After [`SqlFault::Unavailable`] the prepared statement may remain. The caller must then close the connection without ending the
 /// transaction, so that a pooler discards the server connection too.
-pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usize) -> Result<Described, Fault> {
-    let outline = Outline::of(sql);
+pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usize) -> Result<Described, SqlFault> {
+    let outline = StatementOutline::of(sql);
     let (mut rows, mut found, mut composites) = (Vec::new(), Vec::<Typed>::new(), Vec::new());
-    let mut is_complete = count == 0 || outline.verb == Verb::Utility;
+    let mut is_complete = count == 0 || outline.verb == StatementKind::Utility;
     // Once more for each level of composite types, so that the last answer is consistent with its fingerprint.
     while !is_complete {
         rows = ask(client, name, sql, &outline, &composites).await?;
@@ -190,7 +190,7 @@ pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usiz
     let fingerprint = rows.first().map(|row| row.try_get(8)).transpose().map_err(|error| unreadable(&error))?;
     let parameters = (0..count).map(|at| parameter(at, &outline, &found)).collect();
     // A procedure that does not exist yet has no rows, and must be described again once it does.
-    let missing = if count > 0 && outline.verb == Verb::Call { "missing" } else { "" };
+    let missing = if count > 0 && outline.verb == StatementKind::Call { "missing" } else { "" };
     Ok(Described {
         sql: sql.to_owned(),
         outline,
@@ -201,8 +201,14 @@ pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usiz
 }
 
 /// The rows of [`TYPES`].
-async fn ask(client: &Client, name: &str, sql: &str, outline: &Outline, composites: &[u32]) -> Result<Vec<Row>, Fault> {
-    let prepared = outline.verb != Verb::Call;
+async fn ask(
+    client: &Client,
+    name: &str,
+    sql: &str,
+    outline: &StatementOutline,
+    composites: &[u32],
+) -> Result<Vec<Row>, SqlFault> {
+    let prepared = outline.verb != StatementKind::Call;
     let run = |sql: String| async move { if prepared { client.execute_typed(&sql, &[]).await } else { Ok(0) } };
     let tables = quoted_array(&outline.tables);
     let (prepare, types, deallocate) = join3(
@@ -225,13 +231,13 @@ async fn ask(client: &Client, name: &str, sql: &str, outline: &Outline, composit
     Ok(rows)
 }
 
-fn unreadable(error: &Error) -> Fault {
+fn unreadable(error: &Error) -> SqlFault {
     match errors::sort(error) {
-        Fault::Rejected(_) => {
+        SqlFault::Rejected(_) => {
             let message = format!("the server's catalog cannot be read: {}", one_line(error));
-            Fault::Unavailable(Unavailable::new(UnavailableKind::Server, message))
+            SqlFault::Unavailable(Unavailable::new(UnavailableKind::Server, message))
         }
-        fault @ Fault::Unavailable(_) => fault,
+        fault @ SqlFault::Unavailable(_) => fault,
     }
 }
 
@@ -275,15 +281,15 @@ impl Typed {
     }
 }
 
-fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
+fn parameter(at: usize, outline: &StatementOutline, found: &[Typed]) -> Parameter {
     let own = found.iter().find(|row| row.owner == -1 && row.place == at);
     let (mut ty, mut targets, mut floats) = (own.map(|row| row.ty.clone()), Vec::new(), Vec::new());
     for store in outline.stores.iter().filter(|store| store.value.parameter == at) {
         let owned = found.iter().filter(|row| usize::try_from(row.owner) == Ok(store.tables.end));
         let matching: Vec<&Typed> = owned
             .filter(|row| match &store.column {
-                Column::At(place) => row.place == *place,
-                Column::Named(name) => row.target.name == *name,
+                ColumnRef::At(place) => row.place == *place,
+                ColumnRef::Named(name) => row.target.name == *name,
             })
             .collect();
         // Overloaded procedures may disagree about an argument.
@@ -295,7 +301,7 @@ fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
             ty = Some(target.ty.clone());
         }
         if let Some(float) = own.and_then(|own| float_type(&own.ty, store, found)) {
-            floats.push((store.clone(), target.clone(), float == Class::Single));
+            floats.push((store.clone(), target.clone(), float == TypeClass::Single));
         }
         // The other branches of a CASE or COALESCE decide the type that reads the value first.
         if let Some(own) = own.filter(|own| own.target.ty != target.ty) {
@@ -315,13 +321,13 @@ fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
 }
 
 /// The narrowest float that a parameter of the type `own` becomes before it is stored. Another use may have given it that type.
-fn float_type(own: &Type, store: &Store, found: &[Typed]) -> Option<Class> {
+fn float_type(own: &Type, store: &StoredParameter, found: &[Typed]) -> Option<TypeClass> {
     let class = |ty: &Type| match *ty {
-        Type::FLOAT4 => Some(Class::Single),
-        Type::FLOAT8 => Some(Class::Double),
+        Type::FLOAT4 => Some(TypeClass::Single),
+        Type::FLOAT8 => Some(TypeClass::Double),
         _ => None,
     };
-    let has = |wanted: Class| {
+    let has = |wanted: TypeClass| {
         store.value.operands.iter().any(|operand| match operand {
             Operand::Known(known) => *known == wanted,
             Operand::Parameter(_) => false,
@@ -331,5 +337,5 @@ fn float_type(own: &Type, store: &Store, found: &[Typed]) -> Option<Class> {
         })
     };
     let is_exact = [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC].contains(own);
-    class(own).or_else(|| [Class::Double, Class::Single].into_iter().find(|float| is_exact && has(*float)))
+    class(own).or_else(|| [TypeClass::Double, TypeClass::Single].into_iter().find(|float| is_exact && has(*float)))
 }

@@ -5,7 +5,7 @@
 
 use jiff::Timestamp;
 use litepost_core::Rejection;
-use litepost_sql::dialect::Column;
+use litepost_sql::dialect::ColumnRef;
 use tokio_postgres::types::Type;
 
 use crate::sql::shared::Number;
@@ -31,11 +31,11 @@ pub(super) struct Target {
 
 impl Target {
     /// The field that `path` leads to, also in the elements of an array.
-    pub(super) fn field(&self, path: &[Column]) -> Option<Self> {
+    pub(super) fn field(&self, path: &[ColumnRef]) -> Option<Self> {
         let Some((first, rest)) = path.split_first() else { return Some(self.clone()) };
         let field = match first {
-            Column::At(place) => self.fields.get(*place),
-            Column::Named(name) => self.fields.iter().find(|field| field.name == *name),
+            ColumnRef::At(place) => self.fields.get(*place),
+            ColumnRef::Named(name) => self.fields.iter().find(|field| field.name == *name),
         };
         let field = field?.field(rest)?;
         Some(Self { name: format!("{}.{}", self.name, field.name), ..field })

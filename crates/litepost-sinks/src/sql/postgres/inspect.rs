@@ -4,7 +4,7 @@
 
 use litepost_core::{BindValue, Unavailable};
 use litepost_sql::dialect::Dialect;
-use litepost_sql::{Fault, ledger};
+use litepost_sql::{SqlFault, ledger};
 
 use super::session::PostgresSession;
 use crate::inspect::InspectionFinding;
@@ -102,7 +102,7 @@ async fn text(session: &mut PostgresSession, sql: &str, values: &[&str]) -> Resu
             Some(BindValue::Text(text)) => Some(text),
             _ => None,
         }),
-        Err(Fault::Rejected(_)) => Ok(None),
+        Err(SqlFault::Rejected(_)) => Ok(None),
         Err(fault) => Err(unavailable(fault)),
     }
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 use litepost_core::Unavailable;
 use litepost_sql::TimeLimits;
-use litepost_sql::postgres::{Connected, Connection, Database, errors, vanished};
+use litepost_sql::postgres::{Connection, Database, OpenConnection, errors, vanished};
 
 use self::session::PostgresSession;
 use super::shared::{self, Options, Server, within};
@@ -44,11 +44,11 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 /// `terminate` is [`vanished::terminate`], which shares the first round trip.
 async fn start(
     database: &Database,
-    connected: Connected,
+    connected: OpenConnection,
     read_only: bool,
     terminate: Option<String>,
 ) -> Result<PostgresSession, Unavailable> {
-    let Connected { client, settings, .. } = connected;
+    let OpenConnection { client, settings, .. } = connected;
     let begin = transaction::begin(&settings, database.limits.batch, read_only);
     let terminate = async {
         if let Some(sql) = terminate {

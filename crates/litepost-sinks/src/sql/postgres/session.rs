@@ -14,8 +14,8 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join, join3};
 use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
-use litepost_sql::dialect::{Dialect, Outline, Verb};
+use litepost_sql::SqlFault;
+use litepost_sql::dialect::{Dialect, StatementKind, StatementOutline};
 use litepost_sql::postgres::errors;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Row};
@@ -56,7 +56,7 @@ impl PostgresSession {
     }
 
     /// Runs one request in a transaction of its own, in one round trip.
-    async fn alone<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Fault> {
+    async fn alone<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, SqlFault> {
         let (begun, answer, ended) =
             join3(self.client.batch_execute(&self.begin), request, self.client.batch_execute("COMMIT")).await;
         begun.and(answer).and_then(|answer| ended.map(|()| answer)).map_err(|error| errors::sort(&error))
@@ -87,9 +87,9 @@ impl PostgresSession {
             requests.push(describe::describe(&self.client, &self.name, &step.text.sql, step.values.len()));
         }
         let answers = transaction::in_order(requests).await;
-        let verdict = |at: usize, fault: Fault| match fault {
-            Fault::Rejected(rejection) => Ended::Failed(Failure::Step(at, rejection)),
-            Fault::Unavailable(unavailable) => Ended::Failed(Failure::Unavailable(unavailable)),
+        let verdict = |at: usize, fault: SqlFault| match fault {
+            SqlFault::Rejected(rejection) => Ended::Failed(Failure::Step(at, rejection)),
+            SqlFault::Unavailable(unavailable) => Ended::Failed(Failure::Unavailable(unavailable)),
         };
         steps.iter().zip(answers).map(|((at, _), answer)| answer.map_err(|fault| verdict(*at, fault))).collect()
     }
@@ -154,7 +154,7 @@ impl PostgresSession {
             .map(|(described, _)| &**described)
             .filter(|text| seen.insert(std::ptr::from_ref(*text)))
             .collect();
-        if texts.iter().any(|text| text.outline.verb == Verb::Utility) {
+        if texts.iter().any(|text| text.outline.verb == StatementKind::Utility) {
             return Err(Ended::Retry);
         }
         let mut messages = self.preamble(work, texts.iter().any(|text| text.outline.reads_sequence))?;
@@ -193,7 +193,8 @@ impl PostgresSession {
 
     /// One transaction in segments. With `singly`, each statement is a segment.
     async fn apply_segments(&mut self, work: &Work<'_>, singly: bool) -> Result<(), Ended> {
-        let outlines: Vec<Outline> = work.steps.iter().map(|step| Outline::of(&step.text.sql)).collect();
+        let outlines: Vec<StatementOutline> =
+            work.steps.iter().map(|step| StatementOutline::of(&step.text.sql)).collect();
         let preamble = self.preamble(work, outlines.iter().any(|outline| outline.reads_sequence))?;
         self.start().await?;
         let mut result = transaction::run(&self.client, &preamble).await;
@@ -267,13 +268,13 @@ fn failure(ended: Ended) -> Failure {
 }
 
 /// Cuts a batch where DDL is likely: around each utility statement, and around the first use of each query or call.
-fn segments(steps: &[&Planned], outlines: &[Outline], singly: bool) -> Vec<Range<usize>> {
+fn segments(steps: &[&Planned], outlines: &[StatementOutline], singly: bool) -> Vec<Range<usize>> {
     let (mut segments, mut seen, mut start) = (Vec::new(), HashSet::new(), 0);
     for (at, (step, outline)) in steps.iter().zip(outlines).enumerate() {
         let alone = match outline.verb {
-            Verb::Write => singly,
-            Verb::Query | Verb::Call => seen.insert(&step.text.sql) || singly,
-            Verb::Utility => true,
+            StatementKind::Write => singly,
+            StatementKind::Query | StatementKind::Call => seen.insert(&step.text.sql) || singly,
+            StatementKind::Utility => true,
         };
         if alone {
             segments.extend([start..at, at..at + 1]);
@@ -304,7 +305,7 @@ impl Session for PostgresSession {
         Dialect::Postgres
     }
 
-    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>> {
         Box::pin(async move { self.alone(self.client.batch_execute(ddl)).await })
     }
 
@@ -312,27 +313,27 @@ impl Session for PostgresSession {
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>> {
         Box::pin(async move {
-            let encoded = own(values).map_err(Fault::Rejected)?;
+            let encoded = own(values).map_err(SqlFault::Rejected)?;
             Ok(decode(&self.alone(self.client.query_typed(sql, &typed(&encoded))).await?))
         })
     }
 
-    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
         Box::pin(async move {
             let (client, mut sent) = (&*self.client, Vec::with_capacity(requests.len()));
             for Request::Query((sql, values)) | Request::Execute((sql, values)) in requests {
-                let encoded = own(values).map_err(Fault::Rejected)?;
+                let encoded = own(values).map_err(SqlFault::Rejected)?;
                 sent.push(async move { client.query_typed(sql, &typed(&encoded)).await.map(|rows| decode(&rows)) });
             }
             self.alone(async { transaction::in_order(sent).await.into_iter().collect() }).await
         })
     }
 
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>> {
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, SqlFault>> {
         Box::pin(async move {
-            let encoded = own(values).map_err(Fault::Rejected)?;
+            let encoded = own(values).map_err(SqlFault::Rejected)?;
             self.alone(self.client.execute_typed(sql, &typed(&encoded))).await
         })
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, MaybeDone, join, join_all, maybe_done};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use futures_util::{FutureExt as _, Stream as _};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::postgres::{errors, vanished};
 pub(super) use litepost_store::quote::postgres_literal as literal;
 use tokio_postgres::error::SqlState;
@@ -174,17 +174,17 @@ async fn send(client: &Client, message: &Message) -> Result<u64, Error> {
 /// What an error means for the transaction.
 fn verdict(message: &Message, error: &Error) -> Ended {
     match (message.purpose, errors::sort(error)) {
-        (Purpose::Block, Fault::Rejected(_)) => Ended::Retry,
-        (Purpose::Step(step), Fault::Rejected(rejection)) => Failure::Step(step, rejection).into(),
+        (Purpose::Block, SqlFault::Rejected(_)) => Ended::Retry,
+        (Purpose::Step(step), SqlFault::Rejected(rejection)) => Failure::Step(step, rejection).into(),
         (Purpose::Guard, _) if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Failure::Guard.into(),
         (_, fault) => whole(&fault).into(),
     }
 }
 
-pub(super) fn whole(fault: &Fault) -> Failure {
+pub(super) fn whole(fault: &SqlFault) -> Failure {
     match fault {
-        Fault::Rejected(r) => Failure::Whole(r.clone()),
-        Fault::Unavailable(u) => Failure::Unavailable(u.clone()),
+        SqlFault::Rejected(r) => Failure::Whole(r.clone()),
+        SqlFault::Unavailable(u) => Failure::Unavailable(u.clone()),
     }
 }
 

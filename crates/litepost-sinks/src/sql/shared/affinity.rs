@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 
 use litepost_core::{BindValue, Rejection};
-use litepost_sql::dialect::{Column, Store};
+use litepost_sql::dialect::{ColumnRef, StoredParameter};
 
 use super::exact::fits_double;
 use super::plan::Planned;
@@ -69,14 +69,14 @@ impl Affinities {
     /// The checks that must pass before `planned` is executed, without those that were returned before.
     pub(crate) fn checks(&mut self, planned: &Planned) -> Vec<Check> {
         let mut checks = Vec::new();
-        for Store { value: passed, tables, column } in &planned.writes.stores {
+        for StoredParameter { value: passed, tables, column } in &planned.writes.stores {
             let at = passed.parameter;
             let Some(affinities) = planned.values.get(at).and_then(|value| self.changed_by(value)) else { continue };
             let table = planned.writes.tables[tables.clone()].first().and_then(|table| table.path.last());
             let Some(table) = table.filter(|_| passed.is_taken(&planned.values)).cloned() else { continue };
             let (name, place, shown) = match column {
-                Column::Named(name) => (name.clone(), -1, name.clone()),
-                Column::At(place) => (String::new(), i64::try_from(*place).unwrap_or(-1), (place + 1).to_string()),
+                ColumnRef::Named(name) => (name.clone(), -1, name.clone()),
+                ColumnRef::At(place) => (String::new(), i64::try_from(*place).unwrap_or(-1), (place + 1).to_string()),
             };
             if !self.made.insert((table.clone(), name.clone(), place, affinities)) {
                 continue;

@@ -4,9 +4,9 @@
 
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{self, Ledger, OutboxEvidence};
-use litepost_sql::Fault;
-use litepost_sql::ledger::records::{Kept, probes};
-use litepost_sql::ledger::{self, Claim, Guard, Statements};
+use litepost_sql::SqlFault;
+use litepost_sql::ledger::records::{RecordBounds, probes};
+use litepost_sql::ledger::{self, LedgerClaim, LedgerStatement, LedgerStatements};
 
 use super::session::{Request, Rows};
 use super::{Options, Speak, records, unavailable};
@@ -18,9 +18,9 @@ pub(crate) async fn claim(
     target: &mut impl Speak,
     context: &SinkContext,
     options: &Options,
-) -> Result<Claim, Unavailable> {
+) -> Result<LedgerClaim, Unavailable> {
     let (statements, outbox, now) =
-        (Statements::new(context, target.dialect()), OutboxEvidence::of_lane(context), clock::wall().0);
+        (LedgerStatements::new(context, target.dialect()), OutboxEvidence::of_lane(context), clock::wall().0);
     let with_records = read_with_records(target, context, options).await?;
     let has_records = with_records.is_some();
     let before = match with_records {
@@ -33,7 +33,7 @@ pub(crate) async fn claim(
         run(target, &[statements.insert(now)?], &[]).await.map_err(unavailable)?;
     }
     // The claim also syncs a transaction of ours that did not wait for the disk.
-    let ends = keeps_records.then(|| Kept::query(context, target.dialect()));
+    let ends = keeps_records.then(|| RecordBounds::query(context, target.dialect()));
     let queries = ends.into_iter().chain([statements.read(None)]).collect::<Result<Vec<_>, _>>()?;
     let mut answers = run_all(target, &statements.claim()?, &queries).await.map_err(unavailable)?;
     let mut ledger = Ledger::read(&answers.pop().unwrap_or_default());
@@ -48,24 +48,24 @@ pub(crate) async fn claim(
         ledger = write_and_read(target, &writes, statements.read(outbox.inherits_after())?).await?;
     }
     if let Some(query) = statements.strays()? {
-        Statements::add_strays(&mut ledger, &target.ask(&query.sql, &query.values).await.map_err(unavailable)?);
+        LedgerStatements::add_strays(&mut ledger, &target.ask(&query.sql, &query.values).await.map_err(unavailable)?);
     }
     if let Some(query) = statements.read_first_origin()? {
         ledger.of_first_origin = write_and_read(target, &[], query).await?.rows;
     }
     records::read(target, context, &mut ledger).await?;
     let records = match answers.pop().filter(|_| keeps_records) {
-        Some(ends) => records::continue_from(target, context, Kept::read(&ends), watermark).await?,
+        Some(ends) => records::continue_from(target, context, RecordBounds::read(&ends), watermark).await?,
         None => None,
     };
-    Ok(Claim { ledger, records, period_ms: options.retain_ledger_ms })
+    Ok(LedgerClaim { ledger, records, period_ms: options.retain_ledger_ms })
 }
 
-/// Runs the result of [`ledger::State::take_cleanup`].
+/// Runs the result of [`ledger::LedgerState::take_cleanup`].
 pub(crate) async fn clean_up(
     target: &mut impl Speak,
     context: &SinkContext,
-    writes: &[Guard],
+    writes: &[LedgerStatement],
 ) -> Result<(), Unavailable> {
     if writes.is_empty() {
         return Ok(());
@@ -87,7 +87,7 @@ pub(crate) async fn read_ledger(
 ) -> Result<Ledger, Unavailable> {
     let query = ledger::whole(owner, with_events, target.dialect())?;
     match target.ask(&query.sql, &query.values).await {
-        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Ledger::default()),
+        Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Ledger::default()),
         rows => Ok(Ledger::read(&rows.map_err(unavailable)?)),
     }
 }
@@ -113,11 +113,11 @@ async fn find_or_create(
 ) -> Result<Ledger, Unavailable> {
     let query = ledger::whole(&context.ledger_of(), false, target.dialect())?;
     let rows = match target.ask(&query.sql, &query.values).await {
-        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold && options.may_create_ledger() => {
+        Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold && options.may_create_ledger() => {
             target.define(ledger::schema(target.dialect())).await.map_err(unavailable)?;
             target.ask(&query.sql, &query.values).await
         }
-        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => {
+        Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold => {
             let message = format!(
                 "the destination has no ledger ({}); set auto_schema = true, or run the SQL from `litepost schema --target {}`",
                 r.message, context.destination
@@ -129,17 +129,29 @@ async fn find_or_create(
     Ok(Ledger::read(&rows.map_err(unavailable)?))
 }
 
-async fn write_and_read(target: &mut impl Speak, writes: &[Guard], query: Guard) -> Result<Ledger, Unavailable> {
+async fn write_and_read(
+    target: &mut impl Speak,
+    writes: &[LedgerStatement],
+    query: LedgerStatement,
+) -> Result<Ledger, Unavailable> {
     Ok(Ledger::read(&run(target, writes, &[query]).await.map_err(unavailable)?))
 }
 
 /// The last answer of [`run_all`].
-pub(super) async fn run(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Rows, Fault> {
+pub(super) async fn run(
+    target: &mut impl Speak,
+    writes: &[LedgerStatement],
+    queries: &[LedgerStatement],
+) -> Result<Rows, SqlFault> {
     Ok(run_all(target, writes, queries).await?.pop().unwrap_or_default())
 }
 
 /// Runs `writes` and then `queries`, in one round trip where the target allows.
-async fn run_all(target: &mut impl Speak, writes: &[Guard], queries: &[Guard]) -> Result<Vec<Rows>, Fault> {
+async fn run_all(
+    target: &mut impl Speak,
+    writes: &[LedgerStatement],
+    queries: &[LedgerStatement],
+) -> Result<Vec<Rows>, SqlFault> {
     let writes = writes.iter().map(|write| Request::Execute((&write.sql, write.values.clone())));
     let requests: Vec<_> =
         writes.chain(queries.iter().map(|query| Request::Query((&query.sql, query.values.clone())))).collect();

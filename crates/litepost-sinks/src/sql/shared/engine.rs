@@ -19,14 +19,14 @@ use litepost_core::{
     AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
 };
 use litepost_engine::recovery::LedgerMark;
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_store::failpoint::{self, Failpoint};
 
 use self::answer::{Answer, give_up};
 use super::beginning::{Beginnings, GROWN_MAX};
 use super::claim::{claim, clean_up};
 use super::events_table::EventsTable;
-use super::ledger::{State, records};
+use super::ledger::{LedgerState, records};
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
@@ -47,7 +47,7 @@ struct SqlSink<S> {
     options: Options,
     numbers: Numbers,
     rows: Option<EventsTable>,
-    ledger: Option<State>,
+    ledger: Option<LedgerState>,
     deadline: Duration,
     timeouts: LaneTimeouts,
     cautious: Option<usize>,
@@ -83,7 +83,8 @@ pub(crate) async fn open<S: Session + 'static>(
     if options.keeps_ledger() {
         let claimed = tokio::time::timeout(deadline, claim(&mut sink.session, context, options)).await;
         let claim = claimed.unwrap_or_else(|_| Err(late(deadline)))?;
-        let cleanup = sink.ledger.insert(State::admit(context, &claim, sink.session.dialect()).await?).take_cleanup();
+        let cleanup =
+            sink.ledger.insert(LedgerState::admit(context, &claim, sink.session.dialect()).await?).take_cleanup();
         let cleaned = tokio::time::timeout(deadline, clean_up(&mut sink.session, context, &cleanup)).await;
         cleaned.unwrap_or_else(|_| Err(late(deadline)))?;
         sink.stamp_if_needed().await?;
@@ -97,10 +98,10 @@ pub(super) fn late(deadline: Duration) -> Unavailable {
 }
 
 /// A fault of a statement that is the sink's own.
-pub(crate) fn unavailable(fault: Fault) -> Unavailable {
+pub(crate) fn unavailable(fault: SqlFault) -> Unavailable {
     match fault {
-        Fault::Unavailable(u) => u,
-        Fault::Rejected(r) => Unavailable::new(
+        SqlFault::Unavailable(u) => u,
+        SqlFault::Rejected(r) => Unavailable::new(
             UnavailableKind::Denied,
             format!("the destination rejected a ledger statement: {} ({})", r.message, r.code),
         ),
@@ -108,9 +109,9 @@ pub(crate) fn unavailable(fault: Fault) -> Unavailable {
 }
 
 impl<S: Session> SqlSink<S> {
-    /// See [`State::needs_stamp`].
+    /// See [`LedgerState::needs_stamp`].
     async fn stamp_if_needed(&mut self) -> Result<(), Unavailable> {
-        if !self.ledger.as_ref().is_some_and(State::needs_stamp) {
+        if !self.ledger.as_ref().is_some_and(LedgerState::needs_stamp) {
             return Ok(());
         }
         match self.commit(&[], &[], DeliveryOrder::OutOfOrder).await {
@@ -124,7 +125,7 @@ impl<S: Session> SqlSink<S> {
         match failure {
             Failure::Unavailable(unavailable) => unavailable,
             Failure::Guard => self.explain_guard().await,
-            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(Fault::Rejected(refused)),
+            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(SqlFault::Rejected(refused)),
         }
     }
 
@@ -151,7 +152,7 @@ impl<S: Session> SqlSink<S> {
         self.apply(&work, events).await.map_err(|failure| match failure {
             // No event is at fault. The next connection finds out whether it can keep records.
             Failure::Whole(refused) if refused.message.contains(records::TABLE) => {
-                Failure::Unavailable(unavailable(Fault::Rejected(refused)))
+                Failure::Unavailable(unavailable(SqlFault::Rejected(refused)))
             }
             other => other,
         })?;
@@ -215,11 +216,11 @@ impl<S: Session> SqlSink<S> {
             match self.plan(&events[at], planned.iter().any(planning::writes)).await {
                 Ok(Some(p)) => planned.push(p),
                 Ok(None) => break,
-                Err(Fault::Rejected(rejection)) => {
+                Err(SqlFault::Rejected(rejection)) => {
                     stop = Some((at, rejection));
                     break;
                 }
-                Err(Fault::Unavailable(u)) => return give_up(answer, &u),
+                Err(SqlFault::Unavailable(u)) => return give_up(answer, &u),
             }
         }
         let steps: Vec<&Planned> = planned.iter().collect();
@@ -307,11 +308,11 @@ impl<S: Session> SqlSink<S> {
                 Ok(false) => match self.plan(event, planned.iter().any(|(_, p)| planning::writes(p))).await {
                     Ok(Some(p)) => planned.push((at, p)),
                     Ok(None) => break,
-                    Err(Fault::Rejected(rejection)) => {
+                    Err(SqlFault::Rejected(rejection)) => {
                         answer.set(at, Outcome::Rejected(rejection));
                         stopped.insert(self.line(event));
                     }
-                    Err(Fault::Unavailable(u)) => return give_up(answer, &u),
+                    Err(SqlFault::Unavailable(u)) => return give_up(answer, &u),
                 },
             }
         }
@@ -369,7 +370,7 @@ impl<S: Session> Sink for SqlSink<S> {
     }
 
     fn applied(&self) -> Option<AppliedEvents> {
-        self.ledger.as_ref().map(State::remembered)
+        self.ledger.as_ref().map(LedgerState::remembered)
     }
 
     /// Of a transaction that got no answer nobody knows whether it will be there tomorrow.

@@ -1,6 +1,6 @@
 //! Whether a column keeps a value as it is, for databases that would change it without a word.
 //!
-//! Called by the MySQL and PostgreSQL sessions for parameters that a statement stores as they are (`dialect::Writes`).
+//! Called by the MySQL and PostgreSQL sessions for parameters that a statement stores as they are (`dialect::StatementWrites`).
 //! Invariant: a value that the column would round or cut is refused with the reason before it is sent. Not judged: `real`
 //! and `float` columns keep fewer digits of every float, which is what they are for.
 
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use litepost_core::{BindValue, Rejection};
-use litepost_sql::dialect::{Column, Store, Table, Writes};
+use litepost_sql::dialect::{ColumnRef, StatementWrites, StoredParameter, TableRef};
 
 /// Statement texts remembered before the memory is emptied.
 const TEXTS_MAX: usize = 1_024;
@@ -68,35 +68,39 @@ impl Columns {
     }
 
     /// Whether the columns of `table` must be told first.
-    pub(crate) fn misses(&self, table: &Table) -> bool {
+    pub(crate) fn misses(&self, table: &TableRef) -> bool {
         !self.tables.contains_key(&table.written)
     }
 
     /// Tells the columns of a table, in their order.
-    pub(crate) fn tell(&mut self, table: &Table, columns: Vec<Held>) {
+    pub(crate) fn tell(&mut self, table: &TableRef, columns: Vec<Held>) {
         self.tables.insert(table.written.clone(), columns.into());
     }
 
     /// The table and the column that `store` means.
-    pub(crate) fn find<'w>(&self, writes: &'w Writes, store: &Store) -> Option<(&'w Table, &Held)> {
+    pub(crate) fn find<'w>(
+        &self,
+        writes: &'w StatementWrites,
+        store: &StoredParameter,
+    ) -> Option<(&'w TableRef, &Held)> {
         writes.tables[store.tables.clone()].iter().find_map(|table| {
             let columns = self.tables.get(&table.written)?;
             let column = match &store.column {
-                Column::At(place) => columns.get(*place),
-                Column::Named(name) => columns.iter().find(|c| c.name.to_lowercase() == name.to_lowercase()),
+                ColumnRef::At(place) => columns.get(*place),
+                ColumnRef::Named(name) => columns.iter().find(|c| c.name.to_lowercase() == name.to_lowercase()),
             };
             Some((table, column?))
         })
     }
 
     /// The columns called `name`, which is in lower case, in all tables of a statement.
-    pub(crate) fn named<'a>(&'a self, writes: &'a Writes, name: &'a str) -> impl Iterator<Item = &'a Held> {
+    pub(crate) fn named<'a>(&'a self, writes: &'a StatementWrites, name: &'a str) -> impl Iterator<Item = &'a Held> {
         let tables = writes.tables.iter().filter_map(|table| self.tables.get(&table.written));
         tables.flat_map(|columns| columns.iter()).filter(move |column| column.name.to_lowercase() == name)
     }
 
     /// Refuses a value that its column would change.
-    pub(crate) fn check(&mut self, sql: &str, writes: &Writes, values: &[BindValue]) -> Result<(), Rejection> {
+    pub(crate) fn check(&mut self, sql: &str, writes: &StatementWrites, values: &[BindValue]) -> Result<(), Rejection> {
         let judged = match self.texts.get(sql) {
             Some(judged) => Arc::clone(judged),
             None => self.judged(sql, writes),
@@ -119,7 +123,7 @@ impl Columns {
         Ok(())
     }
 
-    fn judged(&mut self, sql: &str, writes: &Writes) -> Arc<[Option<Held>]> {
+    fn judged(&mut self, sql: &str, writes: &StatementWrites) -> Arc<[Option<Held>]> {
         let columns = writes.stores.iter().map(|store| self.find(writes, store).map(|(_, column)| column));
         let judged: Arc<[Option<Held>]> =
             columns.map(|column| column.filter(|c| c.holds != Holds::Anything).cloned()).collect();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use litepost_core::{BindValue, RetryHint, Unavailable};
 use litepost_engine::recovery::{Ledger, LedgerConflict, OutboxEvidence, decide};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
 
 use super::engine::late;
@@ -99,7 +99,7 @@ async fn ledger_of(
                     .map(|conflict| InspectionFinding::broken(conflict.error(context).message, "")),
             );
         }
-        Err(Fault::Rejected(r)) => found.push(InspectionFinding::broken(
+        Err(SqlFault::Rejected(r)) => found.push(InspectionFinding::broken(
             format!("the destination's ledger does not have the schema that this version expects: {}", r.message),
             format!("compare it with the output of `litepost schema --target {}`", context.destination),
         )),
@@ -189,7 +189,7 @@ async fn exists(target: &mut impl Speak, table: &str) -> Result<bool, Unavailabl
     for name in names.into_iter().flatten() {
         match target.ask(&format!("SELECT 1 FROM {name} WHERE 1 = 0"), &[]).await {
             Ok(_) => return Ok(true),
-            Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => {}
+            Err(SqlFault::Rejected(r)) if r.retry == RetryHint::Hold => {}
             Err(fault) => return Err(unavailable(fault)),
         }
     }

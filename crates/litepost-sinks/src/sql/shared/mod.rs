@@ -24,7 +24,7 @@ mod statement;
 mod takeover;
 pub(crate) mod timeouts;
 
-use litepost_sql::ledger::{self, Guard};
+use litepost_sql::ledger::{self, LedgerStatement};
 
 pub(crate) use beginning::Beginnings;
 pub(crate) use claim::{claim, clean_up, read_ledger};

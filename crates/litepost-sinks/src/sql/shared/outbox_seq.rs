@@ -9,8 +9,8 @@ use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
-use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
+use litepost_sql::SqlFault;
+use litepost_sql::dialect::{ArgumentShape, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 
 use super::session::{Request, Rows, Session};
 use super::takeover::Takeover;
@@ -25,13 +25,13 @@ pub(crate) trait Speak {
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>>;
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>>;
     /// Runs a statement.
-    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), Fault>>;
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), SqlFault>>;
     /// See [`Session::run_all`].
-    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>>;
+    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>>;
     /// See [`Session::create`].
-    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>>;
+    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>>;
 }
 
 impl<S: Session> Speak for S {
@@ -43,19 +43,19 @@ impl<S: Session> Speak for S {
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>> {
         self.query(sql, values)
     }
 
-    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), Fault>> {
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), SqlFault>> {
         Box::pin(async move { self.execute(sql, values).await.map(|_| ()) })
     }
 
-    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
         self.run_all(requests)
     }
 
-    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>> {
         self.create(ddl)
     }
 }
@@ -101,13 +101,13 @@ impl Numbers {
         })
     }
 
-    /// Sees to column, index and base of `table`. [`Fault::Rejected`] holds: something must be added to the target.
+    /// Sees to column, index and base of `table`. [`SqlFault::Rejected`] holds: something must be added to the target.
     pub(crate) async fn prepare(
         &mut self,
         target: &mut impl Speak,
         table: &str,
         auto_schema: bool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), SqlFault> {
         let names = Names::of(target.dialect(), table)?;
         let (names, columns) = find_columns(target, names).await?;
         complete(target, &names, columns, auto_schema).await?;
@@ -119,7 +119,7 @@ impl Numbers {
     }
 
     /// sqloutbox's own index knows one outbox only: with two, the numbers of one are in the way of the other's.
-    async fn sole_owner(&self, target: &mut impl Speak, names: &Names) -> Result<(), Fault> {
+    async fn sole_owner(&self, target: &mut impl Speak, names: &Names) -> Result<(), SqlFault> {
         let index = format!("idx_{}_outbox_seq", names.table);
         let there = target.ask(names.find_index(), &[BindValue::Text(index.clone())]).await?;
         if there.is_empty() {
@@ -138,16 +138,16 @@ impl Numbers {
         )))
     }
 
-    async fn base(&self, target: &mut impl Speak, names: &Names, auto_schema: bool) -> Result<i64, Fault> {
+    async fn base(&self, target: &mut impl Speak, names: &Names, auto_schema: bool) -> Result<i64, SqlFault> {
         let (read, seed) = (names.read_base()?, names.seed()?);
         let who = [BindValue::Text(self.origin.clone()), BindValue::Text(names.table.clone())];
         let mut rows = match target.ask(&read, &who).await {
-            Err(Fault::Rejected(_)) if auto_schema => {
+            Err(SqlFault::Rejected(_)) if auto_schema => {
                 let refused = |fault| holding(fault, "cannot create the table litepost_outbox_seq");
                 target.tell(CREATE, &[]).await.map_err(refused)?;
                 Vec::new()
             }
-            Err(Fault::Rejected(_)) => {
+            Err(SqlFault::Rejected(_)) => {
                 return Err(hold(format!(
                     "the destination has no table litepost_outbox_seq; set auto_schema = true, or run: {CREATE}"
                 )));
@@ -163,7 +163,7 @@ impl Numbers {
         }
         match rows.first().and_then(|row| row.first()) {
             Some(BindValue::Integer(base)) => Ok(*base),
-            _ => Err(Fault::Unavailable(Unavailable::new(
+            _ => Err(SqlFault::Unavailable(Unavailable::new(
                 UnavailableKind::Busy,
                 format!("the first sequence number of {} was recorded but cannot be found", names.table),
             ))),
@@ -172,12 +172,12 @@ impl Numbers {
 }
 
 /// The columns of `table`; an error when it does not exist.
-pub(super) async fn columns(target: &mut impl Speak, table: &str) -> Result<Vec<String>, Fault> {
+pub(super) async fn columns(target: &mut impl Speak, table: &str) -> Result<Vec<String>, SqlFault> {
     let names = Names::of(target.dialect(), table)?;
     Ok(find_columns(target, names).await?.1)
 }
 
-async fn find_columns(target: &mut impl Speak, names: Names) -> Result<(Names, Vec<String>), Fault> {
+async fn find_columns(target: &mut impl Speak, names: Names) -> Result<(Names, Vec<String>), SqlFault> {
     let found = read_columns(target, &names).await?;
     if !found.is_empty() {
         return Ok((names, found));
@@ -199,7 +199,7 @@ async fn complete(
     names: &Names,
     mut columns: Vec<String>,
     auto_schema: bool,
-) -> Result<(), Fault> {
+) -> Result<(), SqlFault> {
     let has = |columns: &[String], name: &str| columns.iter().any(|c| c == name);
     for (column, ddl) in [(SEQ_COLUMN, names.add_seq()), (ORIGIN_COLUMN, names.add_origin())] {
         if has(&columns, column) {
@@ -230,7 +230,7 @@ async fn complete(
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS litepost_outbox_seq (origin TEXT NOT NULL, table_name TEXT NOT NULL, \
      base BIGINT NOT NULL, PRIMARY KEY (origin, table_name))";
 
-async fn read_columns(target: &mut impl Speak, names: &Names) -> Result<Vec<String>, Fault> {
+async fn read_columns(target: &mut impl Speak, names: &Names) -> Result<Vec<String>, SqlFault> {
     let (sql, value) = match names.dialect {
         Dialect::Postgres => (
             "SELECT lower(attname::text) FROM pg_attribute
@@ -247,15 +247,15 @@ async fn read_columns(target: &mut impl Speak, names: &Names) -> Result<Vec<Stri
     Ok(rows.into_iter().filter_map(name).collect())
 }
 
-fn hold(message: String) -> Fault {
-    Fault::Rejected(Rejection::hold("outbox_seq", message))
+fn hold(message: String) -> SqlFault {
+    SqlFault::Rejected(Rejection::hold("outbox_seq", message))
 }
 
 /// A refusal of DDL waits for somebody to change the target; no event is at fault.
-fn holding(fault: Fault, what: &str) -> Fault {
+fn holding(fault: SqlFault, what: &str) -> SqlFault {
     match fault {
-        Fault::Rejected(r) => Fault::Rejected(Rejection::hold(r.code, format!("{what}: {}", r.message))),
-        fault @ Fault::Unavailable(_) => fault,
+        SqlFault::Rejected(r) => SqlFault::Rejected(Rejection::hold(r.code, format!("{what}: {}", r.message))),
+        fault @ SqlFault::Unavailable(_) => fault,
     }
 }
 
@@ -268,9 +268,9 @@ struct Names {
 }
 
 impl Names {
-    fn of(dialect: Dialect, table: &str) -> Result<Self, Fault> {
+    fn of(dialect: Dialect, table: &str) -> Result<Self, SqlFault> {
         let quoted =
-            dialect.quote(table).map_err(|e| Fault::Rejected(Rejection::never("outbox_seq", e.to_string())))?;
+            dialect.quote(table).map_err(|e| SqlFault::Rejected(Rejection::never("outbox_seq", e.to_string())))?;
         Ok(Self { dialect, table: table.to_owned(), quoted })
     }
 
@@ -304,7 +304,7 @@ impl Names {
         }
     }
 
-    fn others(&self) -> Result<String, Fault> {
+    fn others(&self) -> Result<String, SqlFault> {
         self.written(
             &format!(
                 "SELECT {SEQ_COLUMN} FROM {} WHERE {SEQ_COLUMN} != 0 AND {ORIGIN_COLUMN} NOT IN ('', ?1) LIMIT 1",
@@ -314,11 +314,11 @@ impl Names {
         )
     }
 
-    fn read_base(&self) -> Result<String, Fault> {
+    fn read_base(&self) -> Result<String, SqlFault> {
         self.written("SELECT base FROM litepost_outbox_seq WHERE origin = ?1 AND table_name = ?2", 2)
     }
 
-    fn seed(&self) -> Result<String, Fault> {
+    fn seed(&self) -> Result<String, SqlFault> {
         self.written(
             &format!(
                 "INSERT INTO litepost_outbox_seq (origin, table_name, base)
@@ -330,8 +330,8 @@ impl Names {
         )
     }
 
-    fn written(&self, sql: &str, values: usize) -> Result<String, Fault> {
-        let translated = translate(sql, &Arguments::Positional(values), self.dialect);
-        translated.map(|t| t.sql).map_err(|e| Fault::Rejected(Rejection::never("outbox_seq", e.to_string())))
+    fn written(&self, sql: &str, values: usize) -> Result<String, SqlFault> {
+        let translated = translate(sql, &ArgumentShape::Positional(values), self.dialect);
+        translated.map(|t| t.sql).map_err(|e| SqlFault::Rejected(Rejection::never("outbox_seq", e.to_string())))
     }
 }

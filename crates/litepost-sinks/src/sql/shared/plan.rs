@@ -9,7 +9,8 @@ use std::sync::Arc;
 use litepost_core::statement::BindArgs;
 use litepost_core::{BindValue, Rejection, Statement};
 use litepost_sql::dialect::{
-    Arguments, Dialect, Injected, Translated, Writes, inject, inject_unless_present, own_table, translate_with_writes,
+    ArgumentShape, Dialect, InjectionResult, StatementWrites, TranslatedStatement, inject, inject_unless_present,
+    own_table, translate_with_writes,
 };
 
 /// Texts remembered before the memory is emptied. Programs have tens; a program that writes values into its SQL has
@@ -22,14 +23,14 @@ const TEXT_BYTES_MAX: usize = 16 * 1_024;
 #[derive(Clone, Debug)]
 pub(crate) struct Planned {
     /// Its text; the same text is the same `Arc` as long as it is remembered.
-    pub(crate) text: Arc<Translated>,
+    pub(crate) text: Arc<TranslatedStatement>,
     /// Where its parameters are stored.
-    pub(crate) writes: Arc<Writes>,
+    pub(crate) writes: Arc<StatementWrites>,
     /// One value per parameter.
     pub(crate) values: Vec<BindValue>,
 }
 
-type Text = (Arc<Translated>, Arc<Writes>);
+type Text = (Arc<TranslatedStatement>, Arc<StatementWrites>);
 
 /// Plans events for one dialect.
 #[derive(Debug)]
@@ -39,7 +40,7 @@ pub(crate) struct Planner {
     pub(crate) targets_partial_indexes: bool,
     texts: HashMap<String, Text>,
     /// Texts that carry a number, by the text without it; with the table, and `None` for what inserts nothing.
-    numbered: HashMap<String, (String, Option<Arc<Translated>>)>,
+    numbered: HashMap<String, (String, Option<Arc<TranslatedStatement>>)>,
 }
 
 impl Planner {
@@ -51,11 +52,11 @@ impl Planner {
     pub(crate) fn plan(&mut self, statement: Statement) -> Result<Planned, Rejection> {
         let Statement { sql, args } = statement;
         let ((text, writes), mut values) = match args {
-            BindArgs::Positional(values) => (self.text(&sql, "", &Arguments::Positional(values.len()))?, values),
+            BindArgs::Positional(values) => (self.text(&sql, "", &ArgumentShape::Positional(values.len()))?, values),
             BindArgs::Named(named) => {
                 let names: Vec<&str> = named.iter().map(|(name, _)| name.as_str()).collect();
                 let shape = names.join("\u{1f}");
-                let text = self.text(&sql, &shape, &Arguments::Named(names))?;
+                let text = self.text(&sql, &shape, &ArgumentShape::Named(names))?;
                 (text, named.into_iter().map(|(_, value)| value).collect())
             }
         };
@@ -68,7 +69,11 @@ impl Planner {
 
     /// The text of `planned` with two more parameters, origin and number, when it inserts into `table`; `None` when it
     /// inserts nothing.
-    pub(crate) fn numbered(&mut self, planned: &Planned, table: &str) -> Result<Option<Arc<Translated>>, Rejection> {
+    pub(crate) fn numbered(
+        &mut self,
+        planned: &Planned,
+        table: &str,
+    ) -> Result<Option<Arc<TranslatedStatement>>, Rejection> {
         let sql = &planned.text.sql;
         if let Some((_, text)) = self.numbered.get(sql).filter(|(known, _)| known == table) {
             return Ok(text.clone());
@@ -86,8 +91,10 @@ impl Planner {
             Rejection::never("unsupported_stmt", message)
         })?;
         let text = match injected {
-            Injected::Insert(sql) => Some(Arc::new(Translated { sql, insert: None, ..(*planned.text).clone() })),
-            Injected::Other => None,
+            InjectionResult::Insert(sql) => {
+                Some(Arc::new(TranslatedStatement { sql, insert: None, ..(*planned.text).clone() }))
+            }
+            InjectionResult::Other => None,
         };
         if sql.len() <= TEXT_BYTES_MAX {
             if self.numbered.len() >= TEXTS_MAX {
@@ -98,8 +105,8 @@ impl Planner {
         Ok(text)
     }
 
-    fn text(&mut self, sql: &str, shape: &str, arguments: &Arguments<'_>) -> Result<Text, Rejection> {
-        let named = matches!(arguments, Arguments::Named(_));
+    fn text(&mut self, sql: &str, shape: &str, arguments: &ArgumentShape<'_>) -> Result<Text, Rejection> {
+        let named = matches!(arguments, ArgumentShape::Named(_));
         let long;
         let key = if named {
             long = format!("{shape}\u{1e}{sql}");
@@ -108,7 +115,7 @@ impl Planner {
             sql
         };
         if let Some(text) = self.texts.get(key)
-            && (named || matches!(arguments, Arguments::Positional(n) if expected(&text.0) == *n))
+            && (named || matches!(arguments, ArgumentShape::Positional(n) if expected(&text.0) == *n))
         {
             return Ok(text.clone());
         }
@@ -130,6 +137,6 @@ impl Planner {
 }
 
 /// How many values a remembered text was made for. A text with unused values is made anew each time.
-fn expected(text: &Translated) -> usize {
+fn expected(text: &TranslatedStatement) -> usize {
     text.order.iter().max().map_or(0, |largest| largest + 1)
 }

@@ -4,8 +4,8 @@
 
 use litepost_core::{BindValue, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{Ledger, LoadedRecords, OutboxEvidence};
-use litepost_sql::Fault;
-use litepost_sql::ledger::records::{self, Kept, Reading};
+use litepost_sql::SqlFault;
+use litepost_sql::ledger::records::{self, RecordBounds, RecordQueries};
 use litepost_sql::ledger::{integer, text};
 
 use super::claim::run;
@@ -17,10 +17,10 @@ use crate::sink::SinkContext;
 const PAGE: (usize, usize) = (1 << 20, 10_000);
 
 /// `None` if the target refuses the statement, because the table or a privilege is missing.
-pub(super) fn unless_refused<T>(answer: Result<T, Fault>) -> Result<Option<T>, Unavailable> {
+pub(super) fn unless_refused<T>(answer: Result<T, SqlFault>) -> Result<Option<T>, Unavailable> {
     match answer {
         Ok(answer) => Ok(Some(answer)),
-        Err(Fault::Unavailable(why)) if why.kind != UnavailableKind::Denied => Err(why),
+        Err(SqlFault::Unavailable(why)) if why.kind != UnavailableKind::Denied => Err(why),
         Err(_) => Ok(None),
     }
 }
@@ -44,9 +44,9 @@ pub(super) async fn prepare(target: &mut impl Speak, options: &Options) -> Resul
 pub(super) async fn continue_from(
     target: &mut impl Speak,
     context: &SinkContext,
-    kept: Kept,
+    kept: RecordBounds,
     watermark: i64,
-) -> Result<Option<Kept>, Unavailable> {
+) -> Result<Option<RecordBounds>, Unavailable> {
     match kept.delete_foreign(context, watermark, target.dialect())? {
         Some(delete) => Ok(unless_refused(run(target, &[delete], &[]).await)?.map(|_| kept)),
         None => Ok(Some(kept)),
@@ -61,7 +61,7 @@ pub(super) async fn read(
 ) -> Result<(), Unavailable> {
     for wanted in OutboxEvidence::of_lane(context).wanted_records(ledger) {
         let row = &mut ledger.rows[wanted.row];
-        let reading = Reading::new(context, row, wanted, target.dialect());
+        let reading = RecordQueries::new(context, row, wanted, target.dialect());
         match read_row(target, &reading).await? {
             Some(records) => row.records = records,
             None => break,
@@ -70,7 +70,7 @@ pub(super) async fn read(
     Ok(())
 }
 
-async fn read_row(target: &mut impl Speak, reading: &Reading) -> Result<Option<LoadedRecords>, Unavailable> {
+async fn read_row(target: &mut impl Speak, reading: &RecordQueries) -> Result<Option<LoadedRecords>, Unavailable> {
     let (mut records, mut after, mut limit) = (LoadedRecords::default(), 0, 16);
     let Some(extent) = unless_refused(run(target, &[], &[reading.extent()?]).await)? else { return Ok(None) };
     let Some([BindValue::Integer(first), BindValue::Integer(positions)]) = extent.first().map(Vec::as_slice) else {

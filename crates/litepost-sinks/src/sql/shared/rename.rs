@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 
 use super::claim::run;
 use super::engine::late;
@@ -27,7 +27,7 @@ pub(crate) async fn rename<S: Session>(
         let query = pending(from, session.dialect())?;
         match session.query(&query.sql, &query.values).await {
             Ok(rows) if !rows.is_empty() => {}
-            Err(fault) if !matches!(&fault, Fault::Rejected(r) if r.retry == RetryHint::Hold) => {
+            Err(fault) if !matches!(&fault, SqlFault::Rejected(r) if r.retry == RetryHint::Hold) => {
                 return Err(unavailable(fault));
             }
             // No rows, or no ledger yet.
@@ -38,7 +38,7 @@ pub(crate) async fn rename<S: Session>(
         let guards = writes(from, to, with_records, session.dialect())?;
         session.apply(&Work { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
             Failure::Unavailable(why) => why,
-            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(Fault::Rejected(refused)),
+            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(SqlFault::Rejected(refused)),
             Failure::Guard => Unavailable::new(UnavailableKind::Denied, "the destination refused to change the ledger"),
         })
     };

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{BindValue, Rejection, Unavailable};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::dialect::Dialect;
 
-use super::Guard;
+use super::LedgerStatement;
 use super::plan::Planned;
 
 /// One connection.
@@ -15,7 +15,7 @@ pub(crate) trait Session: Send {
     /// How the target reads SQL, as found at connect.
     fn dialect(&self) -> Dialect;
 
-    /// Whether [`Guard::rows`] is checked before the commit. Without it, guards must fail by themselves.
+    /// Whether [`LedgerStatement::rows`] is checked before the commit. Without it, guards must fail by themselves.
     fn counts_rows(&self) -> bool {
         true
     }
@@ -26,21 +26,21 @@ pub(crate) trait Session: Send {
     }
 
     /// Runs the DDL of the ledger.
-    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>>;
+    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>>;
 
     /// Runs one query by itself. Integers come back as integers, everything else as text.
     fn query<'a>(
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>>;
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>>;
 
     /// Runs one statement by itself; how many rows it changed.
-    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, Fault>>;
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<u64, SqlFault>>;
 
     /// Runs `requests` in order up to the first that fails, and returns the rows of each. A session that can do so sends them in one
     /// round trip and one transaction.
-    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
         Box::pin(async move {
             let mut answers = Vec::with_capacity(requests.len());
             for request in requests {
@@ -88,7 +88,7 @@ pub(crate) struct Work<'a> {
     /// The events' statements, in order.
     pub(crate) steps: &'a [&'a Planned],
     /// The ledger's writes.
-    pub(crate) guards: &'a [Guard],
+    pub(crate) guards: &'a [LedgerStatement],
 }
 
 /// Why a transaction did not commit.

@@ -9,8 +9,8 @@ use std::collections::HashMap;
 
 use litepost::sqloutbox::{SEQ_HEADER, UNCONFIRMED_HEADER, column_key};
 use litepost_core::{BindValue, EventRef, Rejection};
-use litepost_sql::Fault;
-use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
+use litepost_sql::SqlFault;
+use litepost_sql::dialect::{ArgumentShape, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
 use serde::Deserialize;
 
 use super::ledger::{integer, text};
@@ -80,7 +80,7 @@ impl Takeover {
         target: &mut impl Speak,
         event: &Unconfirmed,
         planned: &Planned,
-    ) -> Result<Verdict, Fault> {
+    ) -> Result<Verdict, SqlFault> {
         let Some(row) = written_row(&planned.text.sql, target.dialect()) else { return Ok(Verdict::Pending) };
         if !self.tables.contains_key(&row.table) {
             let old = OldRows::read(target, &row.table).await?;
@@ -165,12 +165,12 @@ impl OldRows {
         event: &Unconfirmed,
         table: &str,
         written: &[(String, BindValue)],
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, SqlFault> {
         if target.dialect() != Dialect::Sqlite || event.replaced.values().all(|&number| number > self.highest) {
             return Ok(false);
         }
         let keys = match target.ask(UNIQUE_KEYS, &[BindValue::Text(column_key(table))]).await {
-            Err(Fault::Rejected(_)) => return Ok(false),
+            Err(SqlFault::Rejected(_)) => return Ok(false),
             keys => keys?,
         };
         for key in keys {
@@ -191,7 +191,7 @@ impl OldRows {
     }
 
     /// Rows that litepost numbered have an origin. The table may lack that column, or both.
-    async fn read(target: &mut impl Speak, table: &str) -> Result<Self, Fault> {
+    async fn read(target: &mut impl Speak, table: &str) -> Result<Self, SqlFault> {
         let numbered = format!("FROM {table} WHERE {SEQ_COLUMN} != 0");
         for from in [format!("{numbered} AND {ORIGIN_COLUMN} = ''"), numbered] {
             // Adding a large literal makes PostgreSQL return a bigint whatever the column's width.
@@ -200,7 +200,7 @@ impl OldRows {
                 Ok(rows) => {
                     return Ok(Self { from, highest: integer(rows.first().and_then(|row| row.first())) });
                 }
-                Err(Fault::Rejected(_)) => {}
+                Err(SqlFault::Rejected(_)) => {}
                 Err(fault) => return Err(fault),
             }
         }
@@ -209,7 +209,7 @@ impl OldRows {
 }
 
 /// Whether one of the rows has these values.
-async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, BindValue)]) -> Result<bool, Fault> {
+async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, BindValue)]) -> Result<bool, SqlFault> {
     if let Some(found) = exists(target, from, columns).await? {
         return Ok(found);
     }
@@ -224,7 +224,11 @@ async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, BindValu
 }
 
 /// `None` if the destination refuses the comparison.
-async fn exists(target: &mut impl Speak, from: &str, columns: &[(String, BindValue)]) -> Result<Option<bool>, Fault> {
+async fn exists(
+    target: &mut impl Speak,
+    from: &str,
+    columns: &[(String, BindValue)],
+) -> Result<Option<bool>, SqlFault> {
     let (mut sql, mut values) = (format!("SELECT {SEQ_COLUMN} {from}"), Vec::new());
     for (name, value) in columns {
         if matches!(value, BindValue::Null) {
@@ -235,10 +239,12 @@ async fn exists(target: &mut impl Speak, from: &str, columns: &[(String, BindVal
         }
     }
     sql.push_str(" LIMIT 1");
-    let Ok(query) = translate(&sql, &Arguments::Positional(values.len()), target.dialect()) else { return Ok(None) };
+    let Ok(query) = translate(&sql, &ArgumentShape::Positional(values.len()), target.dialect()) else {
+        return Ok(None);
+    };
     match target.ask(&query.sql, &values).await {
         Ok(rows) => Ok(Some(!rows.is_empty())),
-        Err(Fault::Rejected(_)) => Ok(None),
+        Err(SqlFault::Rejected(_)) => Ok(None),
         Err(fault) => Err(fault),
     }
 }

@@ -5,12 +5,12 @@
 
 use litepost_core::statement::BindArgs;
 use litepost_core::{BindValue, Rejection};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use rusqlite::Statement;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
 /// Binds all of `args`.
-pub(super) fn bind(statement: &mut Statement<'_>, args: &BindArgs) -> Result<(), Fault> {
+pub(super) fn bind(statement: &mut Statement<'_>, args: &BindArgs) -> Result<(), SqlFault> {
     let placeholders = statement.parameter_count();
     match args {
         BindArgs::Positional(values) => {
@@ -48,7 +48,7 @@ pub(super) fn bind(statement: &mut Statement<'_>, args: &BindArgs) -> Result<(),
     Ok(())
 }
 
-pub(super) fn to_sql(value: &BindValue, position: usize) -> Result<ToSqlOutput<'_>, Fault> {
+pub(super) fn to_sql(value: &BindValue, position: usize) -> Result<ToSqlOutput<'_>, SqlFault> {
     let value = match value {
         BindValue::Null => ValueRef::Null,
         BindValue::Bool(b) => ValueRef::Integer(i64::from(*b)),
@@ -69,12 +69,12 @@ pub(super) fn to_sql(value: &BindValue, position: usize) -> Result<ToSqlOutput<'
     Ok(ToSqlOutput::Borrowed(value))
 }
 
-fn count(placeholders: usize, values: usize) -> Fault {
+fn count(placeholders: usize, values: usize) -> SqlFault {
     never(format!("the statement has {placeholders} placeholders, but the payload has {values} values"))
 }
 
-fn never(message: String) -> Fault {
-    Fault::Rejected(Rejection::never("bind", message))
+fn never(message: String) -> SqlFault {
+    SqlFault::Rejected(Rejection::never("bind", message))
 }
 
 #[cfg(test)]

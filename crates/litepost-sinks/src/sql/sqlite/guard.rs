@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use litepost_core::Rejection;
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::sqlite::errors::{self};
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -45,7 +45,7 @@ impl Guard {
     }
 
     /// Checks the text of an event, once per text.
-    pub(super) fn check(&mut self, db: &Connection, sql: &str) -> Result<(), Fault> {
+    pub(super) fn check(&mut self, db: &Connection, sql: &str) -> Result<(), SqlFault> {
         if self.checked.contains(sql) {
             return Ok(());
         }
@@ -74,8 +74,8 @@ impl Guard {
     }
 }
 
-fn never(code: &str, message: &str) -> Fault {
-    Fault::Rejected(Rejection::never(code, message))
+fn never(code: &str, message: &str) -> SqlFault {
+    SqlFault::Rejected(Rejection::never(code, message))
 }
 
 fn forbidden(action: &AuthAction<'_>) -> bool {

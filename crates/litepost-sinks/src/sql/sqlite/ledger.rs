@@ -7,7 +7,7 @@ use std::path::Path;
 
 use litepost_core::{BindValue, Unavailable};
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::{Guard, records, rename};
+use litepost_sql::ledger::{LedgerStatement, records, rename};
 use litepost_sql::sqlite::errors;
 use rusqlite::types::{Value as Sqlite, ValueRef};
 use rusqlite::{Connection, Row, TransactionBehavior, params_from_iter};
@@ -40,7 +40,7 @@ pub(super) fn values(row: &Row<'_>) -> rusqlite::Result<Vec<BindValue>> {
 }
 
 /// Runs a guard; whether it found what it expects.
-pub(super) fn guard(db: &Connection, guard: &Guard) -> rusqlite::Result<bool> {
+pub(super) fn guard(db: &Connection, guard: &LedgerStatement) -> rusqlite::Result<bool> {
     let changed = db.prepare_cached(&guard.sql)?.execute(params_from_iter(bound(&guard.values)))?;
     Ok(guard.rows.is_none_or(|rows| u64::try_from(changed) == Ok(rows)))
 }

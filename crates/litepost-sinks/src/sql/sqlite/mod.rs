@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_engine::recovery::Ledger;
-use litepost_sql::ledger::records::Gauge;
+use litepost_sql::ledger::records::LedgerGauge;
 use litepost_sql::sqlite::Database;
 use rusqlite::InterruptHandle;
 
@@ -129,7 +129,7 @@ struct SqliteSink {
     worker: Worker,
     interrupt: Arc<InterruptHandle>,
     applied: Option<AppliedEvents>,
-    gauge: Option<Arc<Gauge>>,
+    gauge: Option<Arc<LedgerGauge>>,
     timeouts: LaneTimeouts,
     /// How long a statement may run in its trial.
     limit: Duration,

@@ -8,7 +8,7 @@ use std::future::ready;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{BindValue, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::sqlite::errors::{self};
 use rusqlite::Connection;
@@ -20,7 +20,7 @@ use crate::sql::shared::{EventsTable, Numbers, Planned, Request, Rows, Speak, Un
 pub(super) struct Direct<'a>(pub(super) &'a Connection);
 
 impl Direct<'_> {
-    fn run(&self, sql: &str, values: &[BindValue]) -> Result<Vec<Vec<BindValue>>, Fault> {
+    fn run(&self, sql: &str, values: &[BindValue]) -> Result<Vec<Vec<BindValue>>, SqlFault> {
         let mut statement = self.0.prepare(sql).map_err(|e| errors::compiling(&e, sql))?;
         for (at, value) in values.iter().enumerate() {
             if let Ok(value) = bind::to_sql(value, at + 1) {
@@ -44,31 +44,31 @@ impl Speak for Direct<'_> {
         &'a mut self,
         sql: &'a str,
         values: &'a [BindValue],
-    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, Fault>> {
+    ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>> {
         Box::pin(ready(self.run(sql, values)))
     }
 
-    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), Fault>> {
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), SqlFault>> {
         Box::pin(ready(self.run(sql, values).map(|_| ())))
     }
 
-    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, Fault>> {
+    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
         let run =
             |(Request::Query((sql, values)) | Request::Execute((sql, values))): &Request<'_>| self.run(sql, values);
         Box::pin(ready(requests.iter().map(run).collect()))
     }
 
-    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+    fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>> {
         Box::pin(ready(self.0.execute_batch(ddl).map_err(|e| errors::classify(&e))))
     }
 }
 
 /// Makes `table` ready, unless it is.
-pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_schema: bool) -> Result<(), Fault> {
+pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_schema: bool) -> Result<(), SqlFault> {
     if numbers.is_ready(table) {
         return Ok(());
     }
-    finish(numbers.prepare(&mut Direct(db), table, auto_schema)).map_err(Fault::Unavailable)?
+    finish(numbers.prepare(&mut Direct(db), table, auto_schema)).map_err(SqlFault::Unavailable)?
 }
 
 /// Creates or checks the events table, if there is one.
@@ -83,11 +83,11 @@ pub(super) fn was_applied(
     numbers: &mut Numbers,
     event: &Unconfirmed,
     planned: &Planned,
-) -> Result<bool, Fault> {
-    match finish(numbers.takeover.check(&mut Direct(db), event, planned)).map_err(Fault::Unavailable)?? {
+) -> Result<bool, SqlFault> {
+    match finish(numbers.takeover.check(&mut Direct(db), event, planned)).map_err(SqlFault::Unavailable)?? {
         Verdict::Pending => Ok(false),
         Verdict::Applied => Ok(true),
-        Verdict::Ambiguous(rejection) => Err(Fault::Rejected(rejection)),
+        Verdict::Ambiguous(rejection) => Err(SqlFault::Rejected(rejection)),
     }
 }
 

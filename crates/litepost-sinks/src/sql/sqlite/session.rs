@@ -15,10 +15,10 @@ use litepost::connection::open_to_read;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, Unavailable, UnavailableKind};
 use litepost_engine::recovery::{Ledger, LedgerChange, LedgerMark};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::records::Gauge;
-use litepost_sql::ledger::{self, Claim, State};
+use litepost_sql::ledger::records::LedgerGauge;
+use litepost_sql::ledger::{self, LedgerClaim, LedgerState};
 use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Failpoint};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
@@ -41,9 +41,9 @@ pub(super) struct Target {
     numbers: Numbers,
     rows: Option<EventsTable>,
     /// The ledger as it was claimed, until it is compared with the outbox.
-    claimed: Option<Claim>,
+    claimed: Option<LedgerClaim>,
     /// The ledger as we left it: when it has moved, somebody else moved it. `None` without one.
-    ledger: Option<State>,
+    ledger: Option<LedgerState>,
     /// Whether each event has a savepoint of its own. They cost every event a part of its time, so only a batch in which
     /// one was refused is run with them, and those behind it until none is.
     careful: bool,
@@ -144,8 +144,8 @@ impl Target {
             finish(shared::claim(&mut Direct(&self.db), &self.context, &self.options)).and_then(|claimed| claimed);
         let prepared = claimed.and_then(|claim| match self.commit() {
             Ok(()) => Ok(claim),
-            Err(Fault::Unavailable(unavailable)) => Err(unavailable),
-            Err(Fault::Rejected(r)) => Err(Unavailable::new(UnavailableKind::Server, r.message)),
+            Err(SqlFault::Unavailable(unavailable)) => Err(unavailable),
+            Err(SqlFault::Rejected(r)) => Err(Unavailable::new(UnavailableKind::Server, r.message)),
         });
         self.undo();
         self.claimed = Some(prepared?);
@@ -156,7 +156,7 @@ impl Target {
     /// for applied and vanish. (`&mut`, since a connection is shared with no other thread.)
     pub(super) async fn check_against_log(&mut self) -> Result<(), Unavailable> {
         if let Some(claim) = self.claimed.take() {
-            self.ledger = Some(State::admit(&self.context, &claim, Dialect::Sqlite).await?);
+            self.ledger = Some(LedgerState::admit(&self.context, &claim, Dialect::Sqlite).await?);
         }
         Ok(())
     }
@@ -174,11 +174,11 @@ impl Target {
 
     /// What the ledger remembers; `None` without a ledger.
     pub(super) fn applied(&self) -> Option<AppliedEvents> {
-        self.ledger.as_ref().map(State::remembered)
+        self.ledger.as_ref().map(LedgerState::remembered)
     }
 
     /// `None` without a ledger.
-    pub(super) fn gauge(&self) -> Option<Arc<Gauge>> {
+    pub(super) fn gauge(&self) -> Option<Arc<LedgerGauge>> {
         self.ledger.as_ref().map(|state| Arc::clone(state.gauge()))
     }
 
@@ -255,8 +255,8 @@ impl Target {
                     }
                     return Ok(Run::Done(outcomes));
                 }
-                Err(Fault::Rejected(rejection)) => Ok(Run::Refused(rejection)),
-                Err(Fault::Unavailable(unavailable)) => Err(unavailable),
+                Err(SqlFault::Rejected(rejection)) => Ok(Run::Refused(rejection)),
+                Err(SqlFault::Unavailable(unavailable)) => Err(unavailable),
             },
             Ok((ended, _)) => Ok(ended),
             Err(unavailable) => Err(unavailable),
@@ -308,11 +308,11 @@ impl Target {
                 continue;
             }
             let mut execute = || match rows {
-                Some(table) => speaker.execute(event, &table.statement(event).map_err(Fault::Rejected)?),
-                None => speaker.execute(event, &statement_of(event).map_err(Fault::Rejected)?),
+                Some(table) => speaker.execute(event, &table.statement(event).map_err(SqlFault::Rejected)?),
+                None => speaker.execute(event, &statement_of(event).map_err(SqlFault::Rejected)?),
             };
             let executed = match (poison.get(&at), *limit) {
-                (Some(rejection), _) => Err(Fault::Rejected(rejection.clone())),
+                (Some(rejection), _) => Err(SqlFault::Rejected(rejection.clone())),
                 (None, None) => execute(),
                 (None, Some(limit)) => match within_limit(db, limit, execute) {
                     Some(executed) => executed,
@@ -324,19 +324,19 @@ impl Target {
                     applied.push(event);
                     outcomes.push(Outcome::Delivered);
                 }
-                Err(Fault::Rejected(rejection)) if db.is_autocommit() => {
+                Err(SqlFault::Rejected(rejection)) if db.is_autocommit() => {
                     return Ok(Run::Poisoned(at, rejection));
                 }
-                Err(Fault::Rejected(_)) if !*careful && !poison.contains_key(&at) => {
+                Err(SqlFault::Rejected(_)) if !*careful && !poison.contains_key(&at) => {
                     return Ok(Run::Careless);
                 }
-                Err(Fault::Rejected(rejection)) => {
+                Err(SqlFault::Rejected(rejection)) => {
                     // What is missing may be the column or the index: the next attempt looks again.
                     speaker.forget_numbers(&event.topic);
                     outcomes.push(Outcome::Rejected(rejection));
                     stopped.insert(OrderingGroup::of(event, context.ordering));
                 }
-                Err(Fault::Unavailable(unavailable)) => return Err(unavailable),
+                Err(SqlFault::Unavailable(unavailable)) => return Err(unavailable),
             }
         }
         Ok(Run::Done(outcomes))
@@ -369,8 +369,8 @@ impl Target {
     }
 
     /// A constraint that is deferred speaks here; anything else is the destination's.
-    fn commit(&self) -> Result<(), Fault> {
-        let failed = |point: Failpoint| Fault::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
+    fn commit(&self) -> Result<(), SqlFault> {
+        let failed = |point: Failpoint| SqlFault::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
         if failpoint::hit(Failpoint::LedgerBeforeCommit) {
             return Err(failed(Failpoint::LedgerBeforeCommit));
         }
@@ -378,7 +378,7 @@ impl Target {
         if failpoint::hit(Failpoint::LedgerAfterCommit) {
             return Err(failed(Failpoint::LedgerAfterCommit));
         }
-        self.files.check(&self.db).map_err(Fault::Unavailable)
+        self.files.check(&self.db).map_err(SqlFault::Unavailable)
     }
 
     /// Rolls back what is open.
@@ -394,8 +394,8 @@ impl Target {
 fn within_limit(
     db: &Connection,
     limit: Duration,
-    execute: impl FnOnce() -> Result<(), Fault>,
-) -> Option<Result<(), Fault>> {
+    execute: impl FnOnce() -> Result<(), SqlFault>,
+) -> Option<Result<(), SqlFault>> {
     let (interrupt, (done, waiting)) = (db.get_interrupt_handle(), mpsc::channel::<()>());
     let timer = std::thread::spawn(move || {
         let is_late = waiting.recv_timeout(limit) == Err(RecvTimeoutError::Timeout);

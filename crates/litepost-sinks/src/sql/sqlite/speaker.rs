@@ -7,7 +7,7 @@
 
 use litepost_core::statement::BindArgs;
 use litepost_core::{EventRef, Rejection, Statement};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::sqlite::errors::{self};
 use rusqlite::{CachedStatement, Connection};
 
@@ -50,7 +50,7 @@ impl<'t> Speaker<'t> {
     }
 
     /// Executes one event. When it is refused and there are savepoints, it is undone and nothing else.
-    pub(super) fn execute(&mut self, event: &EventRef, statement: &Statement) -> Result<(), Fault> {
+    pub(super) fn execute(&mut self, event: &EventRef, statement: &Statement) -> Result<(), SqlFault> {
         if self.options.events_table.is_none()
             && let Some(unconfirmed) = Unconfirmed::of(event)
             && let Ok(planned) = self.planner.plan(statement.clone())
@@ -74,7 +74,7 @@ impl<'t> Speaker<'t> {
         if self.db.is_autocommit() {
             // The statement ended the transaction; a success cannot.
             return executed
-                .and(Err(Fault::Rejected(Rejection::never("transaction", "the statement ended the transaction"))));
+                .and(Err(SqlFault::Rejected(Rejection::never("transaction", "the statement ended the transaction"))));
         }
         if !self.careful {
             return executed;
@@ -87,7 +87,7 @@ impl<'t> Speaker<'t> {
     }
 
     /// Refuses a value that its column's type affinity would change.
-    fn must_be_exact(&mut self, statement: &Statement) -> Result<(), Fault> {
+    fn must_be_exact(&mut self, statement: &Statement) -> Result<(), SqlFault> {
         self.affinities.note(&statement.sql);
         let at_risk = match &statement.args {
             BindArgs::Positional(values) => values.iter().any(|value| self.affinities.is_at_risk(value)),
@@ -99,9 +99,9 @@ impl<'t> Speaker<'t> {
             if let Err(e) = ledger::query(self.db, (affinity::CHECK, check.values.to_vec())) {
                 self.affinities.forget();
                 return Err(if affinity::is_verdict(&e.to_string()) {
-                    Fault::Rejected(check.rejection)
+                    SqlFault::Rejected(check.rejection)
                 } else {
-                    Fault::Unavailable(errors::unavailable(&e))
+                    SqlFault::Unavailable(errors::unavailable(&e))
                 });
             }
         }
@@ -109,19 +109,19 @@ impl<'t> Speaker<'t> {
     }
 
     /// The event's INSERT with its number, when its table carries numbers.
-    fn numbered(&mut self, event: &EventRef, statement: &Statement) -> Result<Option<Planned>, Fault> {
+    fn numbered(&mut self, event: &EventRef, statement: &Statement) -> Result<Option<Planned>, SqlFault> {
         let table = &*event.topic;
         let Some(auto_schema) = self.options.outbox_seq(table) else { return Ok(None) };
-        let mut planned = self.planner.plan(statement.clone()).map_err(Fault::Rejected)?;
-        let Some(text) = self.planner.numbered(&planned, table).map_err(Fault::Rejected)? else { return Ok(None) };
+        let mut planned = self.planner.plan(statement.clone()).map_err(SqlFault::Rejected)?;
+        let Some(text) = self.planner.numbered(&planned, table).map_err(SqlFault::Rejected)? else { return Ok(None) };
         numbers::prepare(self.db, self.numbers, table, auto_schema)?;
         let Some(values) = self.numbers.values(table, event.seq.0) else { return Ok(None) };
-        planned.values.extend(values.map_err(Fault::Rejected)?);
+        planned.values.extend(values.map_err(SqlFault::Rejected)?);
         planned.text = text;
         Ok(Some(planned))
     }
 
-    fn speak(&mut self, sql: &str, args: &BindArgs) -> Result<(), Fault> {
+    fn speak(&mut self, sql: &str, args: &BindArgs) -> Result<(), SqlFault> {
         let at = match self.at_hand.iter().position(|(text, _)| text == sql) {
             Some(at) => at,
             None => self.prepare(sql)?,
@@ -137,7 +137,7 @@ impl<'t> Speaker<'t> {
     }
 
     /// Checks and prepares a text, and says where it is at hand.
-    fn prepare(&mut self, sql: &str) -> Result<usize, Fault> {
+    fn prepare(&mut self, sql: &str) -> Result<usize, SqlFault> {
         self.guard.check(self.db, sql)?;
         let prepared = self.db.prepare_cached(sql).map_err(|e| errors::compiling(&e, sql))?;
         if self.at_hand.len() == AT_HAND_MAX {

@@ -4,7 +4,7 @@
 //! no event an attempt.
 
 use litepost_core::{BindValue, Unavailable, UnavailableKind};
-use litepost_sql::Fault;
+use litepost_sql::SqlFault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{integer, text};
 
@@ -209,10 +209,10 @@ impl EventsTable {
         Ok(rows.iter().map(column).collect())
     }
 
-    fn failure(&self, action: &str, fault: Fault) -> Unavailable {
+    fn failure(&self, action: &str, fault: SqlFault) -> Unavailable {
         match fault {
-            Fault::Unavailable(why) => why,
-            Fault::Rejected(why) => Unavailable::new(
+            SqlFault::Unavailable(why) => why,
+            SqlFault::Rejected(why) => Unavailable::new(
                 UnavailableKind::Denied,
                 format!("the events table {} cannot be {action}: {} ({})", self.name, why.message, why.code),
             ),
