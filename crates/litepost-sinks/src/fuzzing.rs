@@ -8,18 +8,18 @@ pub use litepost_sql::libsql::wire::feed as hrana;
 
 pub use crate::programs::feed as exec;
 use crate::shared::encode::{Format, push_event};
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 
 /// Like a NATS subject: values are escaped.
-static ESCAPING: Rules = Rules {
+static ESCAPING: NameRules = NameRules {
     what: "subject",
     bytes_max: 40,
     plain: |c| !matches!(c, ' ' | '.' | '*' | '>' | '%') && !c.is_control(),
-    otherwise: Otherwise::Percent,
+    otherwise: EscapePolicy::Percent,
     check: |name| if name.contains("..") { Err("an empty token") } else { Ok(()) },
 };
 /// Like an MQTT topic: values that do not fit are refused.
-static STRICT: Rules = Rules { what: "topic", otherwise: Otherwise::Reject, check: |_| Ok(()), ..ESCAPING };
+static STRICT: NameRules = NameRules { what: "topic", otherwise: EscapePolicy::Reject, check: |_| Ok(()), ..ESCAPING };
 
 /// A template, and an event with this key and these headers: the name keeps the rules, or there is none; the event is one
 /// line of JSON.
@@ -32,7 +32,7 @@ pub fn templates(text: &str, key: &str, headers: &str) {
     event.key = Some(key.into());
     event.headers = Some(headers.into());
     for rules in [&ESCAPING, &STRICT] {
-        let Ok(template) = Template::compile(text, rules) else { continue };
+        let Ok(template) = NameTemplate::compile(text, rules) else { continue };
         if let Ok(name) = template.render(&event.clone().into()) {
             let fits = !name.is_empty() && name.len() <= rules.bytes_max && (rules.check)(&name).is_ok();
             assert!(fits, "{name:?} breaks the rules of a {}", rules.what);

@@ -17,21 +17,25 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{EncryptionKey as Key, ProtectedHeader as Sealed};
+
 /// Bytes of a key.
 const KEY_BYTES: usize = 32;
 /// Bytes of the tag.
 const TAG_BYTES: usize = 16;
 
 /// A key that encrypts and decrypts.
-pub struct Key(LessSafeKey);
+pub struct EncryptionKey(LessSafeKey);
 
-impl fmt::Debug for Key {
+impl fmt::Debug for EncryptionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Key(***)")
     }
 }
 
-impl Key {
+impl EncryptionKey {
     /// From 32 bytes in base64, as `openssl rand -base64 32` prints them.
     pub fn parse(text: &SecretString) -> Result<Self, SealError> {
         let bytes = STANDARD.decode(text.expose_secret().trim()).map_err(|_| SealError::BadKey)?;
@@ -64,9 +68,9 @@ pub enum SealError {
     NoRandomness,
 }
 
-/// What the protected header says.
+/// The authenticated header of an encrypted payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealed {
+pub struct ProtectedHeader {
     alg: String,
     enc: String,
     /// The key's id.
@@ -82,7 +86,7 @@ pub struct Sealed {
     pub topic: String,
 }
 
-impl Sealed {
+impl ProtectedHeader {
     /// The header of an event's payload.
     #[must_use]
     pub fn new(kid: &str, cty: &str, id: &str, topic: &str) -> Self {
@@ -92,7 +96,7 @@ impl Sealed {
 }
 
 /// Encrypts.
-pub fn seal(key: &Key, header: &Sealed, payload: &[u8]) -> Result<String, SealError> {
+pub fn seal(key: &EncryptionKey, header: &ProtectedHeader, payload: &[u8]) -> Result<String, SealError> {
     let mut nonce = [0; NONCE_LEN];
     SystemRandom::new().fill(&mut nonce).map_err(|_| SealError::NoRandomness)?;
     let header = serde_json::to_vec(header).map_err(|_| SealError::Malformed("its header is not valid JSON"))?;
@@ -112,13 +116,13 @@ pub fn seal(key: &Key, header: &Sealed, payload: &[u8]) -> Result<String, SealEr
 }
 
 /// Decrypts with the key that the header names.
-pub fn open(keys: &BTreeMap<String, Key>, token: &str) -> Result<(Sealed, Vec<u8>), SealError> {
+pub fn open(keys: &BTreeMap<String, EncryptionKey>, token: &str) -> Result<(ProtectedHeader, Vec<u8>), SealError> {
     let parts: Vec<&str> = token.trim().split('.').collect();
     let &[header64, "", nonce, text, tag] = parts.as_slice() else {
         return Err(SealError::Malformed("expected a five-part JWE with a direct key"));
     };
     let bytes = |part: &str| BASE64URL.decode(part).map_err(|_| SealError::Malformed("a part is not valid base64url"));
-    let header: Sealed = serde_json::from_slice(&bytes(header64)?)
+    let header: ProtectedHeader = serde_json::from_slice(&bytes(header64)?)
         .map_err(|_| SealError::Malformed("its header lacks alg, enc or kid"))?;
     if (header.alg.as_str(), header.enc.as_str()) != ("dir", "A256GCM") {
         return Err(SealError::Malformed("it is not encrypted with dir and A256GCM"));
@@ -141,17 +145,17 @@ pub fn open(keys: &BTreeMap<String, Key>, token: &str) -> Result<(Sealed, Vec<u8
 mod tests {
     use super::*;
 
-    fn key(byte: u8) -> Key {
-        Key::parse(&STANDARD.encode([byte; KEY_BYTES]).into()).unwrap()
+    fn key(byte: u8) -> EncryptionKey {
+        EncryptionKey::parse(&STANDARD.encode([byte; KEY_BYTES]).into()).unwrap()
     }
 
-    fn keys(given: &[(&str, u8)]) -> BTreeMap<String, Key> {
+    fn keys(given: &[(&str, u8)]) -> BTreeMap<String, EncryptionKey> {
         given.iter().map(|&(id, byte)| (id.to_owned(), key(byte))).collect()
     }
 
     #[test]
     fn opens_what_it_sealed_with_the_key_that_is_named() {
-        let header = Sealed::new("new", "application/json", "id-1", "orders");
+        let header = ProtectedHeader::new("new", "application/json", "id-1", "orders");
         let all = keys(&[("old", 1), ("new", 2)]);
         for payload in [&b""[..], b"\0\xff", &vec![7; 100_000]] {
             let token = seal(&all["new"], &header, payload).unwrap();
@@ -162,10 +166,10 @@ mod tests {
 
     #[test]
     fn nothing_that_was_changed_is_opened() {
-        let token = seal(&key(2), &Sealed::new("new", "", "id-1", "orders"), b"secret").unwrap();
+        let token = seal(&key(2), &ProtectedHeader::new("new", "", "id-1", "orders"), b"secret").unwrap();
         let all = keys(&[("new", 2)]);
         let parts: Vec<&str> = token.split('.').collect();
-        let moved = BASE64URL.encode(serde_json::to_vec(&Sealed::new("new", "", "id-2", "orders")).unwrap());
+        let moved = BASE64URL.encode(serde_json::to_vec(&ProtectedHeader::new("new", "", "id-2", "orders")).unwrap());
         for at in [0, 2, 3, 4] {
             let mut changed: Vec<String> = parts.iter().map(|&p| p.to_owned()).collect();
             let flipped = if changed[at].starts_with('A') { "B" } else { "A" };
@@ -180,6 +184,6 @@ mod tests {
         for bad in ["", "a.b.c.d.e", "....", "{}"] {
             assert!(matches!(open(&all, bad), Err(SealError::Malformed(_))), "{bad}");
         }
-        assert_eq!(Key::parse(&"c2hvcnQ=".into()).unwrap_err(), SealError::BadKey);
+        assert_eq!(EncryptionKey::parse(&"c2hvcnQ=".into()).unwrap_err(), SealError::BadKey);
     }
 }

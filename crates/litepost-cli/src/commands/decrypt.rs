@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use litepost_relay::seal::{self, Key};
+use litepost_relay::seal::{self, EncryptionKey};
 
 use crate::failure::Failure;
 use crate::output;
@@ -45,7 +45,7 @@ pub(crate) fn run(command: &Decrypt) -> Result<(), Failure> {
         let text = std::fs::read_to_string(file).map_err(|error| {
             Failure::user(format!("{} cannot be read: {error}", file.display()), "check the path after the =")
         })?;
-        let key = Key::parse(&text.trim_start_matches('\u{feff}').into()).map_err(|error| {
+        let key = EncryptionKey::parse(&text.trim_start_matches('\u{feff}').into()).map_err(|error| {
             Failure::user(format!("{}: {error}", file.display()), "check the contents of the key file")
         })?;
         keys.insert(id.clone(), key);

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use litepost_connect::mask::{self, SecretMasks};
-use litepost_sinks::expression::{self, Query};
+use litepost_sinks::expression::{self, EventExpression};
 
 use super::keys::{ExpressionKeys, Given};
 use super::problem::Problem;
@@ -62,17 +62,18 @@ pub(super) fn apply(
     (expression::attach(factory, Arc::clone(destination), condition, body), hasher.finish())
 }
 
-fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Problem>) -> Option<Query> {
+fn compile(destination: &str, given: &Given<Expression>, problems: &mut Vec<Problem>) -> Option<EventExpression> {
     let (Expression { text, inserted }, mut secrets) = (&given.value, SecretMasks::default());
     super::conceal::add_text(&given.key, text, inserted, &mut secrets);
     mask::register(destination, secrets.clone());
     let report = |why: String| {
         add_words(text, inserted, &mut secrets);
-        let hint = format!("write one SQLite expression over the columns {}", Query::column_names().join(", "));
+        let hint =
+            format!("write one SQLite expression over the columns {}", EventExpression::column_names().join(", "));
         problems
             .push(given.error(format!("{}: {}", given.key, secrets.mask(&why))).label("this expression").hint(hint));
     };
-    Query::new(text).map_err(report).ok()
+    EventExpression::new(text).map_err(report).ok()
 }
 
 /// SQLite's error quotes a single token, which may be any word of an inserted value.

@@ -8,23 +8,23 @@ use litepost_connect::mask;
 use litepost_core::{Event, Rejection};
 use rusqlite::types::ValueRef;
 
-use super::query::Query;
-use super::sandbox::Sandbox;
+use super::query::EventExpression;
+use super::sandbox::ExpressionSandbox;
 
 /// The error code of a rejected event.
 const CODE: &str = "expression";
 
-pub(crate) struct Evaluator {
+pub(crate) struct ExpressionEvaluator {
     pub(super) destination: Arc<str>,
-    idle: Mutex<Vec<Sandbox>>,
+    idle: Mutex<Vec<ExpressionSandbox>>,
 }
 
-impl Evaluator {
+impl ExpressionEvaluator {
     pub(crate) fn new(destination: Arc<str>) -> Self {
         Self { destination, idle: Mutex::default() }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Sandbox>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<ExpressionSandbox>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -32,10 +32,10 @@ impl Evaluator {
     pub(super) fn run<T>(
         &self,
         key: &str,
-        evaluate: impl FnOnce(&Sandbox) -> Result<T, String>,
+        evaluate: impl FnOnce(&ExpressionSandbox) -> Result<T, String>,
     ) -> Result<T, Rejection> {
         let idle = self.idle().pop();
-        let sandbox = idle.map_or_else(Sandbox::open, Ok).map_err(|why| Rejection::hold(CODE, why))?;
+        let sandbox = idle.map_or_else(ExpressionSandbox::open, Ok).map_err(|why| Rejection::hold(CODE, why))?;
         let result = evaluate(&sandbox);
         self.idle().push(sandbox);
         result
@@ -43,7 +43,7 @@ impl Evaluator {
     }
 
     /// Whether `condition` is true for `event`.
-    pub(crate) fn selects(&self, key: &str, condition: &Query, event: &Event) -> Result<bool, Rejection> {
+    pub(crate) fn selects(&self, key: &str, condition: &EventExpression, event: &Event) -> Result<bool, Rejection> {
         let advice = if key == "where" {
             "check the field names, or write (…) IS TRUE to leave such events out"
         } else {
@@ -52,8 +52,14 @@ impl Evaluator {
         self.run(key, |sandbox| sandbox.evaluate(condition, event, |value| truth(value, advice)).flatten())
     }
 
-    /// Whether `condition`, which is from [`Query::of_response`], is true for a response.
-    pub(crate) fn accepts(&self, key: &str, condition: &Query, status: u16, body: &str) -> Result<bool, Rejection> {
+    /// Whether `condition`, which is from [`EventExpression::of_response`], is true for a response.
+    pub(crate) fn accepts(
+        &self,
+        key: &str,
+        condition: &EventExpression,
+        status: u16,
+        body: &str,
+    ) -> Result<bool, Rejection> {
         let (row, read) = ([ValueRef::Integer(status.into()), body.into()], |value: ValueRef<'_>| {
             truth(value, "check the field names; the API may have acted, so a replay can repeat the request")
         });

@@ -16,18 +16,27 @@ use litepost_engine::extra::ExtraSettings;
 use litepost_engine::transform::EventTransform;
 use rusqlite::types::ValueRef;
 
-pub(crate) use self::evaluator::Evaluator;
-pub use self::query::Query;
+pub(crate) use self::evaluator::ExpressionEvaluator;
+pub use self::query::EventExpression;
 use crate::sink::SinkFactory;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::EventExpression as Query;
 
 /// Makes the relay apply `condition` and `body` to the events for `factory`.
 pub fn attach(
     factory: Arc<dyn SinkFactory>,
     destination: Arc<str>,
-    condition: Option<Query>,
-    body: Option<Query>,
+    condition: Option<EventExpression>,
+    body: Option<EventExpression>,
 ) -> Arc<dyn SinkFactory> {
-    let all = Expressions { evaluator: Evaluator::new(destination), factory: Arc::clone(&factory), condition, body };
+    let all = ExpressionTransform {
+        evaluator: ExpressionEvaluator::new(destination),
+        factory: Arc::clone(&factory),
+        condition,
+        body,
+    };
     ExtraSettings::attach(factory, |extra| extra.transform = Some(Arc::new(all)))
 }
 
@@ -43,14 +52,14 @@ pub(crate) async fn evaluated<T: Send + 'static>(
     tokio::task::spawn_blocking(evaluate).await.unwrap_or_else(aborted)
 }
 
-struct Expressions {
-    evaluator: Evaluator,
+struct ExpressionTransform {
+    evaluator: ExpressionEvaluator,
     factory: Arc<dyn SinkFactory>,
-    condition: Option<Query>,
-    body: Option<Query>,
+    condition: Option<EventExpression>,
+    body: Option<EventExpression>,
 }
 
-impl EventTransform for Expressions {
+impl EventTransform for ExpressionTransform {
     fn apply(&self, event: &EventRef) -> Result<Option<EventRef>, Rejection> {
         if let Some(condition) = &self.condition
             && !self.evaluator.selects("where", condition, event)?
@@ -69,9 +78,9 @@ impl EventTransform for Expressions {
     }
 }
 
-impl fmt::Debug for Expressions {
+impl fmt::Debug for ExpressionTransform {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Expressions").field("destination", &self.evaluator.destination).finish_non_exhaustive()
+        f.debug_struct("ExpressionTransform").field("destination", &self.evaluator.destination).finish_non_exhaustive()
     }
 }
 

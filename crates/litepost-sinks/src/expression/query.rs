@@ -7,10 +7,9 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::dialect::lexer::{Token, TokenKind, lex};
 use rusqlite::types::ValueRef;
 
-use super::sandbox::Sandbox;
+use super::sandbox::ExpressionSandbox;
 
-/// A column of `litepost_outbox`.
-struct Column {
+struct OutboxColumn {
     name: &'static str,
     /// A parameter has no affinity, so without a cast `key = 7` would differ from the same test on the table.
     parameter: &'static str,
@@ -31,31 +30,35 @@ fn payload(event: &Event) -> ValueRef<'_> {
     }
 }
 
-static COLUMNS: [Column; 12] = [
-    Column { name: "seq", parameter: INTEGER, value: |event| ValueRef::Integer(event.seq.0) },
-    Column { name: "id", parameter: TEXT, value: |event| (&*event.id).into() },
-    Column { name: "topic", parameter: TEXT, value: |event| (&*event.topic).into() },
-    Column { name: "key", parameter: TEXT, value: |event| event.key.as_deref().into() },
-    Column { name: "type", parameter: TEXT, value: |event| (&*event.kind).into() },
-    Column { name: "payload", parameter: "?", value: payload },
-    Column { name: "headers", parameter: TEXT, value: |event| event.headers.as_deref().into() },
-    Column { name: "version", parameter: INTEGER, value: |event| integer(event.version) },
-    Column { name: "source", parameter: TEXT, value: |event| event.source.as_deref().into() },
-    Column { name: "created_at", parameter: INTEGER, value: |event| ValueRef::Integer(event.created_at.0) },
-    Column { name: "deliver_after", parameter: INTEGER, value: |event| integer(event.deliver_after.map(|at| at.0)) },
-    Column { name: "expires_at", parameter: INTEGER, value: |event| integer(event.expires_at.map(|at| at.0)) },
+static COLUMNS: [OutboxColumn; 12] = [
+    OutboxColumn { name: "seq", parameter: INTEGER, value: |event| ValueRef::Integer(event.seq.0) },
+    OutboxColumn { name: "id", parameter: TEXT, value: |event| (&*event.id).into() },
+    OutboxColumn { name: "topic", parameter: TEXT, value: |event| (&*event.topic).into() },
+    OutboxColumn { name: "key", parameter: TEXT, value: |event| event.key.as_deref().into() },
+    OutboxColumn { name: "type", parameter: TEXT, value: |event| (&*event.kind).into() },
+    OutboxColumn { name: "payload", parameter: "?", value: payload },
+    OutboxColumn { name: "headers", parameter: TEXT, value: |event| event.headers.as_deref().into() },
+    OutboxColumn { name: "version", parameter: INTEGER, value: |event| integer(event.version) },
+    OutboxColumn { name: "source", parameter: TEXT, value: |event| event.source.as_deref().into() },
+    OutboxColumn { name: "created_at", parameter: INTEGER, value: |event| ValueRef::Integer(event.created_at.0) },
+    OutboxColumn {
+        name: "deliver_after",
+        parameter: INTEGER,
+        value: |event| integer(event.deliver_after.map(|at| at.0)),
+    },
+    OutboxColumn { name: "expires_at", parameter: INTEGER, value: |event| integer(event.expires_at.map(|at| at.0)) },
 ];
 
 /// A valid SQLite expression over an event's columns. It may contain a secret.
-pub struct Query {
+pub struct EventExpression {
     pub(super) sql: String,
     /// Only the columns that the expression may name are bound.
-    columns: Vec<&'static Column>,
+    columns: Vec<&'static OutboxColumn>,
     /// Only a subquery can loop.
     pub(super) has_subquery: bool,
 }
 
-impl Query {
+impl EventExpression {
     /// Compiles `expression`. The error may quote parts of it.
     pub fn new(expression: &str) -> Result<Self, String> {
         let lower = expression.to_ascii_lowercase();
@@ -65,7 +68,7 @@ impl Query {
         Ok(Self { columns, ..Self::over(expression, &from)? })
     }
 
-    /// As [`Query::new`], over the columns `status` and `response`.
+    /// As [`EventExpression::new`], over the columns `status` and `response`.
     pub(crate) fn of_response(expression: &str) -> Result<Self, String> {
         Self::over(expression, &format!("FROM (SELECT {INTEGER} AS status, {TEXT} AS response)"))
     }
@@ -74,7 +77,7 @@ impl Query {
         let tokens = lex(expression, Dialect::Sqlite).map_err(|error| error.to_string())?;
         require_one_expression(&tokens)?;
         // Unlike a result column, a condition cannot be an aggregate. The line break ends a comment.
-        Sandbox::open()?.compile(&format!("SELECT 1 {from} WHERE ({expression}\n)"))?;
+        ExpressionSandbox::open()?.compile(&format!("SELECT 1 {from} WHERE ({expression}\n)"))?;
         let has_subquery = tokens.iter().any(|token| token.is("select"));
         Ok(Self { sql: format!("SELECT ({expression}\n) {from}"), columns: Vec::new(), has_subquery })
     }

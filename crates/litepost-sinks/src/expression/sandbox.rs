@@ -11,7 +11,7 @@ use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode};
 
-use super::query::Query;
+use super::query::EventExpression;
 use crate::clock;
 
 const TIME_MAX: Duration = Duration::from_secs(1);
@@ -37,12 +37,12 @@ impl Stopwatch {
     }
 }
 
-pub(super) struct Sandbox {
+pub(super) struct ExpressionSandbox {
     connection: Connection,
     stopwatch: Arc<Mutex<Stopwatch>>,
 }
 
-impl Sandbox {
+impl ExpressionSandbox {
     pub(super) fn open() -> Result<Self, String> {
         let stopwatch = Arc::<Mutex<Stopwatch>>::default();
         let shared = Arc::clone(&stopwatch);
@@ -63,7 +63,7 @@ impl Sandbox {
     /// Evaluates `query` for `event`, and passes the result to `read`.
     pub(super) fn evaluate<T>(
         &self,
-        query: &Query,
+        query: &EventExpression,
         event: &Event,
         read: impl FnOnce(ValueRef<'_>) -> T,
     ) -> Result<T, String> {
@@ -73,7 +73,7 @@ impl Sandbox {
     /// The same for the values of `row`, which have about this many `bytes`.
     pub(super) fn evaluate_row<'a, T>(
         &self,
-        query: &Query,
+        query: &EventExpression,
         row: impl IntoIterator<Item = ValueRef<'a>>,
         bytes: usize,
         read: impl FnOnce(ValueRef<'_>) -> T,

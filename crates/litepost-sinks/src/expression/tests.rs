@@ -2,7 +2,7 @@
 
 use litepost_core::{Millis, Seq};
 
-use super::sandbox::Sandbox;
+use super::sandbox::ExpressionSandbox;
 use super::*;
 
 fn order() -> Event {
@@ -16,7 +16,7 @@ fn order() -> Event {
 }
 
 fn evaluate(expression: &str) -> Result<Payload, String> {
-    Sandbox::open()?.evaluate(&Query::new(expression)?, &order(), payload).flatten()
+    ExpressionSandbox::open()?.evaluate(&EventExpression::new(expression)?, &order(), payload).flatten()
 }
 
 #[test]
@@ -27,7 +27,8 @@ fn an_expression_means_what_it_means_on_the_outbox_table() {
         VALUES ('a', 'orders', '7', 'Placed', ?, 3, 1800000000000)";
     table.execute(insert, [order().payload.as_str()]).unwrap();
     let tests = ["quote(@)", "quote(@ = 7)", "quote(@ = '3')", "quote(@ IN (1, 7))", "quote(@ > 10)"];
-    let of_columns = Query::column_names().into_iter().flat_map(|name| tests.map(|test| test.replace('@', name)));
+    let of_columns =
+        EventExpression::column_names().into_iter().flat_map(|name| tests.map(|test| test.replace('@', name)));
     let others = [
         "1 + 1 -- it's \"two\"",
         "json_object('text', concat('say \"', KEY, payload ->> 'note'))",
@@ -61,7 +62,7 @@ fn anything_but_one_expression_over_the_event_is_refused() {
         ("LOAD_EXTENSION('x')", "not authorized"),
         ("readfile('x')", "no such function"),
     ] {
-        let error = Query::new(expression).err().unwrap_or_default();
+        let error = EventExpression::new(expression).err().unwrap_or_default();
         assert!(error.contains(why), "{expression}: {error}");
     }
 }
@@ -75,7 +76,11 @@ fn an_evaluation_is_limited_in_time_and_size() {
 
 #[test]
 fn only_a_number_is_a_truth_value() {
-    let of = |text| Evaluator::new("shop.api".into()).selects("where", &Query::new(text).unwrap(), &order()).ok();
+    let of = |text| {
+        ExpressionEvaluator::new("shop.api".into())
+            .selects("where", &EventExpression::new(text).unwrap(), &order())
+            .ok()
+    };
     let results = ["key = 7", "0.0", "payload ->> 'totl' > 1", "(payload ->> 'totl' > 1) IS TRUE", "'true'"].map(of);
     assert_eq!(results, [Some(true), Some(false), None, Some(false), None]);
 }
@@ -91,8 +96,8 @@ proptest::proptest! {
     #[test]
     fn a_form_has_each_text_in_its_own_field(text in "([&=+%; \n\0]|%26|.){0,8}") {
         let event = Event { key: Some(text.as_str().into()), ..order() };
-        let query = Query::new("form_encode('a', key, key, 'b')").unwrap();
-        let form = Sandbox::open().unwrap().evaluate(&query, &event, payload).flatten().unwrap();
+        let query = EventExpression::new("form_encode('a', key, key, 'b')").unwrap();
+        let form = ExpressionSandbox::open().unwrap().evaluate(&query, &event, payload).flatten().unwrap();
         let fields: Vec<_> = form_urlencoded::parse(form.bytes()).into_owned().collect();
         proptest::prop_assert_eq!(fields, [("a".to_owned(), text.clone()), (text, "b".to_owned())]);
     }

@@ -27,20 +27,20 @@ pub(crate) const TYPE: SinkType = SinkType {
 #[serde(deny_unknown_fields)]
 struct Connection {}
 
-struct Blackhole;
+struct BlackholeSink;
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Connection {} = settings::connection(settings)?;
-    Ok(Arc::new(Blackhole))
+    Ok(Arc::new(BlackholeSink))
 }
 
-impl SinkFactory for Blackhole {
+impl SinkFactory for BlackholeSink {
     fn connect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
-        Box::pin(async { Ok(Box::new(Blackhole) as Box<dyn Sink>) })
+        Box::pin(async { Ok(Box::new(BlackholeSink) as Box<dyn Sink>) })
     }
 }
 
-impl Sink for Blackhole {
+impl Sink for BlackholeSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async { vec![Outcome::Delivered; batch.events.len()] })
     }

@@ -49,17 +49,17 @@ impl SinkFactory for Factory {
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
-        let sink = Stdout { format: self.format, origin: Arc::clone(&context.origin) };
+        let sink = StdoutSink { format: self.format, origin: Arc::clone(&context.origin) };
         Box::pin(async { Ok(Box::new(sink) as Box<dyn Sink>) })
     }
 }
 
-struct Stdout {
+struct StdoutSink {
     format: Format,
     origin: Arc<str>,
 }
 
-impl Sink for Stdout {
+impl Sink for StdoutSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let mut lines = Vec::with_capacity(batch.events.len() * 256);

@@ -11,16 +11,16 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 /// Resolves names as the machine does, and leaves out every address that is not public.
 #[derive(Debug)]
-pub(super) struct PublicOnly;
+pub(super) struct PublicOnlyResolver;
 
 /// A name all of whose addresses are refused.
 #[derive(Debug)]
-pub(super) struct Refused {
+pub(super) struct RefusedHostError {
     name: String,
     address: IpAddr,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for RefusedHostError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -30,16 +30,16 @@ impl fmt::Display for Refused {
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for RefusedHostError {}
 
-impl Resolve for PublicOnly {
+impl Resolve for PublicOnlyResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
             let name = name.as_str().to_owned();
             let found: Vec<SocketAddr> = tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
             let public: Vec<SocketAddr> = found.iter().copied().filter(|a| is_public(a.ip())).collect();
             match (public.is_empty(), found.first()) {
-                (true, Some(first)) => Err(Refused { name, address: first.ip() }.into()),
+                (true, Some(first)) => Err(RefusedHostError { name, address: first.ip() }.into()),
                 _ => Ok(Box::new(public.into_iter()) as Addrs),
             }
         })

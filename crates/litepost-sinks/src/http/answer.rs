@@ -13,8 +13,8 @@ use reqwest::header::{DATE, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
 
 use super::Endpoint;
-use super::addresses::Refused;
-use super::route::{Route, Target};
+use super::addresses::RefusedHostError;
+use super::route::{RequestRoute, RequestUrl};
 use crate::expression::evaluated;
 
 /// How much of an error's body is looked at, bytes.
@@ -34,7 +34,7 @@ const SKEW_MAX_MS: i64 = 290_000;
 /// Sorts a response. An error if `delivered_if` needs its body, and that breaks off.
 pub(super) async fn outcome(
     endpoint: &Endpoint,
-    route: &Route,
+    route: &RequestRoute,
     method: &Method,
     mut response: Response,
 ) -> reqwest::Result<Outcome> {
@@ -77,7 +77,7 @@ fn retry_after_ms(response: &Response) -> Option<i64> {
 }
 
 /// The outcome of a status that is no success.
-fn refusal(endpoint: &Endpoint, route: &Route, response: &Response, mut message: String) -> Outcome {
+fn refusal(endpoint: &Endpoint, route: &RequestRoute, response: &Response, mut message: String) -> Outcome {
     let (status, retry_after_ms) = (response.status(), retry_after_ms(response));
     let date = response.headers().get(DATE).and_then(|v| v.to_str().ok());
     let skew_ms = date.and_then(from_now_ms).filter(|ms| ms.abs() >= SKEW_MAX_MS && endpoint.signer.signs());
@@ -136,7 +136,7 @@ fn masked(endpoint: &Endpoint, text: &str) -> String {
     text.trim().chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-fn describe(endpoint: &Endpoint, target: &Target, status: StatusCode, body: &[u8]) -> String {
+fn describe(endpoint: &Endpoint, target: &RequestUrl, status: StatusCode, body: &[u8]) -> String {
     let mut message = format!("{} answered {status}", target.shown);
     if status.is_redirection() {
         message.push_str(" (redirects are not followed; set url to the new address)");
@@ -160,13 +160,14 @@ async fn read(response: &mut Response, max: usize, body: &mut Vec<u8>) -> reqwes
 }
 
 /// No response at all.
-pub(super) fn failed(target: &Target, e: reqwest::Error) -> Unavailable {
-    let kind =
-        match std::iter::successors(e.source(), |&cause| cause.source()).any(<dyn std::error::Error>::is::<Refused>) {
-            true => UnavailableKind::Denied,
-            false if e.is_timeout() => UnavailableKind::Timeout,
-            false => UnavailableKind::Connect,
-        };
+pub(super) fn failed(target: &RequestUrl, e: reqwest::Error) -> Unavailable {
+    let kind = match std::iter::successors(e.source(), |&cause| cause.source())
+        .any(<dyn std::error::Error>::is::<RefusedHostError>)
+    {
+        true => UnavailableKind::Denied,
+        false if e.is_timeout() => UnavailableKind::Timeout,
+        false => UnavailableKind::Connect,
+    };
     let unsent = e.is_connect();
     let message = format!("{}: {}", target.shown, litepost_connect::one_line(&e.without_url()));
     Unavailable { unsent, ..Unavailable::new(kind, message) }

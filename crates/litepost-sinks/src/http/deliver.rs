@@ -10,14 +10,14 @@ use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 use reqwest::Client;
 
-use super::limit::{Limiter, Pass, TooLate};
+use super::limit::{HostLimiter, PermitTimeout, RequestPermit};
 use super::method::has_body;
-use super::request::{self, Parts};
+use super::request::{self, RequestParts};
 use super::{Endpoint, SharedClient, answer};
 use crate::clock;
 use crate::expression::evaluated;
-use crate::shared::lines::{Width, side_by_side};
-use crate::shared::message::Mapping;
+use crate::shared::lines::{InFlightLimits, side_by_side};
+use crate::shared::message::MessageEncoder;
 use crate::sink::{Batch, Sink};
 
 /// Stands for no limit on the wait for a pass.
@@ -26,12 +26,12 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 /// One connection of the destination.
 pub(super) struct HttpSink {
     pub(super) endpoint: Arc<Endpoint>,
-    pub(super) limiter: Option<Arc<Limiter>>,
+    pub(super) limiter: Option<Arc<HostLimiter>>,
     /// The pass for the next delivery, which is a single event.
-    pub(super) prepared: Option<Pass>,
+    pub(super) prepared: Option<RequestPermit>,
     pub(super) client: Arc<Client>,
     pub(super) shared_client: SharedClient,
-    pub(super) mapping: Mapping,
+    pub(super) mapping: MessageEncoder,
     pub(super) ordering: Ordering,
     /// How long the only request of a delivery may take.
     pub(super) timeout_alone: Duration,
@@ -62,7 +62,7 @@ impl Sink for HttpSink {
                     return vec![outcome; batch.events.len()];
                 }
             }
-            let width = Width { window: self.endpoint.parallel, depth: 1 };
+            let width = InFlightLimits { window: self.endpoint.parallel, depth: 1 };
             side_by_side(batch, self.ordering, width, |at| self.begin(batch, at, until)).await
         })
     }
@@ -71,14 +71,14 @@ impl Sink for HttpSink {
         Box::pin(async {
             self.prepared = match &self.limiter {
                 Some(limiter) => limiter.pass(clock::instant() + YEAR).await.ok(),
-                None => Some(Pass::default()),
+                None => Some(RequestPermit::default()),
             };
         })
     }
 }
 
 impl HttpSink {
-    async fn request(&self, event: &EventRef) -> Result<Parts, Rejection> {
+    async fn request(&self, event: &EventRef) -> Result<RequestParts, Rejection> {
         let (endpoint, original) = (Arc::clone(&self.endpoint), event.original().clone());
         let route = evaluated(endpoint.routes.may_block(&original), move || endpoint.routes.of(&original)).await?;
         request::single(&self.endpoint, route, &self.mapping, event)
@@ -100,7 +100,7 @@ impl HttpSink {
 
     /// The right to a request, or what becomes of the event without: deferred, except for the first, since a delivery
     /// must say what is wrong when nothing was tried.
-    async fn pass(&self, until: Instant, first: bool) -> Result<Option<Pass>, Outcome> {
+    async fn pass(&self, until: Instant, first: bool) -> Result<Option<RequestPermit>, Outcome> {
         if !first && clock::instant() > until {
             return Err(Outcome::Deferred);
         }
@@ -114,10 +114,10 @@ impl HttpSink {
         }
         let (limits, shown) = (&self.endpoint.limits, &self.endpoint.base.shown);
         let (message, wait) = match late {
-            TooLate::Parallel => {
+            PermitTimeout::Parallel => {
                 (format!("{} has reached its limit of concurrent requests (host_parallel)", limits.host), None)
             }
-            TooLate::Rate(wait) => {
+            PermitTimeout::Rate(wait) => {
                 (format!("{} has reached its rate limit (host_per_second)", limits.host), Some(wait))
             }
         };
@@ -130,7 +130,7 @@ impl HttpSink {
     }
 
     /// `alone`: no other answer depends on this one.
-    async fn send(&self, parts: Parts, pass: Option<Pass>, alone: bool) -> Outcome {
+    async fn send(&self, parts: RequestParts, pass: Option<RequestPermit>, alone: bool) -> Outcome {
         let request = self.client.request(parts.method.clone(), parts.url).headers(parts.headers);
         // The client sends no length for an empty body, and some servers refuse a POST without one.
         let request = match (has_body(&parts.method), parts.body.is_empty()) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use reqwest::StatusCode;
 
 use super::error;
-use crate::expression::Query;
+use crate::expression::EventExpression;
 use crate::sink::SinkConfigError;
 
 const SUCCESS: &str = "2xx";
@@ -17,7 +17,7 @@ const SUCCESS: &str = "2xx";
 pub(super) type DeliveredIfSetting = BTreeMap<String, String>;
 
 /// A checked [`DeliveredIfSetting`].
-pub(super) struct DeliveredIf(BTreeMap<String, Arc<Query>>);
+pub(super) struct DeliveredIf(BTreeMap<String, Arc<EventExpression>>);
 
 impl DeliveredIf {
     pub(super) fn new(key: &str, given: &DeliveredIfSetting) -> Result<Self, SinkConfigError> {
@@ -26,7 +26,7 @@ impl DeliveredIf {
             if status != SUCCESS && !status.parse::<StatusCode>().is_ok_and(|status| status.is_client_error()) {
                 return Err(error(&key, "is not allowed; use 2xx, or one status from 400 to 499"));
             }
-            let query = Query::of_response(expression)
+            let query = EventExpression::of_response(expression)
                 .map_err(|why| error(&key, format!("{why}; write one SQLite expression over status and response")))?;
             Ok((status.clone(), Arc::new(query)))
         };
@@ -34,7 +34,7 @@ impl DeliveredIf {
     }
 
     /// The key that lists `status`, and its expression.
-    pub(super) fn of(&self, status: StatusCode) -> Option<(&String, &Arc<Query>)> {
+    pub(super) fn of(&self, status: StatusCode) -> Option<(&String, &Arc<EventExpression>)> {
         self.0.get_key_value(if status.is_success() { SUCCESS } else { status.as_str() })
     }
 }

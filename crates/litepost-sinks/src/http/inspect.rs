@@ -12,27 +12,27 @@ use reqwest::{Method, StatusCode};
 use tower::BoxError;
 use tower::util::MapResultLayer;
 
-use super::{Endpoint, Value, answer, client};
+use super::{ConfiguredHeaderValue, Endpoint, answer, client};
 
 /// Ends a request after the connection and the TLS handshake, before anything is sent.
 #[derive(Debug, thiserror::Error)]
 #[error("connected")]
-struct Connected;
+struct StopAfterConnect;
 
 fn hang_up<C>(connection: Result<C, BoxError>) -> Result<C, BoxError> {
-    connection.and(Err(Connected.into()))
+    connection.and(Err(StopAfterConnect.into()))
 }
 
 fn has_connected(error: &(dyn Error + 'static)) -> bool {
-    std::iter::successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<Connected>)
+    std::iter::successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<StopAfterConnect>)
 }
 
 /// An error when no delivery could succeed.
 pub(super) async fn inspect(endpoint: &Endpoint) -> Result<(), Unavailable> {
     let url = endpoint.base.url.expose();
     let secrets = endpoint.headers.iter().filter_map(|(name, value)| match value {
-        Value::Secret(value) => Some((name.clone(), value.clone())),
-        Value::Template(_) => None,
+        ConfiguredHeaderValue::Secret(value) => Some((name.clone(), value.clone())),
+        ConfiguredHeaderValue::Template(_) => None,
     });
     let headers: reqwest::header::HeaderMap = secrets.collect();
     let has_credentials = !url.username().is_empty() || url.password().is_some() || !headers.is_empty();

@@ -24,12 +24,12 @@ impl Default for MethodSetting {
 }
 
 /// A checked [`MethodSetting`].
-pub(super) enum Methods {
+pub(super) enum MethodRule {
     One(Method),
     ByType(BTreeMap<String, Method>),
 }
 
-impl Methods {
+impl MethodRule {
     pub(super) fn new(key: &str, given: &MethodSetting) -> Result<Self, SinkConfigError> {
         match given {
             MethodSetting::One(name) => parse(key, name).map(Self::One),

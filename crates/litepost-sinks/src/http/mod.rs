@@ -34,14 +34,14 @@ use serde::Deserialize;
 
 use self::deliver::HttpSink;
 use self::delivered_if::DeliveredIfSetting;
-use self::limit::{Limiter, Limits};
+use self::limit::{HostLimiter, HostLimits};
 use self::method::MethodSetting;
-use self::route::{RequestSetting, Routes, Target};
-use self::sign::Signer;
+use self::route::{RequestRoutes, RequestSetting, RequestUrl};
+use self::sign::WebhookSigner;
 use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::message::Body;
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -143,40 +143,39 @@ enum BatchForm {
 /// The checked settings, shared by all connections of the destination.
 struct Endpoint {
     /// `url` itself, without the paths of `requests`.
-    base: Target,
-    routes: Routes,
+    base: RequestUrl,
+    routes: RequestRoutes,
     /// Whether the sink has a `body` expression.
     has_body: bool,
-    headers: Vec<(HeaderName, Value)>,
-    signer: Signer,
+    headers: Vec<(HeaderName, ConfiguredHeaderValue)>,
+    signer: WebhookSigner,
     /// Configured values that must never appear in a message.
     secrets: SecretMasks,
     destination: Arc<str>,
     body: Body,
-    content_type: Option<Template>,
+    content_type: Option<NameTemplate>,
     batch: Option<BatchForm>,
     compression: Option<Compression>,
     private: bool,
     tls_root_cert: Option<PathBuf>,
     parallel: usize,
-    limits: Limits,
+    limits: HostLimits,
     connect_timeout: Duration,
     timeout: Option<Duration>,
 }
 
-/// The value of a configured header.
 #[derive(Debug)]
-enum Value {
+enum ConfiguredHeaderValue {
     Secret(HeaderValue),
-    Template(Template),
+    Template(NameTemplate),
 }
 
 /// A header's value: what HTTP carries unchanged.
-static VALUE: Rules = Rules {
+static VALUE: NameRules = NameRules {
     what: "header value",
     bytes_max: 16 << 10,
     plain: |c| !c.is_control(),
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |value| {
         if value.contains(|c: char| c.is_control()) {
             Err("control characters are not allowed")
@@ -206,16 +205,16 @@ const NOT_CONFIGURED: [&str; 12] = [
 
 struct Factory {
     endpoint: Arc<Endpoint>,
-    limiter: Arc<Limiter>,
+    limiter: Arc<HostLimiter>,
     client: SharedClient,
 }
 
 /// The client of all connections, which is costly to build. It is replaced after a connection has failed.
 #[derive(Clone, Default)]
-struct SharedClient(Arc<Mutex<Clients>>);
+struct SharedClient(Arc<Mutex<ClientCache>>);
 
 #[derive(Default)]
-struct Clients {
+struct ClientCache {
     current: Weak<Client>,
     /// The same, if it outlives the connections.
     kept: Option<Arc<Client>>,
@@ -225,7 +224,7 @@ impl SharedClient {
     fn get(&self, endpoint: &Endpoint, keep: bool) -> Result<Arc<Client>, Unavailable> {
         let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let client = shared.current.upgrade().map_or_else(|| client(endpoint, |builder| builder).map(Arc::new), Ok)?;
-        *shared = Clients { current: Arc::downgrade(&client), kept: keep.then(|| Arc::clone(&client)) };
+        *shared = ClientCache { current: Arc::downgrade(&client), kept: keep.then(|| Arc::clone(&client)) };
         Ok(client)
     }
 
@@ -241,7 +240,7 @@ fn error(key: &str, message: impl Into<String>) -> SinkConfigError {
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
-    let base = Target::new(&given, "url", given.url.expose())?;
+    let base = RequestUrl::new(&given, "url", given.url.expose())?;
     settings::within([
         ("parallel", given.parallel as u64, None),
         ("host_parallel", given.host_parallel.unwrap_or(1) as u64, None),
@@ -257,22 +256,22 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         let message = "requires format = \"json\" or \"cloudevents\", or a `body` expression whose results are joined";
         return Err(error("batch", message));
     }
-    let routes = Routes::new(&given, &settings.destination)?;
+    let routes = RequestRoutes::new(&given, &settings.destination)?;
     let (headers, shown) = headers(&given)?;
     let (mut secrets, url) = (routes.secrets(), base.url.expose());
     let signing = given.signing_secrets.iter().map(|secret| secret.expose_secret().to_owned());
     shown.into_iter().chain(signing).for_each(|secret| secrets.add(&secret, HIDDEN));
     let host = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
-    let limits = Limits { host, parallel: given.host_parallel, per_second: given.host_per_second };
+    let limits = HostLimits { host, parallel: given.host_parallel, per_second: given.host_per_second };
     Ok(Arc::new(Factory {
-        limiter: Limiter::of(&limits),
+        limiter: HostLimiter::of(&limits),
         client: SharedClient::default(),
         endpoint: Arc::new(Endpoint {
             base,
             routes,
             has_body,
             headers,
-            signer: Signer::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
+            signer: WebhookSigner::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
             secrets,
             destination: Arc::clone(&settings.destination),
             body: format,
@@ -289,7 +288,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }))
 }
 
-fn content_type(given: &Connection, format: Body) -> Result<Option<Template>, SinkConfigError> {
+fn content_type(given: &Connection, format: Body) -> Result<Option<NameTemplate>, SinkConfigError> {
     let Some(text) = &given.content_type else { return Ok(None) };
     if !matches!(format, Body::Raw | Body::CloudeventsBinary) {
         return Err(error(
@@ -297,17 +296,17 @@ fn content_type(given: &Connection, format: Body) -> Result<Option<Template>, Si
             "requires format = \"raw\" or \"cloudevents_binary\"; the other formats have a fixed content type",
         ));
     }
-    let template = Template::compile(text, &VALUE).map_err(|e| error("content_type", e.to_string()))?;
+    let template = NameTemplate::compile(text, &VALUE).map_err(|e| error("content_type", e.to_string()))?;
     if given.batch.is_some() && template.constant().is_none() {
         return Err(error("content_type", "cannot use a template together with `batch`; remove one of them"));
     }
     Ok(Some(template))
 }
 
-/// The configured headers, and what of them must never be shown.
-type Headers = (Vec<(HeaderName, Value)>, Vec<String>);
+/// The headers, and the secrets in them.
+type ConfiguredHeaders = (Vec<(HeaderName, ConfiguredHeaderValue)>, Vec<String>);
 
-fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
+fn headers(given: &Connection) -> Result<ConfiguredHeaders, SinkConfigError> {
     let (mut headers, mut secrets) = (Vec::new(), Vec::new());
     for (name, text) in &given.headers {
         let text = text.expose_secret();
@@ -319,7 +318,7 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
         // The value may be a secret: not repeated here.
         let bad = |_| error(&key, "contains a line break or another character that is invalid in a header");
         HeaderValue::from_str(text).map_err(bad)?;
-        let template = Template::compile(text, &VALUE).map_err(|_| {
+        let template = NameTemplate::compile(text, &VALUE).map_err(|_| {
             error(&key, "is not a valid template; write a placeholder as in {key}, and {{ for a literal brace")
         })?;
         let value = match template.constant() {
@@ -328,12 +327,12 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
                 secrets.push(constant.to_owned());
                 let mut value = HeaderValue::from_str(constant).map_err(bad)?;
                 value.set_sensitive(true);
-                Value::Secret(value)
+                ConfiguredHeaderValue::Secret(value)
             }
             None if given.batch.is_some() => {
                 return Err(error(&key, "cannot use a template together with `batch`; remove one of them"));
             }
-            None => Value::Template(template),
+            None => ConfiguredHeaderValue::Template(template),
         };
         headers.push((parsed, value));
     }
@@ -399,7 +398,7 @@ fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuild
     }
     if !endpoint.private {
         // Behind a proxy the proxy resolves names: nothing could be refused here.
-        client = client.no_proxy().dns_resolver(addresses::PublicOnly);
+        client = client.no_proxy().dns_resolver(addresses::PublicOnlyResolver);
     }
     if let Some(path) = &endpoint.tls_root_cert {
         let roots = root_certificates(path).map_err(|why| {

@@ -13,12 +13,12 @@ use reqwest::{Method, Url};
 use sha2::{Digest as _, Sha256};
 
 use super::method::has_body;
-use super::route::Route;
-use super::{BatchForm, Endpoint, Value};
+use super::route::RequestRoute;
+use super::{BatchForm, ConfiguredHeaderValue, Endpoint};
 use crate::clock;
 use crate::shared::encode;
 use crate::shared::media_type::media_type;
-use crate::shared::message::{self, Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::message::{self, Body, HeaderRules, HeaderTemplates, MessageEncoder};
 use crate::sink::DeliveryPreview;
 
 /// The most headers of a request, and their most bytes. Servers allow less by default, and some close the connection
@@ -26,9 +26,8 @@ use crate::sink::DeliveryPreview;
 const HEADERS_MAX: usize = 1_000;
 const HEADER_BYTES_MAX: usize = 1 << 20;
 
-/// What is sent.
-pub(super) struct Parts {
-    pub(super) route: Arc<Route>,
+pub(super) struct RequestParts {
+    pub(super) route: Arc<RequestRoute>,
     pub(super) method: Method,
     pub(super) url: Url,
     pub(super) headers: HeaderMap,
@@ -64,15 +63,19 @@ static RULES: HeaderRules = HeaderRules {
 };
 
 /// The mapping for the events of one outbox. A request's body is compressed later, when it is whole.
-pub(super) fn mapping(endpoint: &Endpoint, origin: &Arc<str>) -> Mapping {
+pub(super) fn mapping(endpoint: &Endpoint, origin: &Arc<str>) -> MessageEncoder {
     let (origin, headers) = (Arc::clone(origin), HeaderTemplates::default());
-    Mapping { body: endpoint.body, origin, headers, rules: &RULES, compression: None }
+    MessageEncoder { body: endpoint.body, origin, headers, rules: &RULES, compression: None }
 }
 
 /// The request for one event, without anything that would let a reader send it.
-pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) -> Result<DeliveryPreview, Rejection> {
+pub(super) fn preview(
+    endpoint: &Endpoint,
+    mapping: &MessageEncoder,
+    event: &EventRef,
+) -> Result<DeliveryPreview, Rejection> {
     let route = endpoint.routes.of(event.original())?;
-    let Parts { method, mut url, headers, uncompressed, .. } = single(endpoint, route, mapping, event)?;
+    let RequestParts { method, mut url, headers, uncompressed, .. } = single(endpoint, route, mapping, event)?;
     let shown = |(name, value): (&HeaderName, &HeaderValue)| {
         let value = if value.is_sensitive() { HIDDEN.into() } else { String::from_utf8_lossy(value.as_bytes()) };
         (name.to_string(), value.into_owned())
@@ -88,10 +91,10 @@ pub(super) fn preview(endpoint: &Endpoint, mapping: &Mapping, event: &EventRef) 
 /// The request for one event.
 pub(super) fn single(
     endpoint: &Endpoint,
-    route: Arc<Route>,
-    mapping: &Mapping,
+    route: Arc<RequestRoute>,
+    mapping: &MessageEncoder,
     event: &EventRef,
-) -> Result<Parts, Rejection> {
+) -> Result<RequestParts, Rejection> {
     if endpoint.batch.is_some() {
         return batch(endpoint, mapping, std::slice::from_ref(event));
     }
@@ -130,7 +133,7 @@ pub(super) fn single(
         None => set(&mut headers, "content-type", &message.content_type)?,
     }
     for (name, value) in &endpoint.headers {
-        if let Value::Template(template) = value {
+        if let ConfiguredHeaderValue::Template(template) = value {
             set(&mut headers, name.as_str(), &template.render(event)?)?;
         }
     }
@@ -139,7 +142,11 @@ pub(super) fn single(
 
 /// The request for these events together. They stand in the body with all that they have; of the headers, only what
 /// holds for all.
-pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[EventRef]) -> Result<Parts, Rejection> {
+pub(super) fn batch(
+    endpoint: &Endpoint,
+    mapping: &MessageEncoder,
+    events: &[EventRef],
+) -> Result<RequestParts, Rejection> {
     let lines = endpoint.batch == Some(BatchForm::Ndjson);
     let (open, between, close) = if lines { ("", "\n", "\n") } else { ("[", ",", "]") };
     let mut body = Vec::with_capacity(events.iter().map(|e| e.weight() + 256).sum());
@@ -191,12 +198,12 @@ fn batch_id(events: &[EventRef]) -> String {
 /// Compression, the headers of Standard Webhooks, and those that are configured. The method and the URL are those of `event`.
 fn finish(
     endpoint: &Endpoint,
-    route: Arc<Route>,
+    route: Arc<RequestRoute>,
     event: &EventRef,
     mut headers: HeaderMap,
     id: &str,
     plain: Bytes,
-) -> Result<Parts, Rejection> {
+) -> Result<RequestParts, Rejection> {
     let (method, url) = (route.methods.of(event)?.clone(), route.target.render(event)?);
     let (body, coding) = match endpoint.compression {
         Some(compression) => compression.compressed(plain.clone()),
@@ -222,11 +229,11 @@ fn finish(
         set(&mut headers, "webhook-signature", &signatures)?;
     }
     for (name, value) in &endpoint.headers {
-        if let Value::Secret(value) = value {
+        if let ConfiguredHeaderValue::Secret(value) = value {
             headers.insert(name, value.clone());
         }
     }
-    Ok(Parts { route, method, url, headers, body, uncompressed: plain })
+    Ok(RequestParts { route, method, url, headers, body, uncompressed: plain })
 }
 
 /// Sets one header, as UTF-8. HTTP takes blanks from the ends of a value, so a value that has them is refused.

@@ -12,10 +12,10 @@ use reqwest::Url;
 use serde::Deserialize;
 
 use super::delivered_if::{DeliveredIf, DeliveredIfSetting};
-use super::method::{MethodSetting, Methods};
+use super::method::{MethodRule, MethodSetting};
 use super::url_template::UrlTemplate;
 use super::{Connection, addresses, error};
-use crate::expression::{Evaluator, Query};
+use crate::expression::{EventExpression, ExpressionEvaluator};
 use crate::sink::SinkConfigError;
 
 /// One entry of `requests`.
@@ -33,14 +33,14 @@ pub(super) struct RequestSetting {
 }
 
 /// An entry of `requests` with the connection's defaults, or just those.
-pub(super) struct Route {
-    when: Option<Query>,
-    pub(super) methods: Methods,
-    pub(super) target: Target,
+pub(super) struct RequestRoute {
+    when: Option<EventExpression>,
+    pub(super) methods: MethodRule,
+    pub(super) target: RequestUrl,
     pub(super) delivered_if: DeliveredIf,
 }
 
-pub(super) struct Target {
+pub(super) struct RequestUrl {
     /// Without any placeholders.
     pub(super) url: Redacted<Url>,
     template: Option<UrlTemplate>,
@@ -48,7 +48,7 @@ pub(super) struct Target {
     pub(super) shown: String,
 }
 
-impl Target {
+impl RequestUrl {
     /// `key` is the setting that an error names.
     pub(super) fn new(given: &Connection, key: &str, text: &str) -> Result<Self, SinkConfigError> {
         let template = UrlTemplate::compile(text).map_err(|why| error(key, why))?;
@@ -68,25 +68,32 @@ impl Target {
     }
 }
 
-impl Route {
+impl RequestRoute {
     /// `prefix` begins the entry's keys in an error.
     fn new(given: &Connection, entry: &RequestSetting, prefix: &str) -> Result<Self, SinkConfigError> {
         let key = |name: &str, is_own: bool| format!("{}{name}", if is_own { prefix } else { "" });
-        let when = entry.when.as_deref().map(Query::new).transpose().map_err(|why| error(&key("when", true), why))?;
+        let when = entry
+            .when
+            .as_deref()
+            .map(EventExpression::new)
+            .transpose()
+            .map_err(|why| error(&key("when", true), why))?;
         let (base, path_key) = (given.url.expose(), key("path", entry.path.is_some()));
         let target = match &entry.path {
-            None => Target::new(given, "url", base)?,
+            None => RequestUrl::new(given, "url", base)?,
             Some(path) if !path.starts_with('/') => return Err(error(&path_key, "must begin with /")),
             Some(_) if base.contains(['?', '#']) => {
                 return Err(error("url", "cannot have a query if `requests` appends a path; move it to each path"));
             }
-            Some(path) => Target::new(given, &path_key, &format!("{}{path}", base.strip_suffix('/').unwrap_or(base)))?,
+            Some(path) => {
+                RequestUrl::new(given, &path_key, &format!("{}{path}", base.strip_suffix('/').unwrap_or(base)))?
+            }
         };
         let (method, delivered_if) = (entry.method.as_ref(), entry.delivered_if.as_ref());
         Ok(Self {
             when,
             target,
-            methods: Methods::new(&key("method", method.is_some()), method.unwrap_or(&given.method))?,
+            methods: MethodRule::new(&key("method", method.is_some()), method.unwrap_or(&given.method))?,
             delivered_if: DeliveredIf::new(
                 &key("delivered_if", delivered_if.is_some()),
                 delivered_if.unwrap_or(&given.delivered_if),
@@ -96,28 +103,28 @@ impl Route {
 }
 
 /// There is at least one.
-pub(super) struct Routes {
-    all: Vec<Arc<Route>>,
-    pub(super) evaluator: Arc<Evaluator>,
+pub(super) struct RequestRoutes {
+    all: Vec<Arc<RequestRoute>>,
+    pub(super) evaluator: Arc<ExpressionEvaluator>,
 }
 
-impl Routes {
+impl RequestRoutes {
     pub(super) fn new(given: &Connection, destination: &Arc<str>) -> Result<Self, SinkConfigError> {
         // The connection's own settings are checked even if every entry replaces them.
-        let plain = Route::new(given, &RequestSetting::default(), "")?;
+        let plain = RequestRoute::new(given, &RequestSetting::default(), "")?;
         let all = match &given.requests {
             None => vec![Arc::new(plain)],
             Some(_) if given.batch.is_some() => return Err(error("batch", "cannot be combined with `requests`")),
             Some(entries) if entries.is_empty() => return Err(error("requests", "must have at least one entry")),
             Some(entries) => {
-                let route = |(at, entry)| Route::new(given, entry, &format!("requests[{at}].")).map(Arc::new);
+                let route = |(at, entry)| RequestRoute::new(given, entry, &format!("requests[{at}].")).map(Arc::new);
                 entries.iter().enumerate().map(route).collect::<Result<_, _>>()?
             }
         };
         if given.batch.is_some() && (all[0].target.is_templated() || !all[0].methods.allows_batches()) {
             return Err(error("batch", "requires a url without placeholders, and one method: POST, PUT or PATCH"));
         }
-        Ok(Self { all, evaluator: Arc::new(Evaluator::new(Arc::clone(destination))) })
+        Ok(Self { all, evaluator: Arc::new(ExpressionEvaluator::new(Arc::clone(destination))) })
     }
 
     /// The parts of the URLs that no message may show.
@@ -127,13 +134,13 @@ impl Routes {
         secrets
     }
 
-    /// Whether [`Routes::of`] may take long.
+    /// Whether [`RequestRoutes::of`] may take long.
     pub(super) fn may_block(&self, event: &Event) -> bool {
         self.all.iter().filter_map(|route| route.when.as_ref()).any(|when| when.may_block(event.weight()))
     }
 
     /// `event` is the original one, before `body` has replaced its payload.
-    pub(super) fn of(&self, event: &Event) -> Result<Arc<Route>, Rejection> {
+    pub(super) fn of(&self, event: &Event) -> Result<Arc<RequestRoute>, Rejection> {
         for route in &self.all {
             if route.when.as_ref().map_or(Ok(true), |when| self.evaluator.selects("when", when, event))? {
                 return Ok(Arc::clone(route));

@@ -20,15 +20,15 @@ const SECRET_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 const SECRETS_MAX: usize = 8;
 
 /// The keys of one destination.
-pub(super) struct Signer(Vec<hmac::Key>);
+pub(super) struct WebhookSigner(Vec<hmac::Key>);
 
-impl fmt::Debug for Signer {
+impl fmt::Debug for WebhookSigner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Signer({} secrets)", self.0.len())
     }
 }
 
-impl Signer {
+impl WebhookSigner {
     /// From `whsec_…` secrets. The error says what is wrong with which, and repeats none.
     pub(super) fn new(secrets: &[SecretString]) -> Result<Self, String> {
         if secrets.len() > SECRETS_MAX {
@@ -76,8 +76,8 @@ impl Signer {
 mod tests {
     use super::*;
 
-    fn signer(secrets: &[&str]) -> Result<Signer, String> {
-        Signer::new(&secrets.iter().map(|&s| s.into()).collect::<Vec<_>>())
+    fn signer(secrets: &[&str]) -> Result<WebhookSigner, String> {
+        WebhookSigner::new(&secrets.iter().map(|&s| s.into()).collect::<Vec<_>>())
     }
 
     #[test]

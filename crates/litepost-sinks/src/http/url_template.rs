@@ -7,21 +7,21 @@ use litepost_core::{EventRef, Rejection};
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 
 /// Everything but the unreserved characters of RFC 3986 is escaped.
-static RULES: Rules = Rules {
+static RULES: NameRules = NameRules {
     what: "URL",
     bytes_max: 32 << 10,
     plain: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_' | '~'),
-    otherwise: Otherwise::Percent,
+    otherwise: EscapePolicy::Percent,
     check: |_| Ok(()),
 };
 
 /// In an HTTP URL, a backslash is a slash.
 const SLASHES: [char; 2] = ['/', '\\'];
 
-pub(super) struct UrlTemplate(Template);
+pub(super) struct UrlTemplate(NameTemplate);
 
 impl UrlTemplate {
     /// `None` if `text` has no braces.
@@ -35,7 +35,7 @@ impl UrlTemplate {
         if !after_scheme.contains(['/', '?']) || text.contains('#') {
             return Err("can have placeholders only in its path and query; write a literal brace as %7B or %7D".into());
         }
-        let template = Self(Template::compile(text, &RULES).map_err(|error| error.message)?);
+        let template = Self(NameTemplate::compile(text, &RULES).map_err(|error| error.message)?);
         let sample = template.with_every_value("x");
         let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
         if has_dot_segment(&sample) || !sample.split('%').skip(1).all(is_escape) {

@@ -18,10 +18,10 @@ use litepost_engine::sink::PerEventSettings;
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use super::host::{Host, Reply};
-use super::pool::{Loan, Pool, Recipe};
-use super::wire::Argument;
-use super::{Launch, wire, writer};
+use super::host::{CallReply, HandlerProcess};
+use super::pool::{BorrowedProcess, PoolSpec, ProcessPool};
+use super::wire::CallArgument;
+use super::{LaunchSpec, wire, writer};
 use crate::shared::encode::{self, Format};
 use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -82,7 +82,7 @@ struct Connection {
 
 /// What the configuration adds to the connection.
 #[derive(Deserialize)]
-struct Options {
+struct HandlerOptions {
     /// The variables of `.env` and Doppler.
     #[serde(default)]
     environment: BTreeMap<String, SecretString>,
@@ -95,7 +95,7 @@ struct Options {
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
-    let Options { mut environment, workers, detect_outages } = settings::options(settings)?;
+    let HandlerOptions { mut environment, workers, detect_outages } = settings::options(settings)?;
     settings::within([("processes", connection.processes.unwrap_or(1) as u64, None)])?;
     let shared = connection.processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
     let (program, arguments) = connection.command_line(&settings.base_dir)?;
@@ -118,10 +118,10 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     environment.extend(env);
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
     let launch =
-        Launch { program, arguments, env: environment, folder, options: Redacted::new(options), statements: false };
+        LaunchSpec { program, arguments, env: environment, folder, options: Redacted::new(options), statements: false };
     let code = function.map(|name| super::code::directories(&launch, python.is_some(), name)).unwrap_or_default();
     let (destination, shared) = (settings.destination.to_string(), shared.unwrap_or(0));
-    let pool = Pool::of(Recipe {
+    let pool = ProcessPool::of(PoolSpec {
         destination,
         launch,
         takes_batches: batch,
@@ -187,7 +187,7 @@ fn split_command(words: &[String], key: &str, base_dir: &Path) -> Result<(PathBu
     }
 }
 
-struct Factory(Arc<Pool>);
+struct Factory(Arc<ProcessPool>);
 
 impl SinkFactory for Factory {
     fn preview(&self, event: &EventRef, origin: &Arc<str>) -> Result<DeliveryPreview, Rejection> {
@@ -196,9 +196,10 @@ impl SinkFactory for Factory {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let process = self.0.connect(context).await?.map_or(Process::PerCall(None), Process::Own);
+            let process =
+                self.0.connect(context).await?.map_or(ProcessAssignment::PerCall(None), ProcessAssignment::Own);
             let (pool, context) = (Arc::clone(&self.0), context.clone());
-            Ok(Box::new(Handler { pool, process, context, attempt: 1, retries: Vec::new() }) as Box<dyn Sink>)
+            Ok(Box::new(HandlerSink { pool, process, context, attempt: 1, retries: Vec::new() }) as Box<dyn Sink>)
         })
     }
 
@@ -224,25 +225,25 @@ impl SinkFactory for Factory {
 }
 
 /// Where a connection's calls run.
-enum Process {
-    Own(Loan),
+enum ProcessAssignment {
+    Own(BorrowedProcess),
     /// Each delivery borrows a process, or fails to.
-    PerCall(Option<Result<Loan, Unavailable>>),
+    PerCall(Option<Result<BorrowedProcess, Unavailable>>),
     Closed,
 }
 
-struct Handler {
-    pool: Arc<Pool>,
-    process: Process,
+struct HandlerSink {
+    pool: Arc<ProcessPool>,
+    process: ProcessAssignment,
     context: SinkContext,
     attempt: u32,
     retries: Vec<(Seq, u32)>,
 }
 
-impl Handler {
+impl HandlerSink {
     /// A list of several events that fails is deferred, and the relay then sends parts of it.
     async fn call_with_list(&self, events: &[EventRef]) -> Outcome {
-        match self.call(Argument::List(events, &self.retries)).await {
+        match self.call(CallArgument::List(events, &self.retries)).await {
             Outcome::Rejected(rejection) if events.len() > 1 => {
                 // The message may quote a payload.
                 let (destination, error_code) = (&self.context.destination, rejection.code);
@@ -253,13 +254,17 @@ impl Handler {
         }
     }
 
-    async fn call(&self, argument: Argument<'_>) -> Outcome {
+    async fn call(&self, argument: CallArgument<'_>) -> Outcome {
         let was_interrupted = matches!(argument.events(), [event] if self.pool.interrupted().contains(&event.id));
         let outcome = match &self.process {
-            Process::Own(_) | Process::PerCall(Some(Ok(_))) if was_interrupted => self.call_alone(argument).await,
-            Process::Own(loan) | Process::PerCall(Some(Ok(loan))) => self.call_in(&loan.host, argument).await,
-            Process::PerCall(Some(Err(trouble))) => Outcome::Unavailable(trouble.clone().unsent()),
-            Process::PerCall(None) | Process::Closed => Outcome::Deferred,
+            ProcessAssignment::Own(_) | ProcessAssignment::PerCall(Some(Ok(_))) if was_interrupted => {
+                self.call_alone(argument).await
+            }
+            ProcessAssignment::Own(loan) | ProcessAssignment::PerCall(Some(Ok(loan))) => {
+                self.call_in(&loan.host, argument).await
+            }
+            ProcessAssignment::PerCall(Some(Err(trouble))) => Outcome::Unavailable(trouble.clone().unsent()),
+            ProcessAssignment::PerCall(None) | ProcessAssignment::Closed => Outcome::Deferred,
         };
         if matches!(outcome, Outcome::Delivered | Outcome::Unavailable(Unavailable { unsent: false, .. })) {
             self.pool.interrupted().retain(|id| argument.events().iter().all(|event| event.id != *id));
@@ -267,28 +272,28 @@ impl Handler {
         outcome
     }
 
-    async fn call_in(&self, host: &Host, argument: Argument<'_>) -> Outcome {
+    async fn call_in(&self, host: &HandlerProcess, argument: CallArgument<'_>) -> Outcome {
         match host.call(argument, &self.context.origin, self.context.deadline).await {
-            Reply::Outcome(Outcome::Rejected(rejection))
+            CallReply::Outcome(Outcome::Rejected(rejection))
                 if self.pool.recipe.detect_outages
                     && rejection.code == Rejection::CONNECT_FAILED
                     && rejection.retry == RetryHint::Policy =>
             {
                 Outcome::Rejected(Rejection { retry: RetryHint::Hold, ..rejection })
             }
-            Reply::Outcome(outcome) => {
+            CallReply::Outcome(outcome) => {
                 // The handler may connect to its service only when it is imported.
                 if matches!(outcome, Outcome::Unavailable(_)) && host.age() >= RESTART_AFTER {
                     host.retire();
                 }
                 outcome
             }
-            Reply::Unsent if host.was_used() || host.is_outdated() => Outcome::Deferred,
-            Reply::Unsent => {
+            CallReply::Unsent if host.was_used() || host.is_outdated() => Outcome::Deferred,
+            CallReply::Unsent => {
                 let message = "the handler's process ended before its first call";
                 Outcome::Unavailable(Unavailable::new(UnavailableKind::Connect, message).unsent())
             }
-            Reply::Interrupted => {
+            CallReply::Interrupted => {
                 let [event] = argument.events() else { return Outcome::Deferred };
                 let (destination, event_id) = (&self.context.destination, &*event.id);
                 tracing::warn!(%destination, event_id, "the handler's process ended during several calls; repeating this one alone");
@@ -299,7 +304,7 @@ impl Handler {
     }
 
     /// Uses a process of its own, for as long as the event is rejected.
-    async fn call_alone(&self, argument: Argument<'_>) -> Outcome {
+    async fn call_alone(&self, argument: CallArgument<'_>) -> Outcome {
         let Ok(_turn) = tokio::time::timeout(TURN_WITHIN, self.pool.alone.lock()).await else {
             return Outcome::Deferred;
         };
@@ -310,7 +315,7 @@ impl Handler {
     }
 
     async fn borrow(&mut self) {
-        if let Process::PerCall(loan @ None) = &mut self.process {
+        if let ProcessAssignment::PerCall(loan @ None) = &mut self.process {
             *loan = Some(self.pool.borrow(&self.context).await);
         }
     }
@@ -320,7 +325,7 @@ impl Handler {
         // The relay sends one event, unless an embedding program has wrapped the factory.
         let until = crate::clock::instant() + TURN_WITHIN;
         for (event, outcome) in events.iter().zip(&mut outcomes) {
-            *outcome = self.call(Argument::Event(event, self.attempt)).await;
+            *outcome = self.call(CallArgument::Event(event, self.attempt)).await;
             if *outcome != Outcome::Delivered || crate::clock::instant() >= until {
                 break;
             }
@@ -329,7 +334,7 @@ impl Handler {
     }
 }
 
-impl Sink for Handler {
+impl Sink for HandlerSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             self.borrow().await;
@@ -340,9 +345,9 @@ impl Sink for Handler {
             };
             match &mut self.process {
                 // A new connection reads rotated secrets.
-                Process::PerCall(Some(Err(_))) => self.process = Process::Closed,
-                Process::PerCall(loan) => *loan = None,
-                Process::Own(_) | Process::Closed => {}
+                ProcessAssignment::PerCall(Some(Err(_))) => self.process = ProcessAssignment::Closed,
+                ProcessAssignment::PerCall(loan) => *loan = None,
+                ProcessAssignment::Own(_) | ProcessAssignment::Closed => {}
             }
             outcomes
         })
@@ -359,15 +364,15 @@ impl Sink for Handler {
 
     fn is_closed(&mut self) -> bool {
         match &self.process {
-            Process::Own(loan) => !self.pool.is_usable(&loan.host),
-            Process::PerCall(_) => false,
-            Process::Closed => true,
+            ProcessAssignment::Own(loan) => !self.pool.is_usable(&loan.host),
+            ProcessAssignment::PerCall(_) => false,
+            ProcessAssignment::Closed => true,
         }
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Process::Own(loan) = std::mem::replace(&mut self.process, Process::Closed) {
+            if let ProcessAssignment::Own(loan) = std::mem::replace(&mut self.process, ProcessAssignment::Closed) {
                 loan.close().await;
             }
         })

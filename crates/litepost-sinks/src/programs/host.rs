@@ -13,8 +13,8 @@ use litepost_core::{Millis, Outcome, Rejection, TRACEBACK_MARK, Unavailable, spl
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-use super::process::Program;
-use super::{Launch, wire};
+use super::process::RunningProgram;
+use super::{LaunchSpec, wire};
 use crate::platform::{signal_process_group, watch_process_group};
 use crate::sink::SinkContext;
 
@@ -40,8 +40,7 @@ pub fn release_handler_locks() {
     }
 }
 
-/// How a call has ended.
-pub(super) enum Reply {
+pub(super) enum CallReply {
     Outcome(Outcome),
     /// The process has ended before it got the call.
     Unsent,
@@ -49,11 +48,11 @@ pub(super) enum Reply {
     Interrupted,
 }
 
-enum Request {
+enum HostRequest {
     Call {
         line: Vec<u8>,
         number: u64,
-        reply: oneshot::Sender<Reply>,
+        reply: oneshot::Sender<CallReply>,
     },
     Cancel(u64),
     /// The call has ignored its cancellation.
@@ -62,8 +61,8 @@ enum Request {
     Kill,
 }
 
-pub(super) struct Host {
-    requests: mpsc::UnboundedSender<Request>,
+pub(super) struct HandlerProcess {
+    requests: mpsc::UnboundedSender<HostRequest>,
     task: JoinHandle<()>,
     calls: AtomicU64,
     reloads: watch::Receiver<()>,
@@ -71,25 +70,25 @@ pub(super) struct Host {
     started: Instant,
     /// The wall time before its code was loaded.
     pub(super) launched_at: Millis,
-    /// See [`wire::Ready::confirms_late_calls`].
+    /// See [`wire::ProgramCapabilities::confirms_late_calls`].
     confirms_late_calls: bool,
     /// Whether the process knows [`wire::HANDLER_REVISION`].
     pub(super) is_current: bool,
-    /// See [`wire::Ready::takes_lists`].
+    /// See [`wire::ProgramCapabilities::takes_lists`].
     pub(super) takes_lists: bool,
 }
 
-impl Host {
-    pub(super) async fn start(launch: &Launch, context: &SinkContext) -> Result<Self, Unavailable> {
+impl HandlerProcess {
+    pub(super) async fn start(launch: &LaunchSpec, context: &SinkContext) -> Result<Self, Unavailable> {
         let (reloads, launched_at) = (RELOADS.subscribe(), litepost_engine::clock::wall());
-        let mut program = Program::start(launch, &context.destination)?;
+        let mut program = RunningProgram::start(launch, &context.destination)?;
         let group = program.id();
-        let wire::Ready { revision, confirms_late_calls, takes_lists, .. } =
+        let wire::ProgramCapabilities { revision, confirms_late_calls, takes_lists, .. } =
             program.hello(&wire::hello(launch, context)).await?;
         let (is_current, started) = (revision >= wire::HANDLER_REVISION, crate::clock::instant());
         let (requests, inbox) = mpsc::unbounded_channel();
         let is_retired = Arc::new(AtomicBool::new(false));
-        let owner = Owner {
+        let owner = HandlerProcessTask {
             _watchdog: group.filter(|_| !is_current).and_then(watch_process_group),
             program,
             group,
@@ -138,19 +137,19 @@ impl Host {
 
     pub(super) fn retire(&self) {
         if !self.is_retired.swap(true, Ordering::Relaxed) {
-            self.send(Request::Retire);
+            self.send(HostRequest::Retire);
         }
     }
 
     /// Calls the handler, and cancels the call after `timeout`. Dropping the future kills the process.
-    pub(super) async fn call(&self, argument: wire::Argument<'_>, origin: &str, timeout: Duration) -> Reply {
+    pub(super) async fn call(&self, argument: wire::CallArgument<'_>, origin: &str, timeout: Duration) -> CallReply {
         let number = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         let (reply, mut answer) = oneshot::channel();
         let kill = KillOnDrop(self);
-        self.send(Request::Call { line: wire::call(number, argument, origin), number, reply });
+        self.send(HostRequest::Call { line: wire::call(number, argument, origin), number, reply });
         let reply = match tokio::time::timeout(timeout, &mut answer).await {
-            Ok(reply) => reply.unwrap_or(Reply::Unsent),
-            Err(_) => Reply::Outcome(self.cancel(number, answer, timeout).await),
+            Ok(reply) => reply.unwrap_or(CallReply::Unsent),
+            Err(_) => CallReply::Outcome(self.cancel(number, answer, timeout).await),
         };
         std::mem::forget(kill);
         reply
@@ -158,22 +157,22 @@ impl Host {
 
     /// Retires the process. The call has failed even if it returns now, unless the process confirms it: it may have swallowed
     /// the cancellation without finishing its work.
-    async fn cancel(&self, number: u64, mut answer: oneshot::Receiver<Reply>, timeout: Duration) -> Outcome {
+    async fn cancel(&self, number: u64, mut answer: oneshot::Receiver<CallReply>, timeout: Duration) -> Outcome {
         let mut ended = None;
         if self.is_current {
-            self.send(Request::Cancel(number));
+            self.send(HostRequest::Cancel(number));
             ended = tokio::time::timeout(CLEAN_UP_WITHIN, &mut answer).await.ok();
         }
         let how = if ended.is_some() { "cancelled" } else { "killed" };
         let mut message = format!("the handler was {how} after {timeout:?}; raise `timeout` if it needs longer");
         match ended {
-            Some(Ok(Reply::Outcome(Outcome::Delivered))) if self.confirms_late_calls => return Outcome::Delivered,
-            Some(Ok(Reply::Outcome(Outcome::Rejected(rejection)))) => {
+            Some(Ok(CallReply::Outcome(Outcome::Delivered))) if self.confirms_late_calls => return Outcome::Delivered,
+            Some(Ok(CallReply::Outcome(Outcome::Rejected(rejection)))) => {
                 message
                     .extend(split_traceback(&rejection.message).1.into_iter().flat_map(|text| [TRACEBACK_MARK, text]));
             }
             Some(_) => {}
-            None => self.send(Request::GiveUp(number)),
+            None => self.send(HostRequest::GiveUp(number)),
         }
         // The call's children may run until the process has ended.
         self.requests.closed().await;
@@ -186,47 +185,47 @@ impl Host {
         let _ = self.task.await;
     }
 
-    fn send(&self, request: Request) {
+    fn send(&self, request: HostRequest) {
         // If the task has ended, a call is dropped with its `reply`.
         let _ = self.requests.send(request);
     }
 }
 
 /// A call that nobody waits for must not go on: another relay may be about to repeat it.
-struct KillOnDrop<'a>(&'a Host);
+struct KillOnDrop<'a>(&'a HandlerProcess);
 
 impl Drop for KillOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.send(Request::Kill);
+        self.0.send(HostRequest::Kill);
     }
 }
 
-struct Call {
-    reply: oneshot::Sender<Reply>,
+struct PendingCall {
+    reply: oneshot::Sender<CallReply>,
     is_given_up: bool,
 }
 
-struct Owner {
+struct HandlerProcessTask {
     /// The client packages' hosts end themselves if the relay crashes. Another program could finish its call after the repeat.
     _watchdog: Option<tokio::process::Child>,
-    program: Program,
+    program: RunningProgram,
     group: Option<u32>,
     has_timed_out: bool,
-    calls: HashMap<u64, Call>,
+    calls: HashMap<u64, PendingCall>,
     outgoing: VecDeque<u8>,
     is_retired: Arc<AtomicBool>,
 }
 
 /// Also runs when the relay stops at once.
-impl Drop for Owner {
+impl Drop for HandlerProcessTask {
     fn drop(&mut self) {
         self.signal_children(true);
     }
 }
 
-impl Owner {
+impl HandlerProcessTask {
     /// `inbox` stays open until the process has ended.
-    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Request>, reloads: watch::Receiver<()>) {
+    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<HostRequest>, reloads: watch::Receiver<()>) {
         let fault = self.serve(&mut inbox, reloads).await.err();
         self.is_retired.store(true, Ordering::Relaxed);
         if self.calls.is_empty() {
@@ -239,7 +238,8 @@ impl Owner {
         self.program.kill().await;
         let only_cause = fault.filter(|_| self.calls.len() == 1);
         for (_, call) in self.calls.drain() {
-            let reply = only_cause.clone().map_or(Reply::Interrupted, |fault| Reply::Outcome(Outcome::Rejected(fault)));
+            let reply =
+                only_cause.clone().map_or(CallReply::Interrupted, |fault| CallReply::Outcome(Outcome::Rejected(fault)));
             let _ = call.reply.send(reply);
         }
     }
@@ -254,7 +254,7 @@ impl Owner {
     /// Returns when the process is to end, or with its fault.
     async fn serve(
         &mut self,
-        inbox: &mut mpsc::UnboundedReceiver<Request>,
+        inbox: &mut mpsc::UnboundedReceiver<HostRequest>,
         mut reloads: watch::Receiver<()>,
     ) -> Result<(), Rejection> {
         let mut line = Vec::new();
@@ -263,7 +263,7 @@ impl Owner {
                 biased;
                 Ok(()) = reloads.changed() => self.is_retired.store(true, Ordering::Relaxed),
                 request = inbox.recv() => match request {
-                    None | Some(Request::Kill) => break,
+                    None | Some(HostRequest::Kill) => break,
                     Some(request) => self.take(request),
                 },
                 read = self.program.read_line(&mut self.outgoing, &mut line) => {
@@ -276,29 +276,29 @@ impl Owner {
         Ok(())
     }
 
-    fn take(&mut self, request: Request) {
+    fn take(&mut self, request: HostRequest) {
         match request {
-            Request::Call { line, number, reply } if !self.is_retired.load(Ordering::Relaxed) => {
+            HostRequest::Call { line, number, reply } if !self.is_retired.load(Ordering::Relaxed) => {
                 self.outgoing.extend(line);
-                self.calls.insert(number, Call { reply, is_given_up: false });
+                self.calls.insert(number, PendingCall { reply, is_given_up: false });
             }
-            Request::Cancel(number) => {
+            HostRequest::Cancel(number) => {
                 self.is_retired.store(true, Ordering::Relaxed);
                 self.has_timed_out = true;
                 self.outgoing.extend(wire::cancel(number));
             }
-            Request::GiveUp(number) => {
+            HostRequest::GiveUp(number) => {
                 self.is_retired.store(true, Ordering::Relaxed);
                 self.calls.entry(number).and_modify(|call| call.is_given_up = true);
             }
-            Request::Call { .. } | Request::Retire | Request::Kill => {}
+            HostRequest::Call { .. } | HostRequest::Retire | HostRequest::Kill => {}
         }
     }
 
     fn answer(&mut self, line: &[u8]) -> Result<(), String> {
         let (number, outcome) = wire::reply(line)?;
         let call = self.calls.remove(&number).ok_or_else(|| format!("replied to batch {number}, which is not open"))?;
-        let _ = call.reply.send(Reply::Outcome(outcome));
+        let _ = call.reply.send(CallReply::Outcome(outcome));
         Ok(())
     }
 }

@@ -30,7 +30,7 @@ use crate::shared::encode::{self, Format};
 use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 pub(super) use handler::HANDLER;
 pub use host::{release_handler_locks, reload_handlers};
-use process::Program;
+use process::RunningProgram;
 #[cfg(any(test, fuzzing))]
 pub use wire::feed;
 pub(super) use writer::PYTHON;
@@ -64,8 +64,8 @@ struct Connection {
     options: BTreeMap<String, serde_json::Value>,
 }
 
-/// What to start, and what to tell it first.
-struct Launch {
+/// The program to start, and the options in its first message.
+struct LaunchSpec {
     program: PathBuf,
     arguments: Vec<String>,
     env: BTreeMap<String, SecretString>,
@@ -75,7 +75,7 @@ struct Launch {
     statements: bool,
 }
 
-impl PartialEq for Launch {
+impl PartialEq for LaunchSpec {
     fn eq(&self, other: &Self) -> bool {
         let same_variable = |((a, x), (b, y)): ((&String, &SecretString), (&String, &SecretString))| {
             a == b && x.expose_secret() == y.expose_secret()
@@ -87,7 +87,7 @@ impl PartialEq for Launch {
 }
 
 struct Factory {
-    launch: Arc<Launch>,
+    launch: Arc<LaunchSpec>,
 }
 
 fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
@@ -104,8 +104,14 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
     let options = serde_json::to_value(options);
     let options = options.map_err(|error| SinkConfigError::new("connection.options", error.to_string()))?;
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
-    let launch =
-        Launch { program, arguments: words.collect(), env, folder, options: Redacted::new(options), statements: false };
+    let launch = LaunchSpec {
+        program,
+        arguments: words.collect(),
+        env,
+        folder,
+        options: Redacted::new(options),
+        statements: false,
+    };
     let factory = Arc::new(Factory { launch: Arc::new(launch) });
     Ok(ExtraSettings::attach(factory, |settings| settings.program = Some(extra::ProgramKind::Exec)))
 }
@@ -117,21 +123,21 @@ impl SinkFactory for Factory {
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let mut program = Program::start(&self.launch, &context.destination)?;
+            let mut program = RunningProgram::start(&self.launch, &context.destination)?;
             program.hello(&wire::hello(&self.launch, context)).await?;
-            let sink = Exec { program, origin: Arc::clone(&context.origin), batch: 0 };
+            let sink = ExecSink { program, origin: Arc::clone(&context.origin), batch: 0 };
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
 }
 
-struct Exec {
-    program: Program,
+struct ExecSink {
+    program: RunningProgram,
     origin: Arc<str>,
     batch: u64,
 }
 
-impl Sink for Exec {
+impl Sink for ExecSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             self.batch += 1;

@@ -14,8 +14,8 @@ use litepost_engine::sink::ResourceSharing;
 use litepost_store::failpoint::timer_ms;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::Launch;
-use super::host::Host;
+use super::LaunchSpec;
+use super::host::HandlerProcess;
 use crate::sink::SinkContext;
 
 /// An unused process ends after this long, without and with `sleep`.
@@ -26,9 +26,9 @@ const LOG_LIMIT_EVERY_MS: i64 = 60_000;
 
 /// What distinguishes the processes of two handlers.
 #[derive(PartialEq)]
-pub(super) struct Recipe {
+pub(super) struct PoolSpec {
     pub(super) destination: String,
-    pub(super) launch: Launch,
+    pub(super) launch: LaunchSpec,
     pub(super) takes_batches: bool,
     /// The number of processes that run several calls at once; 0 if each call has its own.
     pub(super) shared: usize,
@@ -38,13 +38,13 @@ pub(super) struct Recipe {
     pub(super) detect_outages: bool,
 }
 
-pub(super) struct Pool {
-    pub(super) recipe: Recipe,
+pub(super) struct ProcessPool {
+    pub(super) recipe: PoolSpec,
     /// The places of the shared processes.
-    shared: Vec<tokio::sync::Mutex<Weak<Host>>>,
+    shared: Vec<tokio::sync::Mutex<Weak<HandlerProcess>>>,
     /// Importing an application takes a core.
     starts: Arc<Semaphore>,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     /// The ids of events whose process has ended during several calls. Each runs alone next, to find the cause.
     interrupted: Mutex<HashSet<InlineStr>>,
     /// Held during such a call.
@@ -52,22 +52,22 @@ pub(super) struct Pool {
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// With the time at which each ends. The last one is used next, so that a surplus ends.
-    idle: Vec<(Arc<Host>, Millis)>,
+    idle: Vec<(Arc<HandlerProcess>, Millis)>,
     /// The processes that calls borrow, idle or not, and the number of those that are starting.
-    started: Vec<Weak<Host>>,
+    started: Vec<Weak<HandlerProcess>>,
     starting: usize,
     limit_logged_at: Option<Millis>,
     /// The calls that wait for a process.
-    waiting: VecDeque<oneshot::Sender<Loan>>,
+    waiting: VecDeque<oneshot::Sender<BorrowedProcess>>,
     /// See [`ResourceSharing::operated_at`].
     operated_at: Option<Millis>,
     /// Whether a task is ending the idle processes.
     is_watched: bool,
 }
 
-impl State {
+impl PoolState {
     fn count_usable(&mut self) -> usize {
         let operated_at = self.operated_at;
         self.started.retain(|host| host.upgrade().is_some_and(|host| is_usable(&host, operated_at)));
@@ -75,15 +75,15 @@ impl State {
     }
 }
 
-/// A process that returns to its pool when this is dropped.
-pub(super) struct Loan {
-    pub(super) host: Arc<Host>,
+/// Returns to its pool when dropped.
+pub(super) struct BorrowedProcess {
+    pub(super) host: Arc<HandlerProcess>,
     /// Unset if the process ends with its connections.
-    pool: Weak<Pool>,
+    pool: Weak<ProcessPool>,
     idle_ms: i64,
 }
 
-impl Loan {
+impl BorrowedProcess {
     /// Returns the process, or lets it end and waits for that.
     pub(super) async fn close(self) {
         let host = Arc::clone(&self.host);
@@ -92,7 +92,7 @@ impl Loan {
     }
 }
 
-impl Drop for Loan {
+impl Drop for BorrowedProcess {
     fn drop(&mut self) {
         if let Some(pool) = self.pool.upgrade() {
             pool.give_back(Arc::clone(&self.host), self.idle_ms);
@@ -100,11 +100,11 @@ impl Drop for Loan {
     }
 }
 
-impl Pool {
+impl ProcessPool {
     /// The pool of an earlier configuration with the same recipe, or a new one. After a reload that finds broken code, the closed
     /// files thus keep the running processes too.
-    pub(super) fn of(recipe: Recipe) -> Arc<Self> {
-        static ALL: Mutex<Vec<Weak<Pool>>> = Mutex::new(Vec::new());
+    pub(super) fn of(recipe: PoolSpec) -> Arc<Self> {
+        static ALL: Mutex<Vec<Weak<ProcessPool>>> = Mutex::new(Vec::new());
         let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|pool| pool.strong_count() > 0);
         if let Some(known) = all.iter().filter_map(Weak::upgrade).find(|pool| pool.recipe == recipe) {
@@ -123,9 +123,10 @@ impl Pool {
     }
 
     /// Starts a process that belongs to the caller.
-    pub(super) async fn start(&self, context: &SinkContext) -> Result<Host, Unavailable> {
+    pub(super) async fn start(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
         let launch = &self.recipe.launch;
-        let host = Host::start(launch, context).await.map_err(|trouble| with_package_hint(launch, trouble))?;
+        let host =
+            HandlerProcess::start(launch, context).await.map_err(|trouble| with_package_hint(launch, trouble))?;
         let key = if self.recipe.takes_batches && !host.takes_lists {
             "batch"
         } else if !self.shared.is_empty() && !host.is_current {
@@ -137,14 +138,17 @@ impl Pool {
         Err(Unavailable::new(UnavailableKind::Connect, message))
     }
 
-    /// As [`Pool::start`], within the destination's `timeout`.
-    pub(super) async fn start_in_time(&self, context: &SinkContext) -> Result<Host, Unavailable> {
+    /// As [`ProcessPool::start`], within the destination's `timeout`.
+    pub(super) async fn start_in_time(&self, context: &SinkContext) -> Result<HandlerProcess, Unavailable> {
         let late = |_| Err(litepost_engine::slow_start(context.deadline));
         tokio::time::timeout(context.deadline, self.start(context)).await.unwrap_or_else(late)
     }
 
     /// The process of a new connection; `None` if each of its calls must borrow one.
-    pub(super) async fn connect(self: &Arc<Self>, context: &SinkContext) -> Result<Option<Loan>, Unavailable> {
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        context: &SinkContext,
+    ) -> Result<Option<BorrowedProcess>, Unavailable> {
         let sharing = context.sharing();
         // A time in the future would retire every process.
         if let Some(at) = sharing.and_then(|sharing| sharing.operated_at).filter(|at| *at <= clock::wall()) {
@@ -171,7 +175,7 @@ impl Pool {
 
     /// Takes an idle process. If there is none it starts one, within the limit, and takes whichever is free first. Calls are
     /// served in order.
-    pub(super) async fn borrow(self: &Arc<Self>, context: &SinkContext) -> Result<Loan, Unavailable> {
+    pub(super) async fn borrow(self: &Arc<Self>, context: &SinkContext) -> Result<BorrowedProcess, Unavailable> {
         let (sender, mut lent) = oneshot::channel();
         {
             let mut state = self.state();
@@ -227,12 +231,16 @@ impl Pool {
         has_room
     }
 
-    fn lend(self: &Arc<Self>, host: Arc<Host>, sharing: Option<ResourceSharing>) -> Loan {
-        Loan { host, pool: sharing.map_or_else(Weak::new, |_| Arc::downgrade(self)), idle_ms: idle_ms(sharing) }
+    fn lend(self: &Arc<Self>, host: Arc<HandlerProcess>, sharing: Option<ResourceSharing>) -> BorrowedProcess {
+        BorrowedProcess {
+            host,
+            pool: sharing.map_or_else(Weak::new, |_| Arc::downgrade(self)),
+            idle_ms: idle_ms(sharing),
+        }
     }
 
     /// A process that has ended before its first call goes to a waiting call too, which then reports that.
-    fn give_back(self: &Arc<Self>, host: Arc<Host>, idle_ms: i64) {
+    fn give_back(self: &Arc<Self>, host: Arc<HandlerProcess>, idle_ms: i64) {
         let mut state = self.state();
         let is_usable = is_usable(&host, state.operated_at);
         if (is_usable || host.has_failed_unused())
@@ -240,7 +248,7 @@ impl Pool {
         {
             drop(state);
             // If that call has left, the loan is dropped and returns here.
-            return drop(waiting.send(Loan { host, pool: Arc::downgrade(self), idle_ms }));
+            return drop(waiting.send(BorrowedProcess { host, pool: Arc::downgrade(self), idle_ms }));
         }
         state.idle.retain(|(known, _)| !Arc::ptr_eq(known, &host));
         state.idle.extend(is_usable.then(|| (host, clock::mono().plus(idle_ms))));
@@ -250,7 +258,7 @@ impl Pool {
         }
     }
 
-    pub(super) fn is_usable(&self, host: &Host) -> bool {
+    pub(super) fn is_usable(&self, host: &HandlerProcess) -> bool {
         is_usable(host, self.state().operated_at)
     }
 
@@ -264,12 +272,12 @@ impl Pool {
         self.interrupted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn with_package_hint(launch: &Launch, mut trouble: Unavailable) -> Unavailable {
+fn with_package_hint(launch: &LaunchSpec, mut trouble: Unavailable) -> Unavailable {
     if ["No module named 'litepost'", "No module named litepost"].iter().any(|text| trouble.message.contains(text)) {
         let interpreter = launch.program.display();
         trouble.message = format!(
@@ -282,7 +290,7 @@ fn with_package_hint(launch: &Launch, mut trouble: Unavailable) -> Unavailable {
     trouble
 }
 
-fn is_usable(host: &Host, operated_at: Option<Millis>) -> bool {
+fn is_usable(host: &HandlerProcess, operated_at: Option<Millis>) -> bool {
     host.is_usable() && operated_at.is_none_or(|at| host.launched_at >= at)
 }
 
@@ -291,14 +299,14 @@ fn idle_ms(sharing: Option<ResourceSharing>) -> i64 {
 }
 
 /// Does nothing while the process has another user.
-async fn close(host: Arc<Host>) {
+async fn close(host: Arc<HandlerProcess>) {
     if let Some(host) = Arc::into_inner(host) {
         host.close().await;
     }
 }
 
 /// A process ends gracefully when it is dropped.
-async fn end_idle(pool: Weak<Pool>) {
+async fn end_idle(pool: Weak<ProcessPool>) {
     loop {
         let left_ms = {
             let Some(pool) = pool.upgrade() else { return };

@@ -1,6 +1,6 @@
 //! The program of an exec destination while it runs: its pipes, its end, its words.
 //!
-//! Used by the sink next door. Invariant: the program ends with its [`Program`] (killed if it must be; the Python host
+//! Used by the sink next door. Invariant: the program ends with its [`RunningProgram`] (killed if it must be; the Python host
 //! ends by itself), its stderr goes to the log line by line, and a line of any length takes a bounded amount of memory.
 
 use std::collections::VecDeque;
@@ -14,13 +14,13 @@ use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
-use super::{Launch, wire};
+use super::{LaunchSpec, wire};
 
 /// A longer answer is no answer.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
 /// A longer line of stderr is cut.
 const LOG_BYTES_MAX: u64 = 4 << 10;
-/// Starts a [`Record`] on stderr.
+/// Starts a [`HandlerLogRecord`] on stderr.
 const RECORD_START: u8 = 0x1e;
 /// Enough for the hosts' 8,000 characters, even if each is escaped.
 const RECORD_BYTES_MAX: u64 = 100 << 10;
@@ -29,8 +29,7 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 /// How long its last words may take after its stdout was closed.
 const LAST_WORDS_WITHIN: Duration = Duration::from_millis(300);
 
-/// A running program.
-pub(super) struct Program {
+pub(super) struct RunningProgram {
     name: String,
     child: Child,
     stdin: Option<ChildStdin>,
@@ -39,9 +38,9 @@ pub(super) struct Program {
     has_greeted: bool,
 }
 
-impl Program {
+impl RunningProgram {
     /// Starts it.
-    pub(super) fn start(launch: &Launch, destination: &Arc<str>) -> Result<Self, Unavailable> {
+    pub(super) fn start(launch: &LaunchSpec, destination: &Arc<str>) -> Result<Self, Unavailable> {
         let name = launch.program.display().to_string();
         let cannot =
             |why: String| Unavailable::new(UnavailableKind::Connect, format!("{name} cannot be started: {why}"));
@@ -68,7 +67,7 @@ impl Program {
     }
 
     /// Says hello and waits for the program to be ready.
-    pub(super) async fn hello(&mut self, line: &[u8]) -> Result<wire::Ready, Unavailable> {
+    pub(super) async fn hello(&mut self, line: &[u8]) -> Result<wire::ProgramCapabilities, Unavailable> {
         let answer = self.ask(line).await?;
         self.has_greeted = true;
         wire::ready(&answer).map_err(|why| Unavailable::new(UnavailableKind::Connect, self.blame(&why)))
@@ -179,13 +178,13 @@ fn ended(status: ExitStatus) -> String {
 
 /// What a handler has printed or logged.
 #[derive(Deserialize)]
-struct Record {
+struct HandlerLogRecord {
     level: String,
     event: Option<String>,
     message: String,
 }
 
-impl Record {
+impl HandlerLogRecord {
     fn parse(line: &[u8]) -> Self {
         let record = line.strip_prefix(&[RECORD_START]).and_then(|json| serde_json::from_slice(json).ok());
         let plain =
@@ -216,7 +215,7 @@ async fn log(stderr: ChildStderr, destination: Arc<str>, last_words: Arc<Mutex<S
         if (&mut stderr).take(limit).read_until(b'\n', &mut line).await.is_err() {
             return;
         }
-        let mut record = Record::parse(&line);
+        let mut record = HandlerLogRecord::parse(&line);
         record.message = litepost_connect::mask::apply(&destination, &record.message);
         if let Some(last) = record.message.lines().rfind(|line| !line.trim().is_empty()) {
             record.log(&destination);

@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
 use tokio::sync::{mpsc, oneshot};
 
-use super::process::Program;
-use super::{Launch, wire};
+use super::process::RunningProgram;
+use super::{LaunchSpec, wire};
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 
@@ -22,26 +22,26 @@ const RESTART_AFTER: Duration = Duration::from_secs(30);
 /// The longest wait for other lanes to join a batch.
 const LINGER_MAX: Duration = Duration::from_millis(50);
 
-type Answer = Result<Vec<Outcome>, Unavailable>;
+type BatchOutcomes = Result<Vec<Outcome>, Unavailable>;
 
 /// A delivery; without events, a request to start the program.
-struct Job {
+struct ProgramRequest {
     origin: Arc<str>,
     events: Vec<EventRef>,
-    reply: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<BatchOutcomes>,
 }
 
 /// The factory. The task ends when the factory and all its sinks are dropped.
 pub(super) struct SharedProgram {
-    launch: Arc<Launch>,
+    launch: Arc<LaunchSpec>,
     joined_bytes: usize,
     reads_outbox: bool,
-    jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
+    jobs: Mutex<Option<mpsc::UnboundedSender<ProgramRequest>>>,
 }
 
 impl SharedProgram {
     /// Deliveries are joined up to `joined_bytes`. `reads_outbox` if the program can open the outbox's file.
-    pub(super) fn new(launch: Launch, joined_bytes: usize, reads_outbox: bool) -> Self {
+    pub(super) fn new(launch: LaunchSpec, joined_bytes: usize, reads_outbox: bool) -> Self {
         Self { launch: Arc::new(launch), joined_bytes, reads_outbox, jobs: Mutex::new(None) }
     }
 
@@ -55,13 +55,13 @@ impl SharedProgram {
     }
 
     /// The task's queue. Starts the task unless it runs.
-    fn jobs(&self, context: &SinkContext) -> mpsc::UnboundedSender<Job> {
+    fn jobs(&self, context: &SinkContext) -> mpsc::UnboundedSender<ProgramRequest> {
         let mut known = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(jobs) = known.as_ref().filter(|jobs| !jobs.is_closed()) {
             return jobs.clone();
         }
         let (jobs, queue) = mpsc::unbounded_channel();
-        let owner = Owner {
+        let owner = SharedProgramTask {
             launch: Arc::clone(&self.launch),
             destination: Arc::clone(&context.destination),
             hello: wire::hello(&self.launch, context),
@@ -77,7 +77,7 @@ impl SharedProgram {
 impl SinkFactory for SharedProgram {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let handle = Handle { jobs: self.jobs(context), origin: self.origin(context) };
+            let handle = SharedProgramSink { jobs: self.jobs(context), origin: self.origin(context) };
             handle.ask(Vec::new()).await?;
             Ok(Box::new(handle) as Box<dyn Sink>)
         })
@@ -90,21 +90,21 @@ impl SinkFactory for SharedProgram {
 }
 
 /// A lane's access to the program.
-struct Handle {
-    jobs: mpsc::UnboundedSender<Job>,
+struct SharedProgramSink {
+    jobs: mpsc::UnboundedSender<ProgramRequest>,
     origin: Arc<str>,
 }
 
-impl Handle {
-    async fn ask(&self, events: Vec<EventRef>) -> Answer {
+impl SharedProgramSink {
+    async fn ask(&self, events: Vec<EventRef>) -> BatchOutcomes {
         let (reply, answer) = oneshot::channel();
         // A job that cannot be queued is dropped with its `reply`.
-        let _ = self.jobs.send(Job { origin: Arc::clone(&self.origin), events, reply });
+        let _ = self.jobs.send(ProgramRequest { origin: Arc::clone(&self.origin), events, reply });
         answer.await.unwrap_or_else(|_| Err(Unavailable::new(UnavailableKind::Connect, "the writer has stopped")))
     }
 }
 
-impl Sink for Handle {
+impl Sink for SharedProgramSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let answer = self.ask(batch.events.clone()).await;
@@ -113,18 +113,17 @@ impl Sink for Handle {
     }
 }
 
-/// The state of the task.
-struct Owner {
-    launch: Arc<Launch>,
+struct SharedProgramTask {
+    launch: Arc<LaunchSpec>,
     destination: Arc<str>,
     hello: Vec<u8>,
-    program: Option<Program>,
+    program: Option<RunningProgram>,
     batch: u64,
     failing_since: Option<Instant>,
 }
 
-impl Owner {
-    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Job>, joined_bytes: usize) {
+impl SharedProgramTask {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<ProgramRequest>, joined_bytes: usize) {
         let mut linger = Duration::ZERO;
         while let Some(first) = queue.recv().await {
             let mut jobs = vec![first];
@@ -143,7 +142,7 @@ impl Owner {
         self.stop().await;
     }
 
-    async fn serve(&mut self, mut jobs: Vec<Job>) {
+    async fn serve(&mut self, mut jobs: Vec<ProgramRequest>) {
         jobs.retain(|job| !job.reply.is_closed());
         if jobs.is_empty() {
             return;
@@ -160,7 +159,7 @@ impl Owner {
     }
 
     /// The outcomes of all jobs, in order. A program that fails is dropped, which closes its stdin.
-    async fn exchange(&mut self, jobs: &[Job]) -> Answer {
+    async fn exchange(&mut self, jobs: &[ProgramRequest]) -> BatchOutcomes {
         let mut program = match self.program.take() {
             Some(program) => program,
             None => self.start().await?,
@@ -180,9 +179,9 @@ impl Owner {
         Ok(outcomes)
     }
 
-    async fn start(&mut self) -> Result<Program, Unavailable> {
+    async fn start(&mut self) -> Result<RunningProgram, Unavailable> {
         (self.batch, self.failing_since) = (0, None);
-        let mut program = Program::start(&self.launch, &self.destination)?;
+        let mut program = RunningProgram::start(&self.launch, &self.destination)?;
         let Ok(greeted) = tokio::time::timeout(START_WITHIN, program.hello(&self.hello)).await else {
             program.close().await;
             return Err(Unavailable::new(UnavailableKind::Timeout, program.blame("did not start in time")));
@@ -198,7 +197,7 @@ impl Owner {
 }
 
 /// Waits until every lane has a job, which saves calls of a slow writer. Each lane holds a sender, and so does the factory.
-async fn gather(queue: &mut mpsc::UnboundedReceiver<Job>, jobs: &mut Vec<Job>) {
+async fn gather(queue: &mut mpsc::UnboundedReceiver<ProgramRequest>, jobs: &mut Vec<ProgramRequest>) {
     while jobs.len() + 1 < queue.sender_strong_count() {
         let Some(job) = queue.recv().await else { return };
         jobs.push(job);
@@ -206,9 +205,9 @@ async fn gather(queue: &mut mpsc::UnboundedReceiver<Job>, jobs: &mut Vec<Job>) {
 }
 
 /// How many of the first jobs fit into `bytes`; at least one.
-fn fitting(jobs: &[Job], bytes: usize) -> usize {
+fn fitting(jobs: &[ProgramRequest], bytes: usize) -> usize {
     let mut total = 0;
-    let fits = |job: &&Job| {
+    let fits = |job: &&ProgramRequest| {
         total += job.events.iter().map(|event| event.weight()).sum::<usize>();
         total <= bytes
     };

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Seq, TRACEBACK_MARK, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
-use super::Launch;
+use super::LaunchSpec;
 use crate::shared::encode::{self, Format};
 use crate::sink::SinkContext;
 
@@ -25,7 +25,7 @@ pub(super) const HANDLER_REVISION: u32 = 2;
 const SHOWN_CHARS: usize = 200;
 
 /// The first line.
-pub(super) fn hello(launch: &Launch, context: &SinkContext) -> Vec<u8> {
+pub(super) fn hello(launch: &LaunchSpec, context: &SinkContext) -> Vec<u8> {
     let mut line = serde_json::json!({ "hello": {
         "protocol": PROTOCOL,
         "litepost": env!("CARGO_PKG_VERSION"),
@@ -54,13 +54,13 @@ pub(super) fn batch(number: u64, events: &[EventRef], origin: &str) -> Vec<u8> {
 
 /// The events of a handler's call, with the numbers of their attempts.
 #[derive(Clone, Copy)]
-pub(super) enum Argument<'a> {
+pub(super) enum CallArgument<'a> {
     Event(&'a EventRef, u32),
     /// Only events that have failed before have a number.
     List(&'a [EventRef], &'a [(Seq, u32)]),
 }
 
-impl<'a> Argument<'a> {
+impl<'a> CallArgument<'a> {
     pub(super) fn events(self) -> &'a [EventRef] {
         match self {
             Self::Event(event, _) => std::slice::from_ref(event),
@@ -70,12 +70,12 @@ impl<'a> Argument<'a> {
 }
 
 /// A batch for a handler host, which answers with a single outcome. With `attempts`, the function gets a list.
-pub(super) fn call(number: u64, argument: Argument<'_>, origin: &str) -> Vec<u8> {
+pub(super) fn call(number: u64, argument: CallArgument<'_>, origin: &str) -> Vec<u8> {
     let mut line = Vec::with_capacity(argument.events().iter().map(|event| event.weight()).sum::<usize>() + 128);
     // Writing to a Vec cannot fail.
     let _ = match argument {
-        Argument::Event(_, attempt) => write!(line, "{{\"batch\":{number},\"attempt\":{attempt},"),
-        Argument::List(events, retries) => {
+        CallArgument::Event(_, attempt) => write!(line, "{{\"batch\":{number},\"attempt\":{attempt},"),
+        CallArgument::List(events, retries) => {
             let retries: HashMap<Seq, u32> = retries.iter().copied().collect();
             let attempts: Vec<_> = events.iter().map(|event| retries.get(&event.seq).unwrap_or(&1)).collect();
             write!(line, "{{\"batch\":{number},\"attempts\":{},", serde_json::json!(attempts))
@@ -119,14 +119,13 @@ pub(super) fn joined(number: u64, parts: &[(&str, &[EventRef])]) -> Vec<u8> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Greeting {
-    ready: Option<Ready>,
+struct ProgramGreeting {
+    ready: Option<ProgramCapabilities>,
     error: Option<String>,
 }
 
-/// What a program says about itself.
 #[derive(Debug, Deserialize)]
-pub(super) struct Ready {
+pub(super) struct ProgramCapabilities {
     protocol: u32,
     /// Its [`HANDLER_REVISION`].
     #[serde(default)]
@@ -134,31 +133,31 @@ pub(super) struct Ready {
     /// Whether it answers `ok` to a cancelled call only if the cancellation cannot have cut the call short.
     #[serde(default)]
     pub(super) confirms_late_calls: bool,
-    /// Whether it knows [`Argument::List`]. An older Node.js host would confirm a list after calling the function with its first event.
+    /// Whether it knows [`CallArgument::List`]. An older Node.js host would confirm a list after calling the function with its first event.
     #[serde(default)]
     pub(super) takes_lists: bool,
 }
 
 /// Reads the answer to the first line. The error is the program's own, or what is wrong with its line.
-pub(super) fn ready(line: &[u8]) -> Result<Ready, String> {
-    let greeting: Greeting = serde_json::from_slice(line).map_err(|error| {
+pub(super) fn ready(line: &[u8]) -> Result<ProgramCapabilities, String> {
+    let greeting: ProgramGreeting = serde_json::from_slice(line).map_err(|error| {
         format!("replied to the hello with {}: {}; {PROTOCOL_HINT}", shown(line), cut(&error.to_string()))
     })?;
     match greeting {
-        Greeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
-        Greeting { ready: Some(ready @ Ready { protocol: PROTOCOL, .. }), .. } => Ok(ready),
-        Greeting { ready: Some(Ready { protocol, .. }), .. } => {
+        ProgramGreeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
+        ProgramGreeting { ready: Some(ready @ ProgramCapabilities { protocol: PROTOCOL, .. }), .. } => Ok(ready),
+        ProgramGreeting { ready: Some(ProgramCapabilities { protocol, .. }), .. } => {
             Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
         }
-        Greeting { .. } => Err(format!("replied to the hello with {}; {PROTOCOL_HINT}", shown(line))),
+        ProgramGreeting { .. } => Err(format!("replied to the hello with {}; {PROTOCOL_HINT}", shown(line))),
     }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Answer {
+struct BatchResponse {
     batch: u64,
-    outcomes: Option<Vec<Said>>,
+    outcomes: Option<Vec<ReportedOutcome>>,
     unavailable: Option<String>,
     #[serde(default)]
     retry_after_ms: Option<u32>,
@@ -166,7 +165,7 @@ struct Answer {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Said {
+struct ReportedOutcome {
     #[serde(default)]
     ok: bool,
     #[serde(default)]
@@ -184,7 +183,7 @@ struct Said {
 
 /// Reads the answer to batch `number` of `count` events.
 pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Outcome>, String> {
-    let answer: Answer = serde_json::from_slice(line)
+    let answer: BatchResponse = serde_json::from_slice(line)
         .map_err(|error| format!("replied to batch {number} with {}: {}", shown(line), cut(&error.to_string())))?;
     if answer.batch != number {
         return Err(format!("replied to batch {} instead of batch {number}", answer.batch));
@@ -194,7 +193,7 @@ pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Out
 
 /// Reads a handler host's answer to any of its calls: the call's number and its outcome.
 pub(super) fn reply(line: &[u8]) -> Result<(u64, Outcome), String> {
-    let answer: Answer = serde_json::from_slice(line)
+    let answer: BatchResponse = serde_json::from_slice(line)
         .map_err(|error| format!("replied with {}: {}", shown(line), cut(&error.to_string())))?;
     let number = answer.batch;
     match answer_to_outcomes(answer, 1)?.pop() {
@@ -203,16 +202,16 @@ pub(super) fn reply(line: &[u8]) -> Result<(u64, Outcome), String> {
     }
 }
 
-fn answer_to_outcomes(answer: Answer, count: usize) -> Result<Vec<Outcome>, String> {
+fn answer_to_outcomes(answer: BatchResponse, count: usize) -> Result<Vec<Outcome>, String> {
     let number = answer.batch;
     let said = match answer {
-        Answer { unavailable: Some(message), outcomes: None, retry_after_ms, .. } => {
+        BatchResponse { unavailable: Some(message), outcomes: None, retry_after_ms, .. } => {
             let mut trouble = Unavailable::new(UnavailableKind::Server, message);
             trouble.retry_after_ms = retry_after_ms.map(i64::from);
             return Ok(vec![Outcome::Unavailable(trouble); count]);
         }
-        Answer { outcomes: Some(said), unavailable: None, .. } => said,
-        Answer { .. } => {
+        BatchResponse { outcomes: Some(said), unavailable: None, .. } => said,
+        BatchResponse { .. } => {
             return Err(format!("replied to batch {number} with neither outcomes nor unavailable, or with both"));
         }
     };
@@ -222,16 +221,23 @@ fn answer_to_outcomes(answer: Answer, count: usize) -> Result<Vec<Outcome>, Stri
     said.into_iter().enumerate().map(|(at, said)| outcome(said, at, number)).collect()
 }
 
-fn outcome(said: Said, at: usize, number: u64) -> Result<Outcome, String> {
+fn outcome(said: ReportedOutcome, at: usize, number: u64) -> Result<Outcome, String> {
     match said {
-        Said { ok: true, deferred: false, rejected: None, unavailable: None, .. } => Ok(Outcome::Delivered),
-        Said { ok: false, deferred: true, rejected: None, unavailable: None, .. } => Ok(Outcome::Deferred),
-        Said { ok: false, deferred: false, rejected: None, unavailable: Some(message), retry_after_ms, .. } => {
+        ReportedOutcome { ok: true, deferred: false, rejected: None, unavailable: None, .. } => Ok(Outcome::Delivered),
+        ReportedOutcome { ok: false, deferred: true, rejected: None, unavailable: None, .. } => Ok(Outcome::Deferred),
+        ReportedOutcome {
+            ok: false,
+            deferred: false,
+            rejected: None,
+            unavailable: Some(message),
+            retry_after_ms,
+            ..
+        } => {
             let mut trouble = Unavailable::new(UnavailableKind::Server, message);
             trouble.retry_after_ms = retry_after_ms.map(i64::from);
             Ok(Outcome::Unavailable(trouble))
         }
-        Said {
+        ReportedOutcome {
             ok: false,
             deferred: false,
             rejected: Some(message),
@@ -246,7 +252,7 @@ fn outcome(said: Said, at: usize, number: u64) -> Result<Outcome, String> {
             retry: if permanent { RetryHint::Never } else { RetryHint::Policy },
             retry_after_ms: retry_after_ms.map(i64::from),
         })),
-        Said { .. } => Err(format!(
+        ReportedOutcome { .. } => Err(format!(
             "outcome {} of batch {number} is not exactly one of \"ok\": true, \"rejected\": \"why\", \"deferred\": true, \
              \"unavailable\": \"why\"",
             at + 1

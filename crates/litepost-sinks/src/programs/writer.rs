@@ -12,7 +12,7 @@ use litepost_connect::settings;
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use super::Launch;
+use super::LaunchSpec;
 use super::shared::SharedProgram;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 
@@ -32,7 +32,7 @@ const JOINED_BYTES: usize = 16 << 20;
 
 /// What a `python` destination has beside its connection; see `config/writer.rs`.
 #[derive(Deserialize)]
-struct Options {
+struct WriterOptions {
     writer_class: Option<String>,
     db_dir: Option<PathBuf>,
     database: Option<PathBuf>,
@@ -45,7 +45,8 @@ struct Options {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let Options { writer_class, db_dir, database, max_batch_bytes, layout, environment } = settings::options(settings)?;
+    let WriterOptions { writer_class, db_dir, database, max_batch_bytes, layout, environment } =
+        settings::options(settings)?;
     let Some(class) = writer_class else {
         return Err(SinkConfigError::new("writer_class", "is required, in the form \"package.module:Class\""));
     };
@@ -64,7 +65,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         "db_dir": db_dir,
         "database": database,
     });
-    let launch = Launch {
+    let launch = LaunchSpec {
         program: python(),
         arguments: vec!["-m".into(), "litepost.host".into(), class],
         env: environment,

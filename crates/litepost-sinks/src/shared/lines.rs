@@ -15,9 +15,8 @@ use tokio::sync::Semaphore;
 
 use crate::sink::Batch;
 
-/// How much is under way at once.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Width {
+pub(crate) struct InFlightLimits {
     /// Events that may wait for their answers at once. At least 1.
     pub(crate) window: usize,
     /// Those of one line among them. With more than 1, a destination that refuses one and takes the next breaks the
@@ -25,8 +24,7 @@ pub(crate) struct Width {
     pub(crate) depth: usize,
 }
 
-/// A batch under way.
-struct Run<'a, F> {
+struct InFlightBatch<'a, F> {
     begin: &'a F,
     depth: usize,
     /// One for each event of the window. With a depth of 1 the number of lines under way is that bound already.
@@ -42,14 +40,14 @@ struct Run<'a, F> {
 pub(crate) async fn side_by_side<B, A>(
     batch: &Batch,
     ordering: LineOrdering,
-    width: Width,
+    width: InFlightLimits,
     begin: impl Fn(usize) -> B,
 ) -> Vec<Outcome>
 where
     B: Future<Output = Result<A, Outcome>>,
     A: Future<Output = Outcome>,
 {
-    let run = Run {
+    let run = InFlightBatch {
         begin: &begin,
         depth: width.depth,
         places: Semaphore::new(width.window),
@@ -69,16 +67,16 @@ where
 pub(crate) async fn in_turn<B, A>(
     batch: &Batch,
     ordering: LineOrdering,
-    width: Width,
+    width: InFlightLimits,
     begin: impl Fn(usize) -> B,
 ) -> Vec<Outcome>
 where
     B: Future<Output = Result<A, Outcome>>,
     A: Future<Output = Outcome>,
 {
-    let mut lines: Vec<Turns> = lines(batch, ordering).into_iter().map(Turns::new).collect();
+    let mut lines: Vec<GroupSendState> = lines(batch, ordering).into_iter().map(GroupSendState::new).collect();
     let mut run =
-        InTurn { outcomes: vec![Outcome::Deferred; batch.events.len()], stop: false, waiting: VecDeque::new() };
+        OrderedSender { outcomes: vec![Outcome::Deferred; batch.events.len()], stop: false, waiting: VecDeque::new() };
     // The first event of each line, then the second of each that has one, and so on: an event is begun long after the one
     // before it in its line, whose answer is there by then as a rule.
     let mut round: Vec<usize> = (0..lines.len()).collect();
@@ -117,21 +115,21 @@ where
     run.outcomes
 }
 
-/// A line in [`in_turn`].
-struct Turns {
+/// An ordering group in [`in_turn`].
+struct GroupSendState {
     next: usize,
     rest: std::vec::IntoIter<usize>,
     under_way: usize,
     failed: bool,
 }
 
-impl Turns {
+impl GroupSendState {
     fn new((first, others): (usize, Vec<usize>)) -> Self {
         Self { next: first, rest: others.into_iter(), under_way: 0, failed: false }
     }
 }
 
-struct InTurn<A> {
+struct OrderedSender<A> {
     outcomes: Vec<Outcome>,
     /// The destination is gone.
     stop: bool,
@@ -139,8 +137,8 @@ struct InTurn<A> {
     waiting: VecDeque<(usize, usize, A)>,
 }
 
-impl<A: Future<Output = Outcome>> InTurn<A> {
-    async fn settle_first(&mut self, lines: &mut [Turns]) {
+impl<A: Future<Output = Outcome>> OrderedSender<A> {
+    async fn settle_first(&mut self, lines: &mut [GroupSendState]) {
         let Some((at, line, answer)) = self.waiting.pop_front() else { return };
         let outcome = answer.await;
         lines[line].under_way -= 1;
@@ -180,7 +178,7 @@ fn lines(batch: &Batch, ordering: LineOrdering) -> Vec<(usize, Vec<usize>)> {
     lines
 }
 
-impl<B, A, F> Run<'_, F>
+impl<B, A, F> InFlightBatch<'_, F>
 where
     B: Future<Output = Result<A, Outcome>>,
     A: Future<Output = Outcome>,
@@ -291,7 +289,11 @@ mod tests {
     }
 
     /// Which events were begun, in which order, and what became of each. Both ways must agree on what becomes of them.
-    async fn run(keys: &str, width: Width, fail: impl Fn(usize) -> Option<Outcome>) -> ([Vec<usize>; 2], String) {
+    async fn run(
+        keys: &str,
+        width: InFlightLimits,
+        fail: impl Fn(usize) -> Option<Outcome>,
+    ) -> ([Vec<usize>; 2], String) {
         let begun = Mutex::new(Vec::new());
         let begin = |at| {
             begun.lock().unwrap().push(at);
@@ -322,7 +324,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failed_event_holds_back_its_line_only() {
-        let width = Width { window: 8, depth: 1 };
+        let width = InFlightLimits { window: 8, depth: 1 };
         let refuse = |at| (at == 1).then(|| Outcome::Rejected(Rejection::new("x", "")));
         assert_eq!(run("abaabb", width, refuse).await.1, "DRDD--");
         for begun in run("aab", width, |_| None).await.0 {
@@ -333,13 +335,13 @@ mod tests {
     #[tokio::test]
     async fn with_more_depth_a_line_is_begun_in_order_and_ends_at_the_failure() {
         let refuse = |at| (at == 1).then(|| Outcome::Rejected(Rejection::new("x", "")));
-        let (begun, outcomes) = run("aaaaaa", Width { window: 8, depth: 3 }, refuse).await;
+        let (begun, outcomes) = run("aaaaaa", InFlightLimits { window: 8, depth: 3 }, refuse).await;
         assert!(begun.iter().all(|begun| *begun == [0, 1, 2, 3]), "{begun:?}");
         assert_eq!(outcomes, "DRDD--", "what was under way has its own answer; the relay sends it again in its turn");
     }
 
     /// The most events that waited for their answers at once, the larger of both ways, and whether all were delivered.
-    async fn most(keys: &str, width: Width) -> (usize, bool) {
+    async fn most(keys: &str, width: InFlightLimits) -> (usize, bool) {
         let (now, most) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
         let begin = |_| async move {
             most.fetch_max(now.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -362,10 +364,13 @@ mod tests {
     #[tokio::test]
     async fn the_window_is_filled_and_kept_to_whatever_the_lines() {
         for depth in [1, 2, 3, 6] {
-            assert_eq!(most("abcdefghij", Width { window: 6, depth }).await, (6, true), "{depth}");
-            assert_eq!(most("aaaaabbbbbcccccddddd", Width { window: 6, depth }).await, ((4 * depth).min(6), true));
-            assert_eq!(most("aaaaaaaaaa", Width { window: 6, depth }).await, (depth, true));
-            assert_eq!(most("ababababab", Width { window: 1, depth }).await, (1, true));
+            assert_eq!(most("abcdefghij", InFlightLimits { window: 6, depth }).await, (6, true), "{depth}");
+            assert_eq!(
+                most("aaaaabbbbbcccccddddd", InFlightLimits { window: 6, depth }).await,
+                ((4 * depth).min(6), true)
+            );
+            assert_eq!(most("aaaaaaaaaa", InFlightLimits { window: 6, depth }).await, (depth, true));
+            assert_eq!(most("ababababab", InFlightLimits { window: 1, depth }).await, (1, true));
         }
     }
 
@@ -378,7 +383,7 @@ mod tests {
                 Outcome::Delivered
             })
         };
-        let width = Width { window: 8, depth: 1 };
+        let width = InFlightLimits { window: 8, depth: 1 };
         for way in 0..2 {
             let mut batch = batch(&"a".repeat(400));
             batch.begin_until = Some(crate::clock::instant() + std::time::Duration::from_millis(100));
@@ -393,7 +398,7 @@ mod tests {
     /// Otherwise nobody would ever hear what is wrong.
     #[tokio::test]
     async fn the_first_event_is_begun_however_late_it_is() {
-        let width = Width { window: 8, depth: 1 };
+        let width = InFlightLimits { window: 8, depth: 1 };
         let begin = |_| async { Ok(async { Outcome::Delivered }) };
         for way in 0..2 {
             let mut batch = batch("aab");
@@ -409,7 +414,7 @@ mod tests {
     #[tokio::test]
     async fn an_unavailable_destination_ends_everything() {
         let gone = |at| (at == 0).then(|| Outcome::Unavailable(Unavailable::new(UnavailableKind::Connect, "")));
-        let (begun, outcomes) = run("abcdef", Width { window: 1, depth: 1 }, gone).await;
+        let (begun, outcomes) = run("abcdef", InFlightLimits { window: 1, depth: 1 }, gone).await;
         assert!(begun.iter().all(|begun| *begun == [0]) && outcomes == "U-----", "{begun:?} {outcomes}");
     }
 
@@ -417,13 +422,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn when_the_destination_is_gone_what_is_under_way_is_waited_for_together() {
         let began = tokio::time::Instant::now();
-        let outcomes = in_turn(&batch("abcdefgh"), LineOrdering::Key, Width { window: 4, depth: 1 }, |_| async {
-            Ok(async {
-                tokio::time::sleep(std::time::Duration::from_secs(5)).await;
-                Outcome::Unavailable(Unavailable::new(UnavailableKind::Timeout, ""))
+        let outcomes =
+            in_turn(&batch("abcdefgh"), LineOrdering::Key, InFlightLimits { window: 4, depth: 1 }, |_| async {
+                Ok(async {
+                    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+                    Outcome::Unavailable(Unavailable::new(UnavailableKind::Timeout, ""))
+                })
             })
-        })
-        .await;
+            .await;
         let gone = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Unavailable(_))).count();
         assert_eq!((gone, began.elapsed().as_secs()), (4, 10));
     }

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use super::compress::Compression;
 use super::encode::{self, Format};
 use super::media_type::{declared, media_type};
-use super::template::{Otherwise, Rules, Template};
+use super::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, SinkConfigError};
 
 /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
@@ -52,9 +52,9 @@ pub(crate) struct HeaderRules {
     pub(crate) value: fn(&str) -> bool,
 }
 
-/// How the events of one destination become messages.
+/// Turns one destination's events into messages.
 #[derive(Clone, Debug)]
-pub(crate) struct Mapping {
+pub(crate) struct MessageEncoder {
     /// The mode.
     pub(crate) body: Body,
     /// Id of the outbox file, for the `source` of a CloudEvent.
@@ -86,20 +86,20 @@ impl MessageSettings {
     }
 
     /// The mapping for the events of one outbox.
-    pub(crate) fn mapping(&self, origin: &Arc<str>) -> Mapping {
+    pub(crate) fn mapping(&self, origin: &Arc<str>) -> MessageEncoder {
         let Self { body, rules, compression, .. } = *self;
-        Mapping { body, origin: Arc::clone(origin), headers: self.headers.clone(), rules, compression }
+        MessageEncoder { body, origin: Arc::clone(origin), headers: self.headers.clone(), rules, compression }
     }
 
     /// The message for an event, addressed to `target`.
     pub(crate) fn preview(
         &self,
-        target: &Template,
+        target: &NameTemplate,
         event: &EventRef,
         origin: &Arc<str>,
     ) -> Result<DeliveryPreview, Rejection> {
         let target = Some(target.render(event)?);
-        let message = Mapping { compression: None, ..self.mapping(origin) }.message(event)?;
+        let message = MessageEncoder { compression: None, ..self.mapping(origin) }.message(event)?;
         let headers = message.headers.into_iter().chain([("content-type".into(), message.content_type)]);
         let headers = headers.map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
         Ok(DeliveryPreview { target, headers, body: message.body.into() })
@@ -108,14 +108,14 @@ impl MessageSettings {
 
 /// Headers that the configuration adds to every message: names, and templates of their values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HeaderTemplates(Arc<[(String, Template)]>);
+pub(crate) struct HeaderTemplates(Arc<[(String, NameTemplate)]>);
 
 /// A header's value: anything without control characters.
-static VALUE: Rules = Rules {
+static VALUE: NameRules = NameRules {
     what: "header value",
     bytes_max: 16 << 10,
     plain: |c| !c.is_control(),
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |value| {
         if value.contains(['\r', '\n', '\0']) { Err("line breaks and NUL are not allowed") } else { Ok(()) }
     },
@@ -135,7 +135,7 @@ impl HeaderTemplates {
             if !(rules.name)(name) {
                 return Err(error("is not a valid header name for this destination".into()));
             }
-            let template = Template::compile(text, &VALUE).map_err(|e| error(e.to_string()))?;
+            let template = NameTemplate::compile(text, &VALUE).map_err(|e| error(e.to_string()))?;
             Ok((name.clone(), template))
         });
         Ok(Self(compiled.collect::<Result<Vec<_>, _>>()?.into()))
@@ -155,11 +155,10 @@ impl HeaderRules {
 }
 
 /// One header: its name and its value, without line breaks and NUL.
-pub(crate) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
+pub(crate) type MessageHeader<'a> = (Cow<'a, str>, Cow<'a, str>);
 
-/// What is handed to a broker.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Message<'a> {
+pub(crate) struct BrokerMessage<'a> {
     /// The ordering key's bytes, when the event has a key.
     pub(crate) key: Option<&'a [u8]>,
     /// The body, byte for byte.
@@ -170,7 +169,7 @@ pub(crate) struct Message<'a> {
     /// [`CONTENT_ENCODING`].
     pub(crate) content_encoding: Option<&'static str>,
     /// The headers, each name once.
-    pub(crate) headers: Vec<Header<'a>>,
+    pub(crate) headers: Vec<MessageHeader<'a>>,
 }
 
 /// What follows an event's id where a broker discards repeated ids. Another outbox may use the same id, and another destination
@@ -186,10 +185,10 @@ pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 /// The most headers that an event may have. Some brokers and clients take time quadratic in their number.
 const HEADERS_MAX: usize = 10_000;
 
-impl Mapping {
+impl MessageEncoder {
     /// The message for this event, or why there can be none.
-    pub(crate) fn message<'a>(&self, event: &'a EventRef) -> Result<Message<'a>, Rejection> {
-        let mut headers: Vec<Header<'a>> = Vec::with_capacity(8);
+    pub(crate) fn message<'a>(&self, event: &'a EventRef) -> Result<BrokerMessage<'a>, Rejection> {
+        let mut headers: Vec<MessageHeader<'a>> = Vec::with_capacity(8);
         headers.push(("litepost-id".into(), Cow::Borrowed(&*event.id)));
         headers.push(("litepost-seq".into(), event.seq.to_string().into()));
         match self.body {
@@ -218,7 +217,7 @@ impl Mapping {
             _ => (body, None),
         };
         let key = event.key.as_deref().map(str::as_bytes);
-        Ok(Message { key, body, content_type, content_encoding, headers })
+        Ok(BrokerMessage { key, body, content_type, content_encoding, headers })
     }
 
     /// The body alone and its media type, for transports without headers.
@@ -245,7 +244,7 @@ impl Mapping {
     /// The configuration's headers, and the event's own except those whose names are not its to give.
     fn push_own<'a>(
         &self,
-        headers: &mut Vec<Header<'a>>,
+        headers: &mut Vec<MessageHeader<'a>>,
         event: &'a EventRef,
         own: Vec<(String, String)>,
     ) -> Result<(), Rejection> {
@@ -282,7 +281,7 @@ impl Mapping {
         }
     }
 
-    fn push_attributes<'a>(&self, headers: &mut Vec<Header<'a>>, event: &'a Event) {
+    fn push_attributes<'a>(&self, headers: &mut Vec<MessageHeader<'a>>, event: &'a Event) {
         let mut push = |name: &str, value: Cow<'a, str>| {
             let value = if self.rules.cloudevents_percent { percent(value) } else { value };
             headers.push((format!("{}{name}", self.rules.cloudevents_prefix).into(), value));
@@ -304,7 +303,7 @@ impl Mapping {
 }
 
 /// What of an event is neither its body nor one of its own headers.
-fn push_columns<'a>(headers: &mut Vec<Header<'a>>, event: &'a Event) {
+fn push_columns<'a>(headers: &mut Vec<MessageHeader<'a>>, event: &'a Event) {
     headers.push(("litepost-topic".into(), Cow::Borrowed(&*event.topic)));
     if let Some(key) = &event.key {
         headers.push(("litepost-key".into(), Cow::Borrowed(key)));

@@ -2,7 +2,7 @@
 //!
 //! Compiled by a sink's `build`, so that a mistake is found at start, with its position; rendered for each event.
 //! Invariant: a value can never change the structure of the name around it: what the destination gives a meaning to
-//! (`.` and `*` in a NATS subject, `/` and `+` in an MQTT topic) is escaped or refused by the destination's [`Rules`].
+//! (`.` and `*` in a NATS subject, `/` and `+` in an MQTT topic) is escaped or refused by the destination's [`NameRules`].
 //!
 //! The syntax, the same for every destination:
 //!
@@ -22,7 +22,7 @@ use super::encode;
 
 /// What a destination allows in a name, and what it does with values that do not fit.
 #[derive(Debug)]
-pub(crate) struct Rules {
+pub(crate) struct NameRules {
     /// What the result is, for messages: "subject", "topic".
     pub(crate) what: &'static str,
     /// Most bytes of the result.
@@ -30,15 +30,15 @@ pub(crate) struct Rules {
     /// Whether a character of a value may stand as it is.
     pub(crate) plain: fn(char) -> bool,
     /// What becomes of the others.
-    pub(crate) otherwise: Otherwise,
+    pub(crate) otherwise: EscapePolicy,
     /// Whether the result is allowed: called with what was rendered, and at start with a sample. Says what is wrong.
     pub(crate) check: fn(&str) -> Result<(), &'static str>,
 }
 
-/// What becomes of a character of a value that may not stand as it is.
+/// What happens to a character that is not allowed in a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(dead_code, reason = "each destination uses one of them, behind its feature")]
-pub(crate) enum Otherwise {
+pub(crate) enum EscapePolicy {
     /// Its UTF-8 bytes as `%XX`, and `%` itself too: different values stay different.
     Percent,
     /// The event is rejected.
@@ -47,19 +47,19 @@ pub(crate) enum Otherwise {
 
 /// A compiled template.
 #[derive(Clone, Debug)]
-pub(crate) struct Template {
-    parts: Vec<Part>,
-    rules: &'static Rules,
+pub(crate) struct NameTemplate {
+    parts: Vec<TemplatePart>,
+    rules: &'static NameRules,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum TemplatePart {
     Text(String),
-    Value { field: Field, fallback: Option<String> },
+    Value { field: TemplateField, fallback: Option<String> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Field {
+enum TemplateField {
     Topic,
     Key,
     Type,
@@ -86,9 +86,9 @@ pub(crate) struct TemplateError {
     text: String,
 }
 
-impl Template {
+impl NameTemplate {
     /// Compiles `text`, and tries it with plain values: what then breaks the rules would always.
-    pub(crate) fn compile(text: &str, rules: &'static Rules) -> Result<Self, TemplateError> {
+    pub(crate) fn compile(text: &str, rules: &'static NameRules) -> Result<Self, TemplateError> {
         let fail =
             |position: usize, message: String| TemplateError { message, position: position + 1, text: text.to_owned() };
         if text.is_empty() {
@@ -115,7 +115,7 @@ impl Template {
                         }
                     }
                     if !plain.is_empty() {
-                        parts.push(Part::Text(std::mem::take(&mut plain)));
+                        parts.push(TemplatePart::Text(std::mem::take(&mut plain)));
                     }
                     let part = value(&name).and_then(|part| fallback_fits(part, rules));
                     parts.push(part.map_err(|message| fail(at + 1, message))?);
@@ -124,7 +124,7 @@ impl Template {
             }
         }
         if !plain.is_empty() {
-            parts.push(Part::Text(plain));
+            parts.push(TemplatePart::Text(plain));
         }
         let template = Self { parts, rules };
         let sample = template.with_every_value("x");
@@ -142,8 +142,8 @@ impl Template {
         let mut out = String::with_capacity(64);
         for part in &self.parts {
             match part {
-                Part::Text(text) => out.push_str(text),
-                Part::Value { field, fallback } => self.push(&mut out, event, field, fallback.as_deref())?,
+                TemplatePart::Text(text) => out.push_str(text),
+                TemplatePart::Value { field, fallback } => self.push(&mut out, event, field, fallback.as_deref())?,
             }
         }
         if out.len() > self.rules.bytes_max {
@@ -159,7 +159,7 @@ impl Template {
     /// The text, when the template holds no value: the same name for every event.
     pub(crate) fn constant(&self) -> Option<&str> {
         match self.parts.as_slice() {
-            [Part::Text(text)] => Some(text),
+            [TemplatePart::Text(text)] => Some(text),
             _ => None,
         }
     }
@@ -170,9 +170,9 @@ impl Template {
         if let Some(name) = self.constant() {
             return vec![name.to_owned()];
         }
-        let topic_only = |part: &Part| match part {
-            Part::Text(_) => true,
-            Part::Value { field, .. } => *field == Field::Topic,
+        let topic_only = |part: &TemplatePart| match part {
+            TemplatePart::Text(_) => true,
+            TemplatePart::Value { field, .. } => *field == TemplateField::Topic,
         };
         if !self.parts.iter().all(topic_only) {
             return Vec::new();
@@ -183,38 +183,44 @@ impl Template {
 
     /// Whether the event's value of this name stands in it.
     pub(crate) fn holds(&self, name: &str) -> bool {
-        self.parts.iter().any(|part| matches!(part, Part::Value { field, .. } if field.name() == name))
+        self.parts.iter().any(|part| matches!(part, TemplatePart::Value { field, .. } if field.name() == name))
     }
 
     /// The template with `value` in place of every value (a wildcard of the destination, say).
     pub(crate) fn with_every_value(&self, value: &str) -> String {
         self.parts.iter().fold(String::new(), |mut all, part| {
-            all.push_str(if let Part::Text(text) = part { text } else { value });
+            all.push_str(if let TemplatePart::Text(text) = part { text } else { value });
             all
         })
     }
 
-    fn push(&self, out: &mut String, event: &EventRef, field: &Field, fallback: Option<&str>) -> Result<(), Rejection> {
+    fn push(
+        &self,
+        out: &mut String,
+        event: &EventRef,
+        field: &TemplateField,
+        fallback: Option<&str>,
+    ) -> Result<(), Rejection> {
         let (owned, borrowed);
         let value = match field {
-            Field::Topic => Some(&*event.topic),
-            Field::Key => event.key.as_deref(),
-            Field::Type => Some(&*event.kind),
-            Field::Id => Some(&*event.id),
-            Field::Source => event.source.as_deref(),
-            Field::Seq => {
+            TemplateField::Topic => Some(&*event.topic),
+            TemplateField::Key => event.key.as_deref(),
+            TemplateField::Type => Some(&*event.kind),
+            TemplateField::Id => Some(&*event.id),
+            TemplateField::Source => event.source.as_deref(),
+            TemplateField::Seq => {
                 owned = event.seq.to_string();
                 Some(owned.as_str())
             }
-            Field::Version => {
+            TemplateField::Version => {
                 borrowed = event.version.map(|v| v.to_string());
                 borrowed.as_deref()
             }
-            Field::Header(name) => {
+            TemplateField::Header(name) => {
                 borrowed = encode::header(event, name);
                 borrowed.as_deref()
             }
-            Field::Payload(path) => {
+            TemplateField::Payload(path) => {
                 borrowed = payload_field(event.original(), path);
                 borrowed.as_deref()
             }
@@ -227,9 +233,9 @@ impl Template {
             ));
         };
         for c in value.chars() {
-            if (self.rules.plain)(c) && !(c == '%' && self.rules.otherwise == Otherwise::Percent) {
+            if (self.rules.plain)(c) && !(c == '%' && self.rules.otherwise == EscapePolicy::Percent) {
                 out.push(c);
-            } else if self.rules.otherwise == Otherwise::Percent {
+            } else if self.rules.otherwise == EscapePolicy::Percent {
                 out.extend(c.encode_utf8(&mut [0; 4]).bytes().map(percent_encoding::percent_encode_byte));
             } else {
                 let (what, name) = (self.rules.what, field.name());
@@ -243,7 +249,7 @@ impl Template {
     }
 }
 
-impl Field {
+impl TemplateField {
     fn name(&self) -> String {
         match self {
             Self::Topic => "topic".into(),
@@ -272,21 +278,21 @@ fn payload_field(event: &Event, path: &str) -> Option<String> {
 /// The first fallback in `template` that looks like a placeholder, although it is only text.
 #[must_use]
 pub fn placeholder_as_fallback(template: &str) -> Option<String> {
-    static ANY: Rules = Rules {
+    static ANY: NameRules = NameRules {
         what: "template",
         bytes_max: usize::MAX,
         plain: |_| true,
-        otherwise: Otherwise::Reject,
+        otherwise: EscapePolicy::Reject,
         check: |_| Ok(()),
     };
-    Template::compile(template, &ANY).ok()?.parts.into_iter().find_map(|part| match part {
-        Part::Value { fallback, .. } => fallback.filter(|text| value(text).is_ok()),
-        Part::Text(_) => None,
+    NameTemplate::compile(template, &ANY).ok()?.parts.into_iter().find_map(|part| match part {
+        TemplatePart::Value { fallback, .. } => fallback.filter(|text| value(text).is_ok()),
+        TemplatePart::Text(_) => None,
     })
 }
 
 /// What stands between the braces.
-fn value(inside: &str) -> Result<Part, String> {
+fn value(inside: &str) -> Result<TemplatePart, String> {
     let (name, fallback) = match inside.split_once('|') {
         Some((name, fallback)) => (name, Some(fallback.to_owned())),
         None => (inside, None),
@@ -295,26 +301,26 @@ fn value(inside: &str) -> Result<Part, String> {
         return Err(format!("{{{name}|}} has an empty fallback; add a value or remove the |"));
     }
     let field = match name {
-        "topic" => Field::Topic,
-        "key" => Field::Key,
-        "type" => Field::Type,
-        "id" => Field::Id,
-        "seq" => Field::Seq,
-        "source" => Field::Source,
-        "version" => Field::Version,
+        "topic" => TemplateField::Topic,
+        "key" => TemplateField::Key,
+        "type" => TemplateField::Type,
+        "id" => TemplateField::Id,
+        "seq" => TemplateField::Seq,
+        "source" => TemplateField::Source,
+        "version" => TemplateField::Version,
         _ => match name.split_once('.') {
-            Some(("header", header)) if !header.is_empty() => Field::Header(header.to_owned()),
-            Some(("payload", path)) if !path.split('.').any(str::is_empty) => Field::Payload(path.to_owned()),
+            Some(("header", header)) if !header.is_empty() => TemplateField::Header(header.to_owned()),
+            Some(("payload", path)) if !path.split('.').any(str::is_empty) => TemplateField::Payload(path.to_owned()),
             _ => return Err(format!("unknown placeholder {{{name}}}; use one of: {NAMES}")),
         },
     };
-    Ok(Part::Value { field, fallback })
+    Ok(TemplatePart::Value { field, fallback })
 }
 
 /// A fallback that the destination would refuse each time is a mistake of the template, not of the events.
-fn fallback_fits(part: Part, rules: &Rules) -> Result<Part, String> {
-    if let Part::Value { field, fallback: Some(text) } = &part
-        && rules.otherwise == Otherwise::Reject
+fn fallback_fits(part: TemplatePart, rules: &NameRules) -> Result<TemplatePart, String> {
+    if let TemplatePart::Value { field, fallback: Some(text) } = &part
+        && rules.otherwise == EscapePolicy::Reject
         && let Some(c) = text.chars().find(|c| !(rules.plain)(*c))
     {
         return Err(format!(
@@ -333,15 +339,15 @@ mod tests {
 
     use super::*;
 
-    static ESCAPING: Rules = Rules {
+    static ESCAPING: NameRules = NameRules {
         what: "subject",
         bytes_max: 40,
         plain: |c| !matches!(c, ' ' | '.' | '*' | '>' | '%') && !c.is_control(),
-        otherwise: Otherwise::Percent,
+        otherwise: EscapePolicy::Percent,
         check: |name| if name.contains("..") { Err("an empty token") } else { Ok(()) },
     };
-    static STRICT: Rules =
-        Rules { what: "topic", bytes_max: 40, otherwise: Otherwise::Reject, check: |_| Ok(()), ..ESCAPING };
+    static STRICT: NameRules =
+        NameRules { what: "topic", bytes_max: 40, otherwise: EscapePolicy::Reject, check: |_| Ok(()), ..ESCAPING };
 
     fn event() -> Event {
         let mut event = Event::new(Seq(7), "id-7", "orders", "1");
@@ -352,7 +358,7 @@ mod tests {
     }
 
     fn rendered(text: &str) -> Result<String, String> {
-        let template = Template::compile(text, &ESCAPING).map_err(|e| e.to_string())?;
+        let template = NameTemplate::compile(text, &ESCAPING).map_err(|e| e.to_string())?;
         template.render(&event().into()).map_err(|r| r.message)
     }
 
@@ -364,8 +370,8 @@ mod tests {
         assert_eq!(ok("{header.tenant}-{header.n}"), "x%20y-1%2E10");
         assert_eq!(ok("{{{topic}}}"), "{orders}");
         assert_eq!(ok("{source|none}.{version|0}.{topic|t}"), "none.0.orders");
-        assert_eq!(Template::compile("a{{b", &ESCAPING).unwrap().constant(), Some("a{b"));
-        assert_eq!(Template::compile("a.{key}", &ESCAPING).unwrap().with_every_value("*"), "a.*");
+        assert_eq!(NameTemplate::compile("a{{b", &ESCAPING).unwrap().constant(), Some("a{b"));
+        assert_eq!(NameTemplate::compile("a.{key}", &ESCAPING).unwrap().with_every_value("*"), "a.*");
     }
 
     #[test]
@@ -373,7 +379,7 @@ mod tests {
         let payload = r#"{"a":{"id":12345678901234567890,"tags":["x y"],"none":null}}"#;
         let sent =
             EventRef::from(Event::new(Seq(7), "id", "orders", payload)).replaced_by(event()).replaced_by(event());
-        let render = |text| Template::compile(text, &ESCAPING).unwrap().render(&sent).map_err(|why| why.message);
+        let render = |text| NameTemplate::compile(text, &ESCAPING).unwrap().render(&sent).map_err(|why| why.message);
         assert_eq!(
             render("{payload.a.id}.{payload.a.tags.0}.{payload.a.none|-}").unwrap(),
             "12345678901234567890.x%20y.-"
@@ -396,7 +402,7 @@ mod tests {
         assert!(wrong("a..{key}").contains("is not a valid subject: an empty token"));
         assert!(wrong("").contains("must not be empty"));
         assert!(wrong(&"long".repeat(11)).contains("44 bytes before substitution; the limit is 40"));
-        let strict = |text: &str| Template::compile(text, &STRICT).map(drop).map_err(|e| e.to_string());
+        let strict = |text: &str| NameTemplate::compile(text, &STRICT).map(drop).map_err(|e| e.to_string());
         assert!(
             strict("{key|a b}")
                 .unwrap_err()
@@ -410,7 +416,7 @@ mod tests {
         assert!(rendered("{source}").unwrap_err().contains("the event's source, which is absent or empty"));
         assert!(rendered("{header.none}").unwrap_err().contains("header.none"));
         assert!(rendered(&"{id}".repeat(11)).unwrap_err().contains("44 bytes; the limit is 40"));
-        let strict = Template::compile("{key}", &STRICT).unwrap();
+        let strict = NameTemplate::compile("{key}", &STRICT).unwrap();
         assert!(strict.render(&event().into()).unwrap_err().message.contains("the event's key contains '.'"));
     }
 
@@ -423,8 +429,8 @@ mod tests {
 
         #[test]
         fn different_keys_have_different_names_of_the_same_shape(a in "\\PC{1,8}", b in "\\PC{1,8}") {
-            static LONG: Rules = Rules { bytes_max: 4_096, ..ESCAPING };
-            let template = Template::compile("t.{key}", &LONG).unwrap();
+            static LONG: NameRules = NameRules { bytes_max: 4_096, ..ESCAPING };
+            let template = NameTemplate::compile("t.{key}", &LONG).unwrap();
             let name = |key: &str| template.render(&Event { key: Some(key.into()), ..event() }.into()).unwrap();
             prop_assert_eq!(name(&a).matches(['.', ' ', '*', '>']).count(), 1);
             prop_assert_eq!(a == b, name(&a) == name(&b));

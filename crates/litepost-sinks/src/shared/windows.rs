@@ -11,7 +11,7 @@ use crate::sink::Batch;
 
 /// The progress of one batch.
 #[derive(Debug)]
-pub(crate) struct Windows {
+pub(crate) struct SendWindows {
     /// The line of each event, by number.
     line: Vec<usize>,
     /// The first event of each line that failed.
@@ -23,7 +23,7 @@ pub(crate) struct Windows {
     from: usize,
 }
 
-impl Windows {
+impl SendWindows {
     /// Nothing is under way yet.
     pub(crate) fn new(events: &[EventRef], ordering: Ordering, per_line: usize) -> Self {
         let mut known: HashMap<OrderingGroup, usize> = HashMap::new();
@@ -37,7 +37,7 @@ impl Windows {
         Self { line, failed: vec![None; known.len()], outcomes: vec![None; events.len()], per_line, from: 0 }
     }
 
-    /// As [`Windows::window`], and empty when it is too late to begin anything more of `batch`.
+    /// As [`SendWindows::window`], and empty when it is too late to begin anything more of `batch`.
     pub(crate) fn next(&mut self, most: usize, batch: &Batch) -> Vec<usize> {
         if batch.is_late() { Vec::new() } else { self.window(most) }
     }
@@ -111,17 +111,17 @@ mod tests {
     use super::*;
 
     /// One event per letter, the letter being its key.
-    fn lines(keys: &str, per_line: usize) -> Windows {
+    fn lines(keys: &str, per_line: usize) -> SendWindows {
         let events = keys.chars().zip(1..).map(|(key, seq)| Event {
             key: Some(key.to_string().into()),
             ..Event::new(Seq(seq), &seq.to_string(), "t", "")
         });
         let chunk = LogChunk::new(events.collect());
         let events: Vec<EventRef> = (0..keys.len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
-        Windows::new(&events, Ordering::Key, per_line)
+        SendWindows::new(&events, Ordering::Key, per_line)
     }
 
-    fn deliver(lines: &mut Windows, window: &[usize]) {
+    fn deliver(lines: &mut SendWindows, window: &[usize]) {
         for &at in window {
             lines.settle(at, Outcome::Delivered);
         }

@@ -17,12 +17,12 @@ use litepost_core::{Unavailable, UnavailableKind};
 use secrecy::ExposeSecret as _;
 
 use super::access;
-use super::credentials::{self, Chain};
-use super::errors::Failure;
+use super::credentials::{self, CredentialChain};
+use super::errors::AwsFailure;
 use super::keys::{NO_REGION, Settings};
 
 /// What both SDKs are made from, and the provider chain unless the configuration has an access key.
-pub(super) async fn sdk(settings: &Settings) -> Result<(SdkConfig, Option<Chain>), Unavailable> {
+pub(super) async fn sdk(settings: &Settings) -> Result<(SdkConfig, Option<CredentialChain>), Unavailable> {
     let region = match &settings.region {
         Some(region) => region.clone(),
         None => credentials::profile_region(settings.profile.as_deref()).await.ok_or_else(|| {
@@ -39,7 +39,7 @@ pub(super) async fn sdk(settings: &Settings) -> Result<(SdkConfig, Option<Chain>
         let known = Credentials::new(&key.id, key.secret.expose_secret(), token, None, "litepost");
         (SharedCredentialsProvider::new(known), None)
     } else {
-        let chain = Chain::new(settings.profile.clone(), region.clone());
+        let chain = CredentialChain::new(settings.profile.clone(), region.clone());
         (SharedCredentialsProvider::new(chain.clone()), Some(chain))
     };
     let mut config = SdkConfig::builder()
@@ -58,12 +58,12 @@ pub(super) async fn sdk(settings: &Settings) -> Result<(SdkConfig, Option<Chain>
 }
 
 /// Why a request was not answered, or was refused as a whole.
-pub(super) fn failure<E>(error: &SdkError<E, HttpResponse>) -> Failure
+pub(super) fn failure<E>(error: &SdkError<E, HttpResponse>) -> AwsFailure
 where
     E: ProvideErrorMetadata + StdError + 'static,
 {
     match error {
-        SdkError::ServiceError(service) => Failure {
+        SdkError::ServiceError(service) => AwsFailure {
             code: service.err().code().unwrap_or_default().to_owned(),
             text: match service.err().message() {
                 Some(message) => message.to_owned(),
@@ -72,13 +72,13 @@ where
             status: service.raw().status().as_u16(),
             otherwise: UnavailableKind::Server,
         },
-        SdkError::TimeoutError(_) => Failure::unanswered(UnavailableKind::Timeout, "no answer within timeout_ms"),
+        SdkError::TimeoutError(_) => AwsFailure::unanswered(UnavailableKind::Timeout, "no answer within timeout_ms"),
         SdkError::DispatchFailure(dispatch) if dispatch.is_timeout() => {
-            Failure::unanswered(UnavailableKind::Timeout, litepost_connect::one_line(error))
+            AwsFailure::unanswered(UnavailableKind::Timeout, litepost_connect::one_line(error))
         }
         SdkError::DispatchFailure(_) => {
-            Failure::unanswered(UnavailableKind::Connect, litepost_connect::one_line(error))
+            AwsFailure::unanswered(UnavailableKind::Connect, litepost_connect::one_line(error))
         }
-        _ => Failure::unanswered(UnavailableKind::Server, litepost_connect::one_line(error)),
+        _ => AwsFailure::unanswered(UnavailableKind::Server, litepost_connect::one_line(error)),
     }
 }

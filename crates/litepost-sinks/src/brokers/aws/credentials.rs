@@ -46,7 +46,7 @@ pub(super) async fn profile_region(profile: Option<&str>) -> Option<String> {
 
 /// The provider chain of one destination. Clones share the cache.
 #[derive(Clone)]
-pub(crate) struct Chain {
+pub(crate) struct CredentialChain {
     /// A configured profile, which takes precedence over the environment's variables.
     profile: Option<String>,
     region: String,
@@ -54,7 +54,7 @@ pub(crate) struct Chain {
     cache: Arc<Mutex<Option<(Credentials, Instant)>>>,
 }
 
-impl Chain {
+impl CredentialChain {
     pub(crate) fn new(profile: Option<String>, region: String) -> Self {
         Self { profile, region, cache: Arc::default() }
     }
@@ -96,13 +96,13 @@ impl Chain {
     }
 }
 
-impl fmt::Debug for Chain {
+impl fmt::Debug for CredentialChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Chain").field("profile", &self.profile).finish_non_exhaustive()
+        f.debug_struct("CredentialChain").field("profile", &self.profile).finish_non_exhaustive()
     }
 }
 
-impl ProvideCredentials for Chain {
+impl ProvideCredentials for CredentialChain {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
@@ -111,7 +111,7 @@ impl ProvideCredentials for Chain {
     }
 }
 
-impl object_store::CredentialProvider for Chain {
+impl object_store::CredentialProvider for CredentialChain {
     type Credential = AwsCredential;
 
     fn get_credential<'a, 'future>(&'a self) -> BoxFuture<'future, object_store::Result<Arc<AwsCredential>>>

@@ -11,51 +11,55 @@ use futures_util::future::{BoxFuture, join_all};
 use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 use tokio::sync::OnceCell;
 
-use super::credentials::Chain;
-use super::errors::Failure;
+use super::credentials::CredentialChain;
+use super::errors::AwsFailure;
 use super::keys::{ENTRIES_MAX, Settings, keeps_order};
-use super::message::Entry;
+use super::message::BatchEntry;
 use crate::inspect::InspectionFinding;
-use crate::shared::message::Mapping;
-use crate::shared::windows::Windows;
+use crate::shared::message::MessageEncoder;
+use crate::shared::windows::SendWindows;
 use crate::sink::{Batch, DeliveryPreview, Sink, SinkContext, SinkFactory};
 
-/// What becomes of each entry of a request, in its order.
-pub(super) type Answers = Vec<Result<(), Failure>>;
+/// The result of each entry of a request, in order.
+pub(super) type EntryResults = Vec<Result<(), AwsFailure>>;
 
 /// A service that takes entries in batches.
-pub(super) trait Service: Send + Sync {
+pub(super) trait BatchService: Send + Sync {
     /// Sends one request to the queue or topic `target`.
-    fn send<'a>(&'a self, target: &'a str, entries: &'a [Entry]) -> BoxFuture<'a, Result<Answers, Failure>>;
+    fn send<'a>(
+        &'a self,
+        target: &'a str,
+        entries: &'a [BatchEntry],
+    ) -> BoxFuture<'a, Result<EntryResults, AwsFailure>>;
 
     /// What it says of the queue or topic `target`, which stays as it is.
-    fn look<'a>(&'a self, target: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Failure>>;
+    fn look<'a>(&'a self, target: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, AwsFailure>>;
 }
 
 /// Makes the connections of a destination: all share one client.
 pub(super) struct Factory {
     settings: Arc<Settings>,
-    make: fn(&SdkConfig) -> Box<dyn Service>,
+    make: fn(&SdkConfig) -> Box<dyn BatchService>,
     /// Made by the first connection, since that may read the profile files.
-    client: OnceCell<Arc<Client>>,
+    client: OnceCell<Arc<ServiceClient>>,
 }
 
 /// The service, and the source of its credentials unless the configuration has an access key.
-struct Client {
-    service: Box<dyn Service>,
-    chain: Option<Chain>,
+struct ServiceClient {
+    service: Box<dyn BatchService>,
+    chain: Option<CredentialChain>,
 }
 
 impl Factory {
-    pub(super) fn new(settings: Settings, make: fn(&SdkConfig) -> Box<dyn Service>) -> Self {
+    pub(super) fn new(settings: Settings, make: fn(&SdkConfig) -> Box<dyn BatchService>) -> Self {
         Self { settings: Arc::new(settings), make, client: OnceCell::new() }
     }
 
     /// The client, once it has credentials.
-    async fn client(&self) -> Result<&Arc<Client>, Unavailable> {
+    async fn client(&self) -> Result<&Arc<ServiceClient>, Unavailable> {
         let make = || async {
             let (sdk, chain) = super::connection::sdk(&self.settings).await?;
-            Ok::<_, Unavailable>(Arc::new(Client { service: (self.make)(&sdk), chain }))
+            Ok::<_, Unavailable>(Arc::new(ServiceClient { service: (self.make)(&sdk), chain }))
         };
         let client = self.client.get_or_try_init(make).await?;
         if let Some(chain) = &client.chain {
@@ -84,9 +88,12 @@ impl SinkFactory for Factory {
 
 /// The answers of a request's `count` entries, from those that the service gave by the entries' places. One that it does not
 /// speak of was not taken.
-pub(super) fn by_place<'a>(count: usize, said: impl Iterator<Item = (&'a str, Result<(), Failure>)>) -> Answers {
-    let silent = || Failure::unanswered(UnavailableKind::Server, "the response has no result for this message");
-    let mut answers: Answers = (0..count).map(|_| Err(silent())).collect();
+pub(super) fn by_place<'a>(
+    count: usize,
+    said: impl Iterator<Item = (&'a str, Result<(), AwsFailure>)>,
+) -> EntryResults {
+    let silent = || AwsFailure::unanswered(UnavailableKind::Server, "the response has no result for this message");
+    let mut answers: EntryResults = (0..count).map(|_| Err(silent())).collect();
     for (id, answer) in said {
         if let Some(place) = id.parse::<usize>().ok().and_then(|at| answers.get_mut(at)) {
             *place = answer;
@@ -98,30 +105,30 @@ pub(super) fn by_place<'a>(count: usize, said: impl Iterator<Item = (&'a str, Re
 /// One connection: what is to be sent, and the client that all share.
 struct BatchSink {
     settings: Arc<Settings>,
-    client: Arc<Client>,
-    mapping: Mapping,
+    client: Arc<ServiceClient>,
+    mapping: MessageEncoder,
     ordering: Ordering,
     /// Follows an event's id in its deduplication id.
     destination: Arc<str>,
 }
 
-/// One request: where to, the events' places in the batch, and their entries.
-struct Request {
+/// A request's address, its entries, and their events' indexes in the batch.
+struct BatchRequest {
     target: String,
     places: Vec<usize>,
-    entries: Vec<Entry>,
+    entries: Vec<BatchEntry>,
     bytes: usize,
 }
 
 impl BatchSink {
-    fn new(settings: Arc<Settings>, client: Arc<Client>, context: &SinkContext) -> Self {
+    fn new(settings: Arc<Settings>, client: Arc<ServiceClient>, context: &SinkContext) -> Self {
         let mapping = settings.messages.mapping(&context.origin);
         let (ordering, destination) = (context.ordering, crate::shared::message::sender(context).into());
         Self { settings, client, mapping, ordering, destination }
     }
 
     async fn all(&self, batch: &Batch) -> Vec<Outcome> {
-        let mut lines = Windows::new(&batch.events, self.ordering, 1);
+        let mut lines = SendWindows::new(&batch.events, self.ordering, 1);
         loop {
             let window = lines.next(self.settings.parallel * ENTRIES_MAX, batch);
             if window.is_empty() {
@@ -145,13 +152,13 @@ impl BatchSink {
     }
 
     /// The requests for a window, no more than may be in flight; events that cannot be entries have their outcome at once.
-    fn requests(&self, batch: &Batch, window: &[usize], lines: &mut Windows) -> Vec<Request> {
-        let mut requests: Vec<Request> = Vec::new();
+    fn requests(&self, batch: &Batch, window: &[usize], lines: &mut SendWindows) -> Vec<BatchRequest> {
+        let mut requests: Vec<BatchRequest> = Vec::new();
         for &at in window {
             let event = &batch.events[at];
             let made = self.settings.target.render(event).and_then(|target| {
                 let fifo = keeps_order(&target).then_some(&*self.destination);
-                Ok((Entry::new(&self.mapping, event, fifo, self.ordering)?, target))
+                Ok((BatchEntry::new(&self.mapping, event, fifo, self.ordering)?, target))
             });
             let (entry, target) = match made {
                 Ok(made) => made,
@@ -161,7 +168,7 @@ impl BatchSink {
                 }
             };
             let bytes = entry.bytes();
-            let room = |request: &&mut Request| {
+            let room = |request: &&mut BatchRequest| {
                 request.target == target
                     && request.entries.len() < ENTRIES_MAX
                     && request.bytes + bytes <= self.settings.request_bytes_max
@@ -171,7 +178,7 @@ impl BatchSink {
                 request.entries.push(entry);
                 request.bytes += bytes;
             } else if requests.len() < self.settings.parallel {
-                requests.push(Request { target, places: vec![at], entries: vec![entry], bytes });
+                requests.push(BatchRequest { target, places: vec![at], entries: vec![entry], bytes });
             }
         }
         requests
@@ -180,20 +187,20 @@ impl BatchSink {
     /// Sends these at once; answers those whose events have to be sent one by one, to know whose fault it is.
     async fn send(
         &self,
-        requests: Vec<Request>,
-        lines: &mut Windows,
+        requests: Vec<BatchRequest>,
+        lines: &mut SendWindows,
         outage: &mut Option<Unavailable>,
-    ) -> Vec<Request> {
+    ) -> Vec<BatchRequest> {
         let answers = join_all(requests.iter().map(|r| self.client.service.send(&r.target, &r.entries))).await;
         let mut again = Vec::new();
         for (request, answer) in requests.into_iter().zip(answers) {
             let answers = match answer {
                 Ok(answers) => answers,
                 Err(failure) if request.places.len() > 1 && failure.is_of_an_event() => {
-                    let Request { target, places, entries, .. } = request;
+                    let BatchRequest { target, places, entries, .. } = request;
                     again.extend(places.into_iter().zip(entries).map(|(at, entry)| {
                         let bytes = entry.bytes();
-                        Request { target: target.clone(), places: vec![at], entries: vec![entry], bytes }
+                        BatchRequest { target: target.clone(), places: vec![at], entries: vec![entry], bytes }
                     }));
                     continue;
                 }

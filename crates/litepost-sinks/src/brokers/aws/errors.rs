@@ -5,9 +5,9 @@
 
 use litepost_core::{Outcome, Rejection, Unavailable, UnavailableKind};
 
-/// Why a request, or an entry of one, was not taken.
+/// Why a request, or one of its entries, failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failure {
+pub(super) struct AwsFailure {
     /// The service's code; empty when it has not answered.
     pub(super) code: String,
     /// For people.
@@ -18,7 +18,7 @@ pub(super) struct Failure {
     pub(super) otherwise: UnavailableKind,
 }
 
-impl Failure {
+impl AwsFailure {
     /// An answer that did not come, or makes no sense.
     pub(super) fn unanswered(otherwise: UnavailableKind, text: impl Into<String>) -> Self {
         Self { code: String::new(), text: text.into(), status: 0, otherwise }
@@ -143,7 +143,7 @@ mod tests {
     fn codes_are_what_counts() {
         let word = |code: &str, status| {
             let otherwise = UnavailableKind::Server;
-            match (Failure { code: code.into(), text: "x".into(), status, otherwise }).outcome("sqs") {
+            match (AwsFailure { code: code.into(), text: "x".into(), status, otherwise }).outcome("sqs") {
                 Outcome::Rejected(rejection) => format!("{:?}", rejection.retry),
                 Outcome::Unavailable(trouble) => format!("{:?}", trouble.kind),
                 other => format!("{other:?}"),
@@ -182,7 +182,8 @@ mod tests {
         ] {
             assert_eq!(word(code, status), expected, "{code}");
         }
-        let wrong_topic = Failure::entry("InvalidParameter", Some("Invalid parameter: TopicArn"), true).outcome("sns");
+        let wrong_topic =
+            AwsFailure::entry("InvalidParameter", Some("Invalid parameter: TopicArn"), true).outcome("sns");
         assert!(matches!(wrong_topic, Outcome::Rejected(why) if why.retry == RetryHint::Hold));
     }
 }

@@ -2,14 +2,14 @@
 
 use litepost_core::{Outcome, Unavailable};
 
-use super::deliver::Service;
+use super::deliver::BatchService;
 use super::keys::Settings;
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
 pub(super) async fn look(
     settings: &Settings,
-    service: &dyn Service,
+    service: &dyn BatchService,
     context: &SinkContext,
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
     let Settings { what, shown, .. } = *settings;

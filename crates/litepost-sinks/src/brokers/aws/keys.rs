@@ -14,7 +14,7 @@ use serde::Deserialize;
 use super::access::{self, AccessKey};
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
-use crate::shared::template::{Rules, Template};
+use crate::shared::template::{NameRules, NameTemplate};
 use crate::sink::{SinkConfigError, SinkSettings};
 
 /// Entries of one request, by AWS's own rule.
@@ -79,7 +79,7 @@ struct Keys {
 /// The checked settings, shared by all connections of the destination.
 pub(super) struct Settings {
     /// The queue or topic.
-    pub(super) target: Template,
+    pub(super) target: NameTemplate,
     /// `None`: the profile's.
     pub(super) region: Option<String>,
     pub(super) profile: Option<String>,
@@ -96,14 +96,14 @@ pub(super) struct Settings {
     pub(super) what: &'static str,
 }
 
-/// What a queue and a topic differ in.
-pub(super) struct Kind {
+/// The differences between SQS and SNS.
+pub(super) struct ServiceKind {
     /// The key that names it.
     pub(super) key: &'static str,
     /// What the key means.
     pub(super) description: &'static str,
     /// The rules of its template.
-    pub(super) rules: &'static Rules,
+    pub(super) rules: &'static NameRules,
     /// The service, for messages.
     pub(super) shown: &'static str,
     /// `queue` or `topic`.
@@ -128,7 +128,7 @@ pub(super) fn keeps_order(name: &str) -> bool {
 }
 
 /// JSON Schema of the connection.
-pub(super) fn schema(kind: &Kind) -> Schema {
+pub(super) fn schema(kind: &ServiceKind) -> Schema {
     let mut schema = schemars::schema_for!(Keys);
     let target = serde_json::json!({ "type": "string", "description": kind.description });
     if let Some(properties) = schema.get_mut("properties").and_then(serde_json::Value::as_object_mut) {
@@ -139,7 +139,7 @@ pub(super) fn schema(kind: &Kind) -> Schema {
 }
 
 /// Checks the connection.
-pub(super) fn read(settings: &SinkSettings, kind: &Kind) -> Result<Settings, SinkConfigError> {
+pub(super) fn read(settings: &SinkSettings, kind: &ServiceKind) -> Result<Settings, SinkConfigError> {
     let error = |key: &str, message: String| SinkConfigError::new(format!("connection.{key}"), message);
     let mut rest = settings.clone();
     let target = match rest.connection.remove(kind.key) {
@@ -165,7 +165,7 @@ pub(super) fn read(settings: &SinkSettings, kind: &Kind) -> Result<Settings, Sin
         return Err(error("region", NO_REGION.into()));
     }
     Ok(Settings {
-        target: Template::compile(&target, kind.rules).map_err(|e| error(kind.key, e.to_string()))?,
+        target: NameTemplate::compile(&target, kind.rules).map_err(|e| error(kind.key, e.to_string()))?,
         region,
         profile: keys.profile,
         endpoint,

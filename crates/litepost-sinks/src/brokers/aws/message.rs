@@ -13,7 +13,7 @@ use litepost_core::{Event, EventRef, Ordering, Rejection};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
-use crate::shared::message::{Body, CONTENT_ENCODING, Mapping};
+use crate::shared::message::{Body, CONTENT_ENCODING, MessageEncoder};
 
 /// The most attributes of a message.
 const ATTRIBUTES_MAX: usize = 10;
@@ -28,18 +28,18 @@ const NAME_MAX: usize = 128;
 
 /// What is sent for one event.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct BatchEntry {
     pub(super) body: String,
     pub(super) attributes: Vec<(String, String)>,
     /// The message group and the deduplication id, in a queue or topic that keeps order.
     pub(super) fifo: Option<(String, String)>,
 }
 
-impl Entry {
+impl BatchEntry {
     /// The entry for this event, or why there can be none. `fifo`: for a queue or topic that keeps order, the destination's name,
     /// since another one's copy of the event is no duplicate of this one's.
     pub(super) fn new(
-        mapping: &Mapping,
+        mapping: &MessageEncoder,
         event: &EventRef,
         fifo: Option<&str>,
         ordering: Ordering,
@@ -188,14 +188,14 @@ mod tests {
     use crate::brokers::aws::keys::HEADERS;
     use crate::shared::message::HeaderTemplates;
 
-    fn entry(event: &Event) -> Entry {
+    fn entry(event: &Event) -> BatchEntry {
         entry_as(Body::Raw, event)
     }
 
-    fn entry_as(body: Body, event: &Event) -> Entry {
+    fn entry_as(body: Body, event: &Event) -> BatchEntry {
         let headers = HeaderTemplates::default();
-        let mapping = Mapping { body, origin: "0af3".into(), headers, rules: &HEADERS, compression: None };
-        Entry::new(&mapping, &event.clone().into(), Some("shop.q"), Ordering::Key).unwrap()
+        let mapping = MessageEncoder { body, origin: "0af3".into(), headers, rules: &HEADERS, compression: None };
+        BatchEntry::new(&mapping, &event.clone().into(), Some("shop.q"), Ordering::Key).unwrap()
     }
 
     fn event(payload: Payload, headers: &str) -> Event {
@@ -207,7 +207,7 @@ mod tests {
         }
     }
 
-    fn named<'a>(entry: &'a Entry, name: &str) -> Option<&'a str> {
+    fn named<'a>(entry: &'a BatchEntry, name: &str) -> Option<&'a str> {
         entry.attributes.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
 

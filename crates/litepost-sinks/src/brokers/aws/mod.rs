@@ -1,7 +1,7 @@
 //! AWS's queues and topics: what `sqs` and `sns` have in common.
 //!
 //! Called by the two sink types. Both send batches of ten over HTTP and answer entry by entry, so one sink serves both and a
-//! `deliver::Service` makes the request. Their settings are checked in every build; without the feature `aws` there is no
+//! `deliver::BatchService` makes the request. Their settings are checked in every build; without the feature `aws` there is no
 //! client behind them, which `check` says. Invariants: an event is delivered only when the service has answered for its entry;
 //! nothing is tried again here (the relay does that); no key of the account appears in a message.
 
@@ -27,7 +27,7 @@ pub(crate) mod sqs;
 /// Why a destination of AWS cannot be made by a program without the feature: what is wrong with its settings, as ever, and
 /// else that there is no client.
 #[cfg(any(test, not(feature = "aws")))]
-fn without_a_client(settings: &crate::sink::SinkSettings, kind: &keys::Kind) -> crate::sink::SinkConfigError {
+fn without_a_client(settings: &crate::sink::SinkSettings, kind: &keys::ServiceKind) -> crate::sink::SinkConfigError {
     let message = format!("this build has no AWS support; {}", litepost_connect::rebuild_hint("aws"));
     match keys::read(settings, kind) {
         Ok(_) => crate::sink::SinkConfigError::new("type", message),
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_program_without_aws_checks_the_settings_and_says_how_to_build_one_with_it() {
-        let said = |kind: &keys::Kind, connection: &str| {
+        let said = |kind: &keys::ServiceKind, connection: &str| {
             let settings = SinkSettings {
                 destination: "app.out".into(),
                 base_dir: ".".into(),

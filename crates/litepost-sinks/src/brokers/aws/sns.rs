@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use super::keys::{self, Kind};
-use crate::shared::template::{Otherwise, Rules};
+use super::keys::{self, ServiceKind};
+use crate::shared::template::{EscapePolicy, NameRules};
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -21,7 +21,7 @@ pub(crate) const TYPE: SinkType = SinkType {
     build,
 };
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ServiceKind = ServiceKind {
     key: "topic_arn",
     description: "Topic ARN template, such as `arn:aws:sns:eu-west-1:123456789012:{topic}.fifo`. Substituted values \
         may contain letters, digits, `-` and `_`. A `.fifo` topic preserves order per key.",
@@ -31,11 +31,11 @@ pub(super) static KIND: Kind = Kind {
     region,
 };
 
-static TOPIC: Rules = Rules {
+static TOPIC: NameRules = NameRules {
     what: "topic's ARN",
     bytes_max: 512,
     plain: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'),
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |arn| {
         let parts: Vec<&str> = arn.split(':').collect();
         match parts[..] {
@@ -59,7 +59,9 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 #[cfg(feature = "aws")]
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let settings = keys::read(settings, &KIND)?;
-    Ok(Arc::new(super::deliver::Factory::new(settings, |sdk| Box::new(live::Topics(aws_sdk_sns::Client::new(sdk))))))
+    Ok(Arc::new(super::deliver::Factory::new(settings, |sdk| {
+        Box::new(live::SnsService(aws_sdk_sns::Client::new(sdk)))
+    })))
 }
 
 #[cfg(feature = "aws")]
@@ -75,30 +77,34 @@ mod live {
     use litepost_core::UnavailableKind;
 
     use crate::brokers::aws::connection;
-    use crate::brokers::aws::deliver::{Answers, Service, by_place};
-    use crate::brokers::aws::errors::Failure;
+    use crate::brokers::aws::deliver::{BatchService, EntryResults, by_place};
+    use crate::brokers::aws::errors::AwsFailure;
     use crate::brokers::aws::keys::keeps_order;
-    use crate::brokers::aws::message::Entry;
+    use crate::brokers::aws::message::BatchEntry;
     use crate::inspect::InspectionFinding;
 
-    pub(super) struct Topics(pub(super) Client);
+    pub(super) struct SnsService(pub(super) Client);
 
-    impl Service for Topics {
-        fn send<'a>(&'a self, target: &'a str, entries: &'a [Entry]) -> BoxFuture<'a, Result<Answers, Failure>> {
+    impl BatchService for SnsService {
+        fn send<'a>(
+            &'a self,
+            target: &'a str,
+            entries: &'a [BatchEntry],
+        ) -> BoxFuture<'a, Result<EntryResults, AwsFailure>> {
             Box::pin(async move {
                 let made: Result<Vec<_>, _> =
                     entries.iter().enumerate().map(|(at, entry)| request(at, entry)).collect();
-                let made = made.map_err(|e| Failure::unanswered(UnavailableKind::Server, e.to_string()))?;
+                let made = made.map_err(|e| AwsFailure::unanswered(UnavailableKind::Server, e.to_string()))?;
                 let request = self.0.publish_batch().topic_arn(target).set_publish_batch_request_entries(Some(made));
                 let answer = request.send().await.map_err(|error| connection::failure(&error))?;
                 let taken = answer.successful().iter().filter_map(|taken| Some((taken.id()?, Ok(()))));
                 let failed = answer.failed().iter();
-                let failed = failed.map(|e| (e.id(), Err(Failure::entry(e.code(), e.message(), e.sender_fault()))));
+                let failed = failed.map(|e| (e.id(), Err(AwsFailure::entry(e.code(), e.message(), e.sender_fault()))));
                 Ok(by_place(entries.len(), taken.chain(failed)))
             })
         }
 
-        fn look<'a>(&'a self, arn: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Failure>> {
+        fn look<'a>(&'a self, arn: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, AwsFailure>> {
             Box::pin(async move {
                 let asked = self.0.get_topic_attributes().topic_arn(arn).send().await;
                 let answer = asked.map_err(|error| connection::failure(&error))?;
@@ -122,7 +128,7 @@ mod live {
         }
     }
 
-    fn request(at: usize, entry: &Entry) -> Result<PublishBatchRequestEntry, BuildError> {
+    fn request(at: usize, entry: &BatchEntry) -> Result<PublishBatchRequestEntry, BuildError> {
         let mut request = PublishBatchRequestEntry::builder().id(at.to_string()).message(&entry.body);
         for (name, value) in &entry.attributes {
             let value = MessageAttributeValue::builder().data_type("String").string_value(value).build()?;

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use super::keys::{self, Kind};
-use crate::shared::template::{Otherwise, Rules};
+use super::keys::{self, ServiceKind};
+use crate::shared::template::{EscapePolicy, NameRules};
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -20,7 +20,7 @@ pub(crate) const TYPE: SinkType = SinkType {
     build,
 };
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: ServiceKind = ServiceKind {
     key: "queue_url",
     description: "Queue URL template, such as `https://sqs.eu-west-1.amazonaws.com/123456789012/{topic}.fifo`. \
         Substituted values may contain letters, digits, `-` and `_`. A `.fifo` queue preserves order per key.",
@@ -30,11 +30,11 @@ pub(super) static KIND: Kind = Kind {
     region,
 };
 
-static QUEUE: Rules = Rules {
+static QUEUE: NameRules = NameRules {
     what: "queue's URL",
     bytes_max: 1_024,
     plain: |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'),
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |url| {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         match rest.and_then(|rest| rest.split_once('/')) {
@@ -60,7 +60,9 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 #[cfg(feature = "aws")]
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let settings = keys::read(settings, &KIND)?;
-    Ok(Arc::new(super::deliver::Factory::new(settings, |sdk| Box::new(live::Queues(aws_sdk_sqs::Client::new(sdk))))))
+    Ok(Arc::new(super::deliver::Factory::new(settings, |sdk| {
+        Box::new(live::SqsService(aws_sdk_sqs::Client::new(sdk)))
+    })))
 }
 
 #[cfg(feature = "aws")]
@@ -76,30 +78,34 @@ mod live {
     use litepost_core::UnavailableKind;
 
     use crate::brokers::aws::connection;
-    use crate::brokers::aws::deliver::{Answers, Service, by_place};
-    use crate::brokers::aws::errors::Failure;
+    use crate::brokers::aws::deliver::{BatchService, EntryResults, by_place};
+    use crate::brokers::aws::errors::AwsFailure;
     use crate::brokers::aws::keys::keeps_order;
-    use crate::brokers::aws::message::Entry;
+    use crate::brokers::aws::message::BatchEntry;
     use crate::inspect::InspectionFinding;
 
-    pub(super) struct Queues(pub(super) Client);
+    pub(super) struct SqsService(pub(super) Client);
 
-    impl Service for Queues {
-        fn send<'a>(&'a self, target: &'a str, entries: &'a [Entry]) -> BoxFuture<'a, Result<Answers, Failure>> {
+    impl BatchService for SqsService {
+        fn send<'a>(
+            &'a self,
+            target: &'a str,
+            entries: &'a [BatchEntry],
+        ) -> BoxFuture<'a, Result<EntryResults, AwsFailure>> {
             Box::pin(async move {
                 let made: Result<Vec<_>, _> =
                     entries.iter().enumerate().map(|(at, entry)| request(at, entry)).collect();
-                let made = made.map_err(|e| Failure::unanswered(UnavailableKind::Server, e.to_string()))?;
+                let made = made.map_err(|e| AwsFailure::unanswered(UnavailableKind::Server, e.to_string()))?;
                 let request = self.0.send_message_batch().queue_url(target).set_entries(Some(made));
                 let answer = request.send().await.map_err(|error| connection::failure(&error))?;
                 let taken = answer.successful().iter().map(|taken| (taken.id(), Ok(())));
                 let failed = answer.failed().iter();
-                let failed = failed.map(|e| (e.id(), Err(Failure::entry(e.code(), e.message(), e.sender_fault()))));
+                let failed = failed.map(|e| (e.id(), Err(AwsFailure::entry(e.code(), e.message(), e.sender_fault()))));
                 Ok(by_place(entries.len(), taken.chain(failed)))
             })
         }
 
-        fn look<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Failure>> {
+        fn look<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Result<Vec<InspectionFinding>, AwsFailure>> {
             Box::pin(async move {
                 let asked = self.0.get_queue_attributes().queue_url(url);
                 let asked = asked.attribute_names(QueueAttributeName::QueueArn).send().await;
@@ -116,7 +122,7 @@ mod live {
         }
     }
 
-    fn request(at: usize, entry: &Entry) -> Result<SendMessageBatchRequestEntry, BuildError> {
+    fn request(at: usize, entry: &BatchEntry) -> Result<SendMessageBatchRequestEntry, BuildError> {
         let mut request = SendMessageBatchRequestEntry::builder().id(at.to_string()).message_body(&entry.body);
         for (name, value) in &entry.attributes {
             let value = MessageAttributeValue::builder().data_type("String").string_value(value).build()?;

@@ -19,11 +19,11 @@ use crate::clock;
 /// How often a producer that is connecting checks whether its login was refused.
 const LOGIN_POLL: Duration = Duration::from_millis(500);
 
-/// librdkafka's own events: the last complaint.
+/// The last error that librdkafka reported.
 #[derive(Clone, Default)]
-pub(super) struct Complaints(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
+pub(super) struct LastClientError(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
 
-impl ClientContext for Complaints {
+impl ClientContext for LastClientError {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         // What matters comes as an error or a delivery report; this is for who debugs the connection.
         tracing::debug!(?level, facility, message, "librdkafka");
@@ -45,15 +45,15 @@ impl ClientContext for Complaints {
 /// An idempotent producer and the topics that it has found.
 pub(super) struct Producer {
     settings: Arc<Settings>,
-    inner: Option<FutureProducer<Complaints>>,
-    complaints: Complaints,
+    inner: Option<FutureProducer<LastClientError>>,
+    complaints: LastClientError,
     topics: HashSet<String>,
 }
 
 impl Producer {
     /// Makes one and waits until a broker has answered.
     pub(super) async fn connect(settings: Arc<Settings>) -> Result<Self, Unavailable> {
-        let complaints = Complaints::default();
+        let complaints = LastClientError::default();
         let inner = FutureProducer::from_config_and_context(&settings.config, complaints.clone()).map_err(|e| {
             let text = format!("{}: {}", settings.shown, errors::without_values(&e));
             Unavailable::new(UnavailableKind::Connect, text)
@@ -76,7 +76,7 @@ impl Producer {
     }
 
     /// The client itself.
-    pub(super) fn inner(&self) -> &FutureProducer<Complaints> {
+    pub(super) fn inner(&self) -> &FutureProducer<LastClientError> {
         self.inner.as_ref().expect("a producer is there until it is dropped")
     }
 
@@ -99,17 +99,17 @@ impl Producer {
             Some(Ok(None)) => RDKafkaErrorCode::UnknownTopicOrPartition,
             Some(Err(error)) => {
                 let code = error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail);
-                return Err(self.unavailable(errors::kind(code), &errors::told(code)));
+                return Err(self.unavailable(errors::kind(code), &errors::error_text(code)));
             }
             None => return Err(self.unavailable(UnavailableKind::Server, "the Kafka client has stopped")),
         };
         match errors::classify(error) {
-            errors::Class::Event(rejection) => Ok(Some(Rejection {
+            errors::ErrorScope::Event(rejection) => Ok(Some(Rejection {
                 message: format!("{}: topic {topic:?}: {}", self.settings.shown, rejection.message),
                 ..rejection
             })),
-            errors::Class::Destination(kind) => Err(self.unavailable(kind, &errors::told(error))),
-            errors::Class::Unsent => Ok(Some(Rejection::hold(errors::code(error), errors::told(error)))),
+            errors::ErrorScope::Destination(kind) => Err(self.unavailable(kind, &errors::error_text(error))),
+            errors::ErrorScope::Unsent => Ok(Some(Rejection::hold(errors::code(error), errors::error_text(error)))),
         }
     }
 
@@ -145,14 +145,14 @@ impl Producer {
     /// Runs what blocks on a thread for that; `None` when it could not end.
     pub(super) async fn blocking<T: Send + 'static>(
         &self,
-        run: impl FnOnce(&FutureProducer<Complaints>) -> T + Send + 'static,
+        run: impl FnOnce(&FutureProducer<LastClientError>) -> T + Send + 'static,
     ) -> Option<T> {
         let inner = self.inner().clone();
         tokio::task::spawn_blocking(move || run(&inner)).await.ok()
     }
 }
 
-impl Complaints {
+impl LastClientError {
     fn last(&self) -> Option<(RDKafkaErrorCode, String)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

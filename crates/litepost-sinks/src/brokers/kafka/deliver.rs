@@ -14,25 +14,25 @@ use rdkafka::producer::FutureRecord;
 use rdkafka::producer::future_producer::DeliveryFuture;
 
 use super::connection::{PURGE_MAX, Producer};
-use super::errors::{self, Class};
+use super::errors::{self, ErrorScope};
 use super::{Keyless, Settings};
-use crate::shared::message::Mapping;
-use crate::shared::windows::Windows;
+use crate::shared::message::MessageEncoder;
+use crate::shared::windows::SendWindows;
 use crate::sink::{Batch, Sink};
 
 /// One producer.
 pub(super) struct KafkaSink {
     settings: Arc<Settings>,
     producer: Producer,
-    mapping: Mapping,
+    mapping: MessageEncoder,
     ordering: Ordering,
 }
 
 /// The first event that the current producer sent for each Kafka topic and ordering group of a batch.
 type FirstEvents = HashMap<(String, OrderingGroup), usize>;
 
-/// What became of what was produced together.
-enum Report {
+/// The result of messages that were produced together.
+enum ProduceOutcome {
     Delivered,
     Failed(RDKafkaErrorCode),
     /// No report within the deadline, and none after everything was taken back.
@@ -40,12 +40,17 @@ enum Report {
 }
 
 impl KafkaSink {
-    pub(super) fn new(settings: Arc<Settings>, producer: Producer, mapping: Mapping, ordering: Ordering) -> Self {
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        producer: Producer,
+        mapping: MessageEncoder,
+        ordering: Ordering,
+    ) -> Self {
         Self { settings, producer, mapping, ordering }
     }
 
     async fn all(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let mut windows = Windows::new(&batch.events, self.ordering, usize::MAX);
+        let mut windows = SendWindows::new(&batch.events, self.ordering, usize::MAX);
         let (mut one_by_one, mut firsts) = (false, FirstEvents::new());
         loop {
             let window = windows.next(if one_by_one { 1 } else { usize::MAX }, batch);
@@ -58,16 +63,18 @@ impl KafkaSink {
             let mut outage = ended;
             for (at, report) in reports {
                 match report {
-                    Report::Delivered => windows.settle(at, Outcome::Delivered),
-                    Report::Failed(code) => match errors::classify(code) {
+                    ProduceOutcome::Delivered => windows.settle(at, Outcome::Delivered),
+                    ProduceOutcome::Failed(code) => match errors::classify(code) {
                         // A broker refuses a set of records as a whole: alone it is certain whose fault it is.
-                        Class::Event(rejection) if window.len() == 1 => windows.settle(at, self.rejected(rejection)),
-                        Class::Event(_) | Class::Unsent => unclear = true,
-                        Class::Destination(kind) => {
-                            outage.get_or_insert((kind, errors::told(code)));
+                        ErrorScope::Event(rejection) if window.len() == 1 => {
+                            windows.settle(at, self.rejected(rejection));
+                        }
+                        ErrorScope::Event(_) | ErrorScope::Unsent => unclear = true,
+                        ErrorScope::Destination(kind) => {
+                            outage.get_or_insert((kind, errors::error_text(code)));
                         }
                     },
-                    Report::None => {
+                    ProduceOutcome::None => {
                         let text = format!("no delivery report within {:?}", self.settings.delivery_timeout);
                         outage.get_or_insert((UnavailableKind::Timeout, text));
                     }
@@ -107,7 +114,7 @@ impl KafkaSink {
         &mut self,
         batch: &Batch,
         window: &[usize],
-        windows: &mut Windows,
+        windows: &mut SendWindows,
         firsts: &mut FirstEvents,
     ) -> (Vec<(usize, DeliveryFuture)>, Option<(UnavailableKind, String)>) {
         let mut sent = Vec::with_capacity(window.len());
@@ -147,10 +154,10 @@ impl KafkaSink {
                 // What is queued already leaves first; the rest is offered again.
                 Err(Err(RDKafkaErrorCode::QueueFull)) if !sent.is_empty() => return (sent, None),
                 Err(Err(code)) => match errors::classify(code) {
-                    Class::Event(rejection) => windows.settle(at, self.rejected(rejection)),
-                    Class::Destination(kind) => return (sent, Some((kind, errors::told(code)))),
+                    ErrorScope::Event(rejection) => windows.settle(at, self.rejected(rejection)),
+                    ErrorScope::Destination(kind) => return (sent, Some((kind, errors::error_text(code)))),
                     // The producer has been stopped by what was produced before.
-                    Class::Unsent => return (sent, None),
+                    ErrorScope::Unsent => return (sent, None),
                 },
                 Err(Ok(rejection)) => windows.settle(at, Outcome::Rejected(rejection)),
             }
@@ -189,7 +196,7 @@ impl KafkaSink {
     }
 
     /// Waits for every report; at the deadline everything without one is taken back.
-    async fn reports(&self, sent: Vec<(usize, DeliveryFuture)>) -> Vec<(usize, Report)> {
+    async fn reports(&self, sent: Vec<(usize, DeliveryFuture)>) -> Vec<(usize, ProduceOutcome)> {
         let (indices, futures): (Vec<usize>, Vec<DeliveryFuture>) = sent.into_iter().unzip();
         let mut all = Box::pin(join_all(futures));
         let mut reports = tokio::time::timeout(self.settings.delivery_timeout, &mut all).await;
@@ -199,16 +206,16 @@ impl KafkaSink {
             reports = tokio::time::timeout(PURGE_MAX, &mut all).await;
         }
         let Ok(reports) = reports else {
-            return indices.into_iter().map(|at| (at, Report::None)).collect();
+            return indices.into_iter().map(|at| (at, ProduceOutcome::None)).collect();
         };
         let read = reports.into_iter().map(|report| match report {
-            Ok(Ok(_)) => Report::Delivered,
+            Ok(Ok(_)) => ProduceOutcome::Delivered,
             Ok(Err((
                 KafkaError::MessageProduction(RDKafkaErrorCode::PurgeQueue | RDKafkaErrorCode::PurgeInflight),
                 _,
-            ))) if late => Report::None,
-            Ok(Err((error, _))) => Report::Failed(error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail)),
-            Err(_) => Report::None,
+            ))) if late => ProduceOutcome::None,
+            Ok(Err((error, _))) => ProduceOutcome::Failed(error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail)),
+            Err(_) => ProduceOutcome::None,
         });
         indices.into_iter().zip(read).collect()
     }

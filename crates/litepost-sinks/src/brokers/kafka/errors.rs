@@ -6,9 +6,8 @@
 use litepost_core::{Rejection, UnavailableKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 
-/// What an error concerns.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(super) enum ErrorScope {
     /// The record or its topic.
     Event(Rejection),
     /// The broker as a whole.
@@ -17,11 +16,11 @@ pub(super) enum Class {
     Unsent,
 }
 
-pub(super) fn classify(error: Code) -> Class {
-    let (code, text) = (code(error), told(error));
+pub(super) fn classify(error: Code) -> ErrorScope {
+    let (code, text) = (code(error), error_text(error));
     match error {
         Code::MessageSizeTooLarge | Code::MessageBatchTooLarge | Code::InvalidMessageSize | Code::InvalidTopic => {
-            Class::Event(Rejection::never(code, text))
+            ErrorScope::Event(Rejection::never(code, text))
         }
         // To be made, or to be allowed, by somebody else; which times a topic takes is one of its settings.
         // Hosted services report an exhausted quota as a policy violation.
@@ -31,10 +30,10 @@ pub(super) fn classify(error: Code) -> Class {
         | Code::UnknownTopicId
         | Code::TopicAuthorizationFailed
         | Code::PolicyViolation
-        | Code::InvalidTimestamp => Class::Event(Rejection::hold(code, text)),
-        Code::InvalidRecord | Code::InvalidMessage => Class::Event(Rejection::new(code, text)),
-        Code::PurgeQueue | Code::PurgeInflight | Code::Fatal | Code::GaplessGuarantee => Class::Unsent,
-        _ => Class::Destination(kind(error)),
+        | Code::InvalidTimestamp => ErrorScope::Event(Rejection::hold(code, text)),
+        Code::InvalidRecord | Code::InvalidMessage => ErrorScope::Event(Rejection::new(code, text)),
+        Code::PurgeQueue | Code::PurgeInflight | Code::Fatal | Code::GaplessGuarantee => ErrorScope::Unsent,
+        _ => ErrorScope::Destination(kind(error)),
     }
 }
 
@@ -60,7 +59,7 @@ pub(super) fn code(error: Code) -> String {
 }
 
 /// The error for people.
-pub(super) fn told(error: Code) -> String {
+pub(super) fn error_text(error: Code) -> String {
     format!("{error} ({})", code(error))
 }
 
@@ -81,9 +80,9 @@ mod tests {
     #[test]
     fn only_what_is_said_of_the_record_or_its_topic_is_a_rejection() {
         let word = |error| match classify(error) {
-            Class::Event(r) => format!("{:?}", r.retry),
-            Class::Destination(kind) => format!("{kind:?}"),
-            Class::Unsent => "unsent".into(),
+            ErrorScope::Event(r) => format!("{:?}", r.retry),
+            ErrorScope::Destination(kind) => format!("{kind:?}"),
+            ErrorScope::Unsent => "unsent".into(),
         };
         for (error, expected) in [
             (Code::MessageSizeTooLarge, format!("{:?}", RetryHint::Never)),

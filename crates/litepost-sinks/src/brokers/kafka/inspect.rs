@@ -11,12 +11,11 @@ use rdkafka::config::FromClientConfigAndContext as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::Producer as _;
 
-use super::connection::{Complaints, Producer};
+use super::connection::{LastClientError, Producer};
 use super::{Keyless, Settings, errors};
 use crate::inspect::InspectionFinding;
 
-/// A topic as the cluster's metadata has it.
-struct Topic {
+struct TopicMetadata {
     name: String,
     error: Option<RDKafkaErrorCode>,
     partitions: usize,
@@ -25,7 +24,10 @@ struct Topic {
 }
 
 /// Looks.
-pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<Vec<InspectionFinding>, Unavailable> {
+pub(super) async fn findings(
+    settings: &Arc<Settings>,
+    topics: &[String],
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     let producer = Producer::connect(Arc::clone(settings)).await?;
     let there = metadata(settings, &producer).await?;
     let mut found = Vec::new();
@@ -52,11 +54,11 @@ pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<
     Ok(found)
 }
 
-async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<Topic>, Unavailable> {
+async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<TopicMetadata>, Unavailable> {
     let timeout = settings.connect_timeout;
     let asked = producer.blocking(move |inner| {
         let metadata = inner.client().fetch_metadata(None, timeout)?;
-        let topics = metadata.topics().iter().map(|topic| Topic {
+        let topics = metadata.topics().iter().map(|topic| TopicMetadata {
             name: topic.name().to_owned(),
             error: topic.error().map(RDKafkaErrorCode::from),
             partitions: topic.partitions().len(),
@@ -68,17 +70,21 @@ async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<Topic>
         Some(Ok(topics)) => Ok(topics),
         Some(Err(error)) => {
             let code = error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail);
-            Err(producer.unavailable(errors::kind(code), &errors::told(code)))
+            Err(producer.unavailable(errors::kind(code), &errors::error_text(code)))
         }
         None => Err(producer.unavailable(UnavailableKind::Server, "the Kafka client has stopped")),
     }
 }
 
 /// Which topics there are for a template that only an event can fill.
-fn by_pattern<'a>(settings: &Settings, there: &'a [Topic], found: &mut Vec<InspectionFinding>) -> Vec<&'a Topic> {
+fn by_pattern<'a>(
+    settings: &Settings,
+    there: &'a [TopicMetadata],
+    found: &mut Vec<InspectionFinding>,
+) -> Vec<&'a TopicMetadata> {
     let pattern = settings.topic.with_every_value("*");
     let fits = TopicPattern::parse(&pattern);
-    let matching: Vec<&Topic> = there
+    let matching: Vec<&TopicMetadata> = there
         .iter()
         .filter(|topic| !topic.name.starts_with("__") && fits.as_ref().is_ok_and(|fits| fits.matches(&topic.name)))
         .collect();
@@ -110,10 +116,10 @@ fn missing(settings: &Settings, name: &str, found: &mut Vec<InspectionFinding>) 
     });
 }
 
-async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<InspectionFinding>) {
+async fn one(settings: &Settings, topic: &TopicMetadata, found: &mut Vec<InspectionFinding>) {
     let name = &topic.name;
     if let Some(error) = topic.error {
-        let message = format!("the topic {name} cannot be used: {}", errors::told(error));
+        let message = format!("the topic {name} cannot be used: {}", errors::error_text(error));
         found.push(InspectionFinding::broken(message, "check the topic and its permissions"));
         return;
     }
@@ -127,7 +133,7 @@ async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<InspectionFindi
     losses(topic, described.get(name), found);
 }
 
-fn losses(topic: &Topic, config: Option<&ConfigResource>, found: &mut Vec<InspectionFinding>) {
+fn losses(topic: &TopicMetadata, config: Option<&ConfigResource>, found: &mut Vec<InspectionFinding>) {
     let name = &topic.name;
     if topic.copies < 2 {
         let message = format!("the topic {name} has one replica: losing its broker loses acknowledged events");
@@ -166,11 +172,11 @@ fn setting<'a>(config: Option<&'a ConfigResource>, name: &str) -> Option<&'a str
 }
 
 /// The settings of the topics by name, as far as the broker shows them.
-async fn describe(settings: &Settings, topics: &[&Topic]) -> HashMap<String, ConfigResource> {
+async fn describe(settings: &Settings, topics: &[&TopicMetadata]) -> HashMap<String, ConfigResource> {
     if topics.is_empty() {
         return HashMap::new();
     }
-    let Ok(client) = AdminClient::from_config_and_context(&settings.config, Complaints::default()) else {
+    let Ok(client) = AdminClient::from_config_and_context(&settings.config, LastClientError::default()) else {
         return HashMap::new();
     };
     let options = AdminOptions::new().request_timeout(Some(settings.connect_timeout));

@@ -22,10 +22,10 @@ use rdkafka::ClientConfig;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
-use self::security::Brokers;
+use self::security::BrokerList;
 use crate::inspect::InspectionFinding;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -139,11 +139,11 @@ const OURS: [&str; 19] = [
 ];
 
 /// Kafka's rule for topics.
-static TOPIC: Rules = Rules {
+static TOPIC: NameRules = NameRules {
     what: "topic",
     bytes_max: 249,
     plain: |c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'),
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |topic| {
         if matches!(topic, "." | "..") {
             Err("Kafka reserves this name")
@@ -168,7 +168,7 @@ static HEADERS: HeaderRules = HeaderRules {
 struct Settings {
     /// The brokers, for messages.
     shown: String,
-    topic: Template,
+    topic: NameTemplate,
     messages: MessageSettings,
     keyless: Keyless,
     config: ClientConfig,
@@ -188,7 +188,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ("connect_timeout_ms", given.connect_timeout_ms, Some(600_000)),
         ("delivery_timeout_ms", given.delivery_timeout_ms, Some(600_000)),
     ])?;
-    let topic = Template::compile(&given.topic, &TOPIC).map_err(|e| error("topic", e.to_string()))?;
+    let topic = NameTemplate::compile(&given.topic, &TOPIC).map_err(|e| error("topic", e.to_string()))?;
     // Kafka compresses whole batches, and its consumers know of it.
     let messages = MessageSettings::new(given.format, &given.headers, &HEADERS, None)?;
     let config = config(&given, &brokers, &settings.destination)?;
@@ -205,7 +205,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }))
 }
 
-fn config(given: &Connection, brokers: &Brokers, destination: &str) -> Result<ClientConfig, SinkConfigError> {
+fn config(given: &Connection, brokers: &BrokerList, destination: &str) -> Result<ClientConfig, SinkConfigError> {
     let error = |key: &str, message: &str| SinkConfigError::new(format!("connection.{key}"), message);
     let mut config = ClientConfig::new();
     for (key, value) in &given.settings {
@@ -300,7 +300,7 @@ impl SinkFactory for Factory {
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
-        Box::pin(inspect::look(&self.settings, &context.topics))
+        Box::pin(inspect::findings(&self.settings, &context.topics))
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 
 /// The `brokers` setting without protocol prefixes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Brokers {
+pub(super) struct BrokerList {
     /// `host:port`, separated by commas.
     pub(super) addresses: String,
     /// Whether the prefixes ask for TLS.
@@ -14,9 +14,9 @@ pub(super) struct Brokers {
 }
 
 /// Accepts `SASL_SSL://host:9092` and `kafka+ssl://host:9096`, as hosted services print them.
-pub(super) fn brokers(given: &str) -> Result<Brokers, &'static str> {
+pub(super) fn brokers(given: &str) -> Result<BrokerList, &'static str> {
     const WRONG: &str = "must be host:port, or several separated by commas; SSL:// or SASL_SSL:// may precede each";
-    let mut brokers = Brokers { addresses: String::new(), tls: false };
+    let mut brokers = BrokerList { addresses: String::new(), tls: false };
     let mut plaintext = false;
     let mut addresses = Vec::new();
     for broker in given.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
@@ -61,7 +61,7 @@ mod tests {
             ("SASL_SSL://a:9092", "a:9092", true),
             ("kafka+ssl://a:9096,kafka+ssl://b:9096", "a:9096,b:9096", true),
         ] {
-            assert_eq!(brokers(given), Ok(Brokers { addresses: addresses.into(), tls }));
+            assert_eq!(brokers(given), Ok(BrokerList { addresses: addresses.into(), tls }));
         }
         for wrong in ["", " , ", "https://a", "SSL://a,PLAINTEXT://b", "SSL://user:secret@a"] {
             assert!(brokers(wrong).is_err(), "{wrong}");

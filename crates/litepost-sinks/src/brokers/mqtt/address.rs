@@ -11,7 +11,7 @@ const TLS_PORT: u16 = 8_883;
 
 /// Where the broker is, and the credentials that the URL contains.
 #[derive(Debug)]
-pub(super) struct Address {
+pub(super) struct BrokerAddress {
     pub(super) host: String,
     pub(super) port: u16,
     pub(super) tls: bool,
@@ -19,7 +19,7 @@ pub(super) struct Address {
     pub(super) password: Option<SecretString>,
 }
 
-pub(super) fn parse(url: &str) -> Result<Address, &'static str> {
+pub(super) fn parse(url: &str) -> Result<BrokerAddress, &'static str> {
     const WRONG: &str = "is not a URL such as mqtt://host:1883 or mqtts://host:8883";
     // Without a scheme, only the TLS port says whether the connection is encrypted.
     let implied = if !url.contains("://") && url.ends_with(&format!(":{TLS_PORT}")) { "mqtts://" } else { "" };
@@ -34,7 +34,7 @@ pub(super) fn parse(url: &str) -> Result<Address, &'static str> {
         return Err("must not have a path or query; set the topic in connection.topic");
     }
     let host = url.host_str().filter(|host| !host.is_empty()).ok_or(WRONG)?;
-    Ok(Address {
+    Ok(BrokerAddress {
         host: host.trim_matches(['[', ']']).to_owned(),
         port: url.port().unwrap_or(port),
         tls,

@@ -24,7 +24,7 @@ use super::{PACKET_MAX, Settings, Version, v3};
 use crate::sink::SinkContext;
 
 /// A client, what the broker allows, and why its connection ended.
-pub(super) struct Connected {
+pub(super) struct ConnectedClient {
     pub(super) client: AsyncClient,
     /// The largest packet that the broker takes, bytes.
     pub(super) packet_bytes_max: usize,
@@ -38,7 +38,10 @@ pub(super) struct Connected {
 ///
 /// Over 3.1.1, a broker may acknowledge and drop an oversized message. Unless the configuration states the limit, the same
 /// messages are sent over MQTT 5 if the broker speaks it. Subscribers see no difference.
-pub(super) async fn negotiate(settings: &Settings, context: &SinkContext) -> Result<Option<Connected>, Unavailable> {
+pub(super) async fn negotiate(
+    settings: &Settings,
+    context: &SinkContext,
+) -> Result<Option<ConnectedClient>, Unavailable> {
     if settings.version == Version::V5 {
         return connect(settings, context).await.map(Some);
     }
@@ -51,7 +54,7 @@ pub(super) async fn negotiate(settings: &Settings, context: &SinkContext) -> Res
 }
 
 /// Connects and waits for the broker's CONNACK.
-pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Result<Connected, Unavailable> {
+pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Result<ConnectedClient, Unavailable> {
     let (client, mut events) =
         AsyncClient::builder(options(settings, context)?).capacity(settings.width.window).build();
     let acknowledged = tokio::time::timeout(settings.connect_timeout, greeting(&mut events)).await;
@@ -75,7 +78,7 @@ pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Resul
     let packet_max = limits.and_then(|p| p.max_packet_size).and_then(|max| usize::try_from(max).ok());
     let packet_bytes_max = packet_max.unwrap_or(usize::MAX).min(settings.packet_bytes_max);
     let (sender, trouble) = watch::channel(None);
-    let tell = Teller(shown(settings));
+    let tell = ErrorReporter(shown(settings));
     let refusal = Arc::new(OnceLock::new());
     let refused = Arc::clone(&refusal);
     let driver = tokio::spawn(async move {
@@ -89,7 +92,7 @@ pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Resul
             }
         }
     });
-    Ok(Connected { client, packet_bytes_max, trouble, refusal, driver: AbortOnDropHandle::new(driver) })
+    Ok(ConnectedClient { client, packet_bytes_max, trouble, refusal, driver: AbortOnDropHandle::new(driver) })
 }
 
 /// Opens a connection and completes its TLS handshake, without logging in.
@@ -175,13 +178,13 @@ pub(super) fn shown(settings: &Settings) -> String {
 }
 
 fn unavailable(settings: &Settings, error: &ConnectionError) -> Unavailable {
-    Teller(shown(settings)).unavailable(error)
+    ErrorReporter(shown(settings)).unavailable(error)
 }
 
-/// Tells of errors of the connection, with the broker's name.
-struct Teller(String);
+/// Adds the broker's name to connection errors.
+struct ErrorReporter(String);
 
-impl Teller {
+impl ErrorReporter {
     /// The rejection, when the error says that a message is wrong. It does not say which.
     fn refusal(&self, error: &ConnectionError) -> Option<Rejection> {
         const TOO_LARGE: u8 = DisconnectReasonCode::PacketTooLarge as u8;

@@ -12,10 +12,10 @@ use rumqttc::mqttbytes::v5::{PubAckReason, PubCompReason, PubRecReason, PublishP
 use rumqttc::{PublishNotice, PublishNoticeError, PublishOptions, PublishResult, QoS};
 use tokio::sync::watch;
 
-use super::connection::{self, Connected, shown};
+use super::connection::{self, ConnectedClient, shown};
 use super::{NoSubscriber, Settings, Version};
 use crate::shared::lines::side_by_side;
-use crate::shared::message::{CONTENT_ENCODING, Mapping};
+use crate::shared::message::{CONTENT_ENCODING, MessageEncoder};
 use crate::sink::{Batch, Sink, SinkContext};
 
 /// How long a stop waits for the good-bye to leave.
@@ -26,22 +26,26 @@ const CAUSE_MAX: Duration = Duration::from_secs(1);
 /// One connection.
 pub(super) struct MqttSink {
     settings: Arc<Settings>,
-    connected: Connected,
-    mapping: Mapping,
+    connected: ConnectedClient,
+    mapping: MessageEncoder,
     context: SinkContext,
     /// The weight of the largest event that the broker has accepted.
     largest_accepted: usize,
 }
 
-/// What is published for an event.
-struct Outgoing {
+struct OutgoingMessage {
     topic: String,
     properties: PublishProperties,
     body: bytes::Bytes,
 }
 
 impl MqttSink {
-    pub(super) fn new(settings: Arc<Settings>, connected: Connected, mapping: Mapping, context: &SinkContext) -> Self {
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        connected: ConnectedClient,
+        mapping: MessageEncoder,
+        context: &SinkContext,
+    ) -> Self {
         Self { settings, connected, mapping, context: context.clone(), largest_accepted: 0 }
     }
 
@@ -100,7 +104,7 @@ impl MqttSink {
         }
     }
 
-    fn message(&self, event: &EventRef) -> Result<Outgoing, Rejection> {
+    fn message(&self, event: &EventRef) -> Result<OutgoingMessage, Rejection> {
         let topic = self.settings.topic.render(event)?;
         let (properties, body) = if self.settings.version == Version::V3 {
             (PublishProperties::default(), self.mapping.body(event).0)
@@ -121,7 +125,7 @@ impl MqttSink {
             let text = format!("the packet has {size} bytes; {} accepts at most {most}", shown(&self.settings));
             return Err(Rejection::never("0x95", text));
         }
-        Ok(Outgoing { topic, properties, body })
+        Ok(OutgoingMessage { topic, properties, body })
     }
 
     async fn acknowledged(&self, notice: PublishNotice) -> Outcome {

@@ -9,7 +9,10 @@ use crate::sink::SinkContext;
 
 /// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
 /// broker makes them as they are published to.
-pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<InspectionFinding>, Unavailable> {
+pub(super) async fn findings(
+    settings: &Settings,
+    context: &SinkContext,
+) -> Result<Vec<InspectionFinding>, Unavailable> {
     let is_3_1_1 = if settings.exact_client_id.is_some() {
         // Any login could end the relay's connection, because some brokers derive the client ID from the credentials.
         reach(settings).await?;

@@ -22,12 +22,12 @@ use litepost_core::{EventRef, Rejection, Unavailable};
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use self::address::Address;
+use self::address::BrokerAddress;
 use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
-use crate::shared::lines::Width;
+use crate::shared::lines::InFlightLimits;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -161,7 +161,7 @@ struct Settings {
     port: u16,
     tls: bool,
     version: Version,
-    topic: Template,
+    topic: NameTemplate,
     exactly_once: bool,
     retain: bool,
     no_subscriber: NoSubscriber,
@@ -172,7 +172,7 @@ struct Settings {
     exact_client_id: Option<String>,
     tls_root_cert: Option<PathBuf>,
     tls_client: Option<(PathBuf, PathBuf)>,
-    width: Width,
+    width: InFlightLimits,
     connect_timeout: Duration,
     keep_alive_s: u16,
 }
@@ -184,11 +184,11 @@ fn is_refused(c: char) -> bool {
 }
 
 /// What a topic may look like. A value is one level at most, or a part of one.
-static TOPIC: Rules = Rules {
+static TOPIC: NameRules = NameRules {
     what: "topic",
     bytes_max: 65_535,
     plain: |c| !is_refused(c) && !matches!(c, '/' | '+' | '#'),
-    otherwise: Otherwise::Percent,
+    otherwise: EscapePolicy::Percent,
     check: |topic| {
         if topic.contains(['+', '#']) {
             Err("wildcards are not allowed")
@@ -218,7 +218,7 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
     let error = |key: &str, message: &str| SinkConfigError::new(format!("connection.{key}"), message);
-    let Address { host, port, tls, user, password } =
+    let BrokerAddress { host, port, tls, user, password } =
         address::parse(given.url.expose()).map_err(|message| error("url", message))?;
     settings::within([
         ("window", given.window as u64, Some(WINDOW_MAX as u64)),
@@ -241,7 +241,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         (None, Some(_)) => return Err(error("user", "is required when password is set")),
     };
     let tls_root_cert = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
-    let topic = Template::compile(&given.topic, &TOPIC).map_err(|e| error("topic", &e.to_string()))?;
+    let topic = NameTemplate::compile(&given.topic, &TOPIC).map_err(|e| error("topic", &e.to_string()))?;
     if given.version == Version::V3 {
         fits_3_1_1(given.format, given.no_subscriber, &given.headers, given.compression.is_some(), &topic)?;
     }
@@ -263,7 +263,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             exact_client_id: given.exact_client_id,
             tls_root_cert,
             tls_client,
-            width: Width { window: given.window, depth: given.per_key_in_flight },
+            width: InFlightLimits { window: given.window, depth: given.per_key_in_flight },
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
             keep_alive_s: given.keep_alive_s,
         }),
@@ -286,7 +286,7 @@ fn fits_3_1_1(
     no_subscriber: NoSubscriber,
     headers: &BTreeMap<String, String>,
     compressed: bool,
-    topic: &Template,
+    topic: &NameTemplate,
 ) -> Result<(), SinkConfigError> {
     let error = |key: &str, message: &str| Err(SinkConfigError::new(format!("connection.{key}"), message));
     match format {
@@ -326,7 +326,7 @@ impl SinkFactory for Factory {
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
-        Box::pin(inspect::look(&self.settings, context))
+        Box::pin(inspect::findings(&self.settings, context))
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -375,12 +375,12 @@ mod tests {
     fn a_value_cannot_change_a_topic() {
         let mut event = litepost_core::Event::new(litepost_core::Seq(1), "i", "t", "");
         event.key = Some("a/b+#$%".into());
-        let topic = Template::compile("x/{key}", &TOPIC).unwrap();
+        let topic = NameTemplate::compile("x/{key}", &TOPIC).unwrap();
         assert_eq!(topic.render(&event.clone().into()).unwrap(), "x/a%2Fb%2B%23$%25");
         for wrong in ["x/+", "x/#", "$SYS/{key}", "a\u{0}b"] {
-            assert!(Template::compile(wrong, &TOPIC).is_err(), "{wrong}");
+            assert!(NameTemplate::compile(wrong, &TOPIC).is_err(), "{wrong}");
         }
         event.key = Some("$SYS".into());
-        assert!(Template::compile("{key}", &TOPIC).unwrap().render(&event.into()).is_err());
+        assert!(NameTemplate::compile("{key}", &TOPIC).unwrap().render(&event.into()).is_err());
     }
 }

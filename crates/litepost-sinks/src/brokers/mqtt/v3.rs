@@ -20,27 +20,27 @@ use super::connection::{self, client_id, shown, tls};
 use super::deliver::{GOODBYE_MAX, broken, varint};
 use super::{PACKET_MAX, Settings};
 use crate::shared::lines::side_by_side;
-use crate::shared::message::Mapping;
+use crate::shared::message::MessageEncoder;
 use crate::sink::{Batch, Sink, SinkContext};
 
 /// One connection.
 pub(super) struct Mqtt3Sink {
     settings: Arc<Settings>,
-    link: Link,
-    mapping: Mapping,
+    link: Mqtt3Client,
+    mapping: MessageEncoder,
     context: SinkContext,
     /// The connection has ended because of an oversized packet; the broker itself is available.
     refused: bool,
 }
 
 /// A client, and why its connection ended.
-pub(super) struct Link {
+pub(super) struct Mqtt3Client {
     client: AsyncClient,
     trouble: watch::Receiver<Option<Unavailable>>,
     driver: AbortOnDropHandle<()>,
 }
 
-impl Link {
+impl Mqtt3Client {
     pub(super) async fn close(&mut self) {
         let _ = self.client.disconnect().await;
         let _ = tokio::time::timeout(GOODBYE_MAX, &mut self.driver).await;
@@ -50,7 +50,7 @@ impl Link {
 /// Makes a sink with a new connection.
 pub(super) async fn connect(
     settings: Arc<Settings>,
-    mapping: Mapping,
+    mapping: MessageEncoder,
     context: &SinkContext,
 ) -> Result<Mqtt3Sink, Unavailable> {
     let link = open(&settings, context).await?;
@@ -58,7 +58,7 @@ pub(super) async fn connect(
 }
 
 /// Connects and waits for the broker's CONNACK.
-pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<Link, Unavailable> {
+pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<Mqtt3Client, Unavailable> {
     let options = options(settings, context)?;
     let (client, mut events) = AsyncClient::builder(options).capacity(settings.width.window).build();
     // The library has its own limit, in whole seconds. It also applies to each write, so it is never lowered.
@@ -82,7 +82,7 @@ pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<L
             }
         }
     }));
-    Ok(Link { client, trouble, driver })
+    Ok(Mqtt3Client { client, trouble, driver })
 }
 
 async fn greeting(events: &mut EventLoop) -> Result<(), ConnectionError> {

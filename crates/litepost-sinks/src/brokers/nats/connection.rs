@@ -17,15 +17,15 @@ use super::{Credentials, Settings};
 /// An address where nobody listens: what the client may reconnect to.
 const NOWHERE: &str = "nats://127.0.0.1:0";
 
-/// A client, its stream context, and what the server has complained of.
-pub(super) struct Connected {
+/// A client, its JetStream context, and the server's last error.
+pub(super) struct ConnectedClient {
     pub(super) context: jetstream::Context,
     pub(super) trouble: watch::Receiver<Option<Unavailable>>,
     api_denied: Arc<Notify>,
     is_api_closed: AtomicBool,
 }
 
-impl Connected {
+impl ConnectedClient {
     /// Waits for a request to JetStream's API. `None` if the user may not send it; delivery does not need that permission.
     pub(super) async fn ask<T>(&self, request: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
@@ -52,7 +52,7 @@ impl Connected {
     }
 }
 
-pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailable> {
+pub(super) async fn connect(settings: &Settings) -> Result<ConnectedClient, Unavailable> {
     litepost_connect::tls::ensure_provider();
     let (sender, trouble) = watch::channel(None);
     let shown = settings.shown.clone();
@@ -86,7 +86,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
         .max_ack_inflight(super::WINDOW_MAX)
         .backpressure_on_inflight(true)
         .build(client);
-    Ok(Connected { context, trouble, api_denied, is_api_closed: AtomicBool::new(false) })
+    Ok(ConnectedClient { context, trouble, api_denied, is_api_closed: AtomicBool::new(false) })
 }
 
 async fn options(settings: &Settings) -> Result<ConnectOptions, Unavailable> {

@@ -14,12 +14,12 @@ use futures_util::future::{BoxFuture, Either, select};
 use litepost_core::{EventRef, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 
 use super::Settings;
-use super::connection::{self, Connected, unavailable};
-use super::stream::{self, Known};
+use super::connection::{self, ConnectedClient, unavailable};
+use super::stream::{self, StreamStatus};
 use super::subjects::overlap;
 use crate::clock;
 use crate::shared::lines::in_turn;
-use crate::shared::message::{CONTENT_ENCODING, Mapping, sender};
+use crate::shared::message::{CONTENT_ENCODING, MessageEncoder, sender};
 use crate::sink::{Batch, Sink, SinkContext};
 
 /// For this long, the check after a batch also serves as the check before the next one.
@@ -28,10 +28,10 @@ const CHECK_REUSE_MAX: Duration = Duration::from_millis(50);
 /// One connection.
 pub(super) struct NatsSink {
     settings: Arc<Settings>,
-    connected: Connected,
-    stream: Known,
+    connected: ConnectedClient,
+    stream: StreamStatus,
     checked_at: Instant,
-    mapping: Mapping,
+    mapping: MessageEncoder,
     ordering: Ordering,
     /// Follows an event's id in its message id.
     sender: String,
@@ -40,9 +40,9 @@ pub(super) struct NatsSink {
 impl NatsSink {
     pub(super) fn new(
         settings: Arc<Settings>,
-        connected: Connected,
-        stream: Known,
-        mapping: Mapping,
+        connected: ConnectedClient,
+        stream: StreamStatus,
+        mapping: MessageEncoder,
         of: &SinkContext,
     ) -> Self {
         Self {
@@ -71,7 +71,7 @@ impl NatsSink {
         if clock::instant().duration_since(self.checked_at) > CHECK_REUSE_MAX {
             self.check().await.map_err(Unavailable::unsent)?;
         }
-        if matches!(&self.stream, Known::NeedsInterest(interests) if interests.is_empty()) {
+        if matches!(&self.stream, StreamStatus::NeedsInterest(interests) if interests.is_empty()) {
             let why =
                 "has interest retention and no consumer, so it would discard every event; create a durable consumer";
             return Err(self.stream_problem(why).unsent());
@@ -130,7 +130,7 @@ impl NatsSink {
     fn message_id(&self, event: &EventRef, subject: &str) -> Result<String, Rejection> {
         // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
         let id = format!("{}@{}", event.id, self.sender);
-        let Known::NeedsInterest(interests) = &self.stream else { return Ok(id) };
+        let StreamStatus::NeedsInterest(interests) = &self.stream else { return Ok(id) };
         let why = "the stream has interest retention and no consumer for this subject, so it would discard the event";
         let interest = interests.iter().find(|interest| overlap(subject, &interest.filter));
         // The stream also remembers the id of a discarded message, and would call the copy for a new consumer a duplicate.
@@ -186,7 +186,7 @@ impl NatsSink {
                 return Outcome::Rejected(Rejection::never("too_large", describe(error)));
             }
             PublishErrorKind::StreamNotFound => {
-                if let Known::Unseen(why) = &self.stream {
+                if let StreamStatus::Unseen(why) = &self.stream {
                     let message = format!("{}: {why}", self.settings.shown);
                     return Outcome::Unavailable(Unavailable::new(UnavailableKind::Server, message));
                 }

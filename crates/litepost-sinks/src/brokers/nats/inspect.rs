@@ -6,8 +6,8 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy, RetentionPolicy, Stor
 use litepost_core::Unavailable;
 
 use super::Settings;
-use super::connection::{self, Connected};
-use super::stream::{self, Found};
+use super::connection::{self, ConnectedClient};
+use super::stream::{self, StreamLookup};
 use super::subjects::{overlap, wildcard};
 use crate::inspect::InspectionFinding;
 
@@ -17,13 +17,13 @@ const UNCHECKED: &str =
 const ON_A_LEAF: &str = "if this server is a leaf node and the stream is on its hub, set connection.create_stream = false: \
     a second stream here would acknowledge events that the hub never receives";
 
-pub(super) async fn look(settings: &Settings, topics: &[String]) -> Result<Vec<InspectionFinding>, Unavailable> {
+pub(super) async fn findings(settings: &Settings, topics: &[String]) -> Result<Vec<InspectionFinding>, Unavailable> {
     let connected = connection::connect(settings).await?;
     let name = &settings.stream;
     let stream = match stream::find(settings, &connected).await? {
-        Found::Stream(stream) => stream,
-        Found::Missing => return Ok(vec![missing(settings, &connected)]),
-        Found::Unknown(why) => {
+        StreamLookup::Stream(stream) => stream,
+        StreamLookup::Missing => return Ok(vec![missing(settings, &connected)]),
+        StreamLookup::Unknown(why) => {
             return Ok(vec![InspectionFinding::weaker(format!("the stream {name} was not checked: {why}"), UNCHECKED)]);
         }
     };
@@ -40,7 +40,7 @@ pub(super) async fn look(settings: &Settings, topics: &[String]) -> Result<Vec<I
     Ok(found)
 }
 
-fn missing(settings: &Settings, connected: &Connected) -> InspectionFinding {
+fn missing(settings: &Settings, connected: &ConnectedClient) -> InspectionFinding {
     let name = &settings.stream;
     if let Some(domain) = connected.domain() {
         let message = format!(
@@ -99,7 +99,7 @@ fn losses(config: &Config) -> Vec<InspectionFinding> {
 
 async fn interest(
     settings: &Settings,
-    connected: &Connected,
+    connected: &ConnectedClient,
     stream: &Stream,
     subjects: &[String],
 ) -> Result<Vec<InspectionFinding>, Unavailable> {

@@ -26,9 +26,9 @@ use serde::Deserialize;
 use self::deliver::NatsSink;
 use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
-use crate::shared::lines::Width;
+use crate::shared::lines::InFlightLimits;
 use crate::shared::message::{self, Body, HeaderRules, MessageSettings};
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -132,24 +132,24 @@ struct Settings {
     /// The servers as people may see them: hosts and ports.
     shown: String,
     stream: String,
-    subject: Template,
+    subject: NameTemplate,
     create_stream: bool,
     messages: MessageSettings,
     credentials: Credentials,
     tls_root_cert: Option<PathBuf>,
     tls_client: Option<(PathBuf, PathBuf)>,
     tls_required: bool,
-    width: Width,
+    width: InFlightLimits,
     connect_timeout: Duration,
     ack_timeout: Duration,
 }
 
 /// What a subject may look like. A value is one token at most: what separates tokens is escaped.
-static SUBJECT: Rules = Rules {
+static SUBJECT: NameRules = NameRules {
     what: "subject",
     bytes_max: 1_024,
     plain: |c| !c.is_whitespace() && !c.is_control() && !matches!(c, '.' | '*' | '>'),
-    otherwise: Otherwise::Percent,
+    otherwise: EscapePolicy::Percent,
     check: |subject| {
         if subject.split('.').any(str::is_empty) {
             Err("a token between dots is empty")
@@ -196,7 +196,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         settings: Arc::new(Settings {
             destination: Arc::clone(&settings.destination),
             shown: shown(&servers),
-            subject: Template::compile(&given.subject, &SUBJECT).map_err(|e| error("subject", e.to_string()))?,
+            subject: NameTemplate::compile(&given.subject, &SUBJECT).map_err(|e| error("subject", e.to_string()))?,
             messages: MessageSettings::new(given.format, &given.headers, &HEADERS, given.compression)?,
             credentials: credentials(
                 &given,
@@ -213,7 +213,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
                 given.tls_client_key.as_deref(),
             )?,
             tls_required: given.tls_required,
-            width: Width { window: given.window, depth: given.per_key_in_flight },
+            width: InFlightLimits { window: given.window, depth: given.per_key_in_flight },
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
             ack_timeout: Duration::from_millis(given.ack_timeout_ms),
         }),
@@ -287,7 +287,7 @@ impl SinkFactory for Factory {
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
-        Box::pin(inspect::look(&self.settings, &context.topics))
+        Box::pin(inspect::findings(&self.settings, &context.topics))
     }
 }
 

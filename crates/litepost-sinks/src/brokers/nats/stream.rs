@@ -10,11 +10,10 @@ use futures_util::TryStreamExt as _;
 use litepost_core::{Unavailable, UnavailableKind};
 
 use super::Settings;
-use super::connection::{Connected, unavailable};
+use super::connection::{ConnectedClient, unavailable};
 use super::subjects::wildcard;
 
-/// What the API says about the stream.
-pub(super) enum Found {
+pub(super) enum StreamLookup {
     Stream(Box<Stream>),
     /// The server's own JetStream does not have it.
     Missing,
@@ -22,16 +21,16 @@ pub(super) enum Found {
     Unknown(&'static str),
 }
 
-pub(super) async fn find(settings: &Settings, connected: &Connected) -> Result<Found, Unavailable> {
+pub(super) async fn find(settings: &Settings, connected: &ConnectedClient) -> Result<StreamLookup, Unavailable> {
     let error = match connected.ask(connected.context.get_stream(&settings.stream)).await {
-        Some(Ok(stream)) => return Ok(Found::Stream(Box::new(stream))),
+        Some(Ok(stream)) => return Ok(StreamLookup::Stream(Box::new(stream))),
         Some(Err(error)) => error,
-        None => return Ok(Found::Unknown("the user may not use the JetStream API")),
+        None => return Ok(StreamLookup::Unknown("the user may not use the JetStream API")),
     };
     let disabled = [ErrorCode::JETSTREAM_NOT_ENABLED, ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT];
     match error.kind() {
         GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => {
-            Ok(Found::Missing)
+            Ok(StreamLookup::Missing)
         }
         GetStreamErrorKind::JetStream(answer) if !disabled.contains(&answer.error_code()) => {
             Err(unavailable(settings, UnavailableKind::Server, &error))
@@ -41,12 +40,12 @@ pub(super) async fn find(settings: &Settings, connected: &Connected) -> Result<F
             let is_late = cause.is_some_and(|cause| cause.kind() == RequestErrorKind::TimedOut);
             Err(unavailable(settings, if is_late { UnavailableKind::Timeout } else { UnavailableKind::Server }, &error))
         }
-        _ => Ok(Found::Unknown("JetStream is not enabled here")),
+        _ => Ok(StreamLookup::Unknown("JetStream is not enabled here")),
     }
 }
 
 /// Why `create_stream` does not create the missing stream, and what to do instead.
-pub(super) fn obstacle(settings: &Settings, connected: &Connected) -> Option<(String, &'static str)> {
+pub(super) fn obstacle(settings: &Settings, connected: &ConnectedClient) -> Option<(String, &'static str)> {
     let subjects = wildcard(&settings.subject);
     if let Some(domain) = connected.domain() {
         let why = format!("it may exist outside the JetStream domain {domain}, so create_stream does not create it");
@@ -60,16 +59,16 @@ pub(super) fn obstacle(settings: &Settings, connected: &Connected) -> Option<(St
 }
 
 /// What a connection knows about its stream.
-pub(super) enum Known {
+pub(super) enum StreamStatus {
     /// It stores every message that it acknowledges, as far as the API shows.
     Stores { created: String },
     /// It discards a message that no consumer is interested in, and acknowledges it.
-    NeedsInterest(Vec<Interest>),
+    NeedsInterest(Vec<ConsumerFilter>),
     /// Only an acknowledgement can show that it exists. The text explains a missing one.
     Unseen(String),
 }
 
-impl Known {
+impl StreamStatus {
     /// Whether the stream has kept the messages that it acknowledged since `earlier`.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         match (self, earlier) {
@@ -83,13 +82,13 @@ impl Known {
 
 /// A subject filter of a durable consumer.
 #[derive(PartialEq, Eq)]
-pub(super) struct Interest {
+pub(super) struct ConsumerFilter {
     pub(super) filter: String,
     /// When the consumer was created.
     created: String,
 }
 
-impl Interest {
+impl ConsumerFilter {
     /// Distinguishes the consumer from its successors. It omits the fraction of a second, which a server's restart can change.
     pub(super) fn mark(&self) -> String {
         self.created.chars().take_while(|c| *c != '.').filter(char::is_ascii_digit).collect()
@@ -97,24 +96,24 @@ impl Interest {
 }
 
 /// Finds the stream, and creates it if that is wanted and safe.
-pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Result<Known, Unavailable> {
+pub(super) async fn prepare(settings: &Settings, connected: &ConnectedClient) -> Result<StreamStatus, Unavailable> {
     let name = &settings.stream;
-    let stores = |stream: &Stream| Known::Stores { created: stream.cached_info().created.to_string() };
+    let stores = |stream: &Stream| StreamStatus::Stores { created: stream.cached_info().created.to_string() };
     Ok(match find(settings, connected).await? {
-        Found::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
-            interests(settings, connected, &stream).await?.map_or_else(|| stores(&stream), Known::NeedsInterest)
+        StreamLookup::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
+            interests(settings, connected, &stream).await?.map_or_else(|| stores(&stream), StreamStatus::NeedsInterest)
         }
-        Found::Stream(stream) => stores(&stream),
-        Found::Unknown(why) => {
+        StreamLookup::Stream(stream) => stores(&stream),
+        StreamLookup::Unknown(why) => {
             connected.stop_asking();
-            Known::Unseen(format!("the stream {name:?} does not answer, and {why}"))
+            StreamStatus::Unseen(format!("the stream {name:?} does not answer, and {why}"))
         }
-        Found::Missing if !settings.create_stream => {
-            Known::Unseen(format!("there is no stream {name:?}; create it, or set create_stream = true"))
+        StreamLookup::Missing if !settings.create_stream => {
+            StreamStatus::Unseen(format!("there is no stream {name:?}; create it, or set create_stream = true"))
         }
-        Found::Missing => {
+        StreamLookup::Missing => {
             if let Some((why, hint)) = obstacle(settings, connected) {
-                return Ok(Known::Unseen(format!("the stream {name:?} does not answer; {why}; {hint}")));
+                return Ok(StreamStatus::Unseen(format!("the stream {name:?} does not answer; {why}; {hint}")));
             }
             let config =
                 Config { name: name.clone(), subjects: vec![wildcard(&settings.subject)], ..Config::default() };
@@ -131,9 +130,9 @@ pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Resul
 /// the user may not list them.
 pub(super) async fn interests(
     settings: &Settings,
-    connected: &Connected,
+    connected: &ConnectedClient,
     stream: &Stream,
-) -> Result<Option<Vec<Interest>>, Unavailable> {
+) -> Result<Option<Vec<ConsumerFilter>>, Unavailable> {
     let Some(listed) = connected.ask(stream.consumers().try_collect::<Vec<_>>()).await else { return Ok(None) };
     let mut listed = listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
     listed.sort_by_key(|consumer| consumer.created);
@@ -144,7 +143,7 @@ pub(super) async fn interests(
             filters.push(if one.is_empty() { ">".to_owned() } else { one });
         }
         let created = consumer.created.to_string();
-        interests.extend(filters.into_iter().map(|filter| Interest { filter, created: created.clone() }));
+        interests.extend(filters.into_iter().map(|filter| ConsumerFilter { filter, created: created.clone() }));
     }
     Ok(Some(interests))
 }

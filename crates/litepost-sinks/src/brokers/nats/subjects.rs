@@ -1,9 +1,9 @@
 //! Subjects with wildcards.
 
-use crate::shared::template::Template;
+use crate::shared::template::NameTemplate;
 
 /// The subjects that a template can have: a token with a value in it is any token.
-pub(super) fn wildcard(subject: &Template) -> String {
+pub(super) fn wildcard(subject: &NameTemplate) -> String {
     // A control character stands in no subject, so it marks the values.
     const MARK: &str = "\u{1}";
     let tokens = subject.with_every_value(MARK);
@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn a_template_names_the_subjects_of_its_stream() {
         for (template, subjects) in [("{topic}", "*"), ("a.b", "a.b"), ("a.x-{key}.{type|t}.z", "a.*.*.z")] {
-            let template = Template::compile(template, &super::super::SUBJECT).unwrap();
+            let template = NameTemplate::compile(template, &super::super::SUBJECT).unwrap();
             assert_eq!(wildcard(&template), subjects);
         }
     }

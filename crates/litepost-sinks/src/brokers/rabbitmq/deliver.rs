@@ -12,10 +12,10 @@ use lapin::{Channel, Confirmation, ErrorKind};
 use litepost_core::{Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 
 use super::errors::{self, code};
-use super::message::{Outgoing, outgoing};
+use super::message::{OutgoingMessage, outgoing};
 use super::{Settings, Unroutable};
-use crate::shared::message::Mapping;
-use crate::shared::windows::Windows;
+use crate::shared::message::MessageEncoder;
+use crate::shared::windows::SendWindows;
 use crate::sink::{Batch, Sink, SinkContext};
 
 /// Most events of one window: what the broker and the client hold unconfirmed.
@@ -26,20 +26,20 @@ pub(super) struct Publisher {
     settings: Arc<Settings>,
     connection: lapin::Connection,
     channel: Channel,
-    mapping: Mapping,
+    mapping: MessageEncoder,
     ordering: Ordering,
 }
 
-/// Why a window did not get all its answers.
-enum Broken {
+/// Why some confirmations of a window did not arrive.
+enum ConfirmFailure {
     /// The broker has closed the channel for one of the window's events; the connection lives.
     Channel(lapin::Error),
     /// The connection is gone.
     Connection(Unavailable),
 }
 
-/// A message that came back: the broker's code and text.
-type Returned = (u16, String);
+/// The broker's code and text for a returned message.
+type ReturnReason = (u16, String);
 
 impl Publisher {
     pub(super) async fn open(
@@ -53,7 +53,7 @@ impl Publisher {
     }
 
     async fn all(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let mut lines = Windows::new(&batch.events, self.ordering, self.settings.per_key_in_flight);
+        let mut lines = SendWindows::new(&batch.events, self.ordering, self.settings.per_key_in_flight);
         // Exchanges that turned out to be missing, with what the broker said.
         let mut missing: HashMap<String, Rejection> = HashMap::new();
         let mut one_by_one = false;
@@ -65,13 +65,13 @@ impl Publisher {
             let sent = self.prepare(batch, &window, &missing, &mut lines);
             match self.publish(&sent, &mut lines).await {
                 Ok(()) => {}
-                Err(Broken::Connection(trouble)) => {
+                Err(ConfirmFailure::Connection(trouble)) => {
                     for (at, _) in sent.iter().filter(|(at, _)| !lines.is_settled(*at)).collect::<Vec<_>>() {
                         lines.settle(*at, Outcome::Unavailable(trouble.clone()));
                     }
                     return lines.outcomes();
                 }
-                Err(Broken::Channel(error)) => {
+                Err(ConfirmFailure::Channel(error)) => {
                     // Which event it was is only certain when there was no other.
                     if let [(at, message)] = sent.as_slice() {
                         let outcome = self.closed_for(&error);
@@ -100,8 +100,8 @@ impl Publisher {
         batch: &Batch,
         window: &[usize],
         missing: &HashMap<String, Rejection>,
-        lines: &mut Windows,
-    ) -> Vec<(usize, Outgoing)> {
+        lines: &mut SendWindows,
+    ) -> Vec<(usize, OutgoingMessage)> {
         let mut sent = Vec::with_capacity(window.len());
         let frame_max = self.connection.configuration().frame_max() as usize;
         for &at in window {
@@ -117,7 +117,7 @@ impl Publisher {
     }
 
     /// Publishes and waits for every answer.
-    async fn publish(&self, sent: &[(usize, Outgoing)], lines: &mut Windows) -> Result<(), Broken> {
+    async fn publish(&self, sent: &[(usize, OutgoingMessage)], lines: &mut SendWindows) -> Result<(), ConfirmFailure> {
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
         // Each is queued when it is first polled, in this order; together they are written without a pause.
         let published = join_all(sent.iter().map(|(_, m)| {
@@ -125,7 +125,7 @@ impl Publisher {
             self.channel.basic_publish(exchange, routing_key, options, &m.body, m.properties.clone())
         }));
         let confirmed = join_all(published.await.into_iter().map(|published| async move { published?.await })).await;
-        let mut returned: HashMap<String, Returned> = HashMap::new();
+        let mut returned: HashMap<String, ReturnReason> = HashMap::new();
         let mut confirmations = Vec::with_capacity(confirmed.len());
         let mut failed: Option<lapin::Error> = None;
         for answer in confirmed {
@@ -153,13 +153,13 @@ impl Publisher {
         }
         match failed {
             None => Ok(()),
-            Some(error) if self.connection.status().connected() => Err(Broken::Channel(error)),
-            Some(error) => Err(Broken::Connection(errors::unavailable(&self.settings, &error))),
+            Some(error) if self.connection.status().connected() => Err(ConfirmFailure::Channel(error)),
+            Some(error) => Err(ConfirmFailure::Connection(errors::unavailable(&self.settings, &error))),
         }
     }
 
     /// `basic.return`: no queue is bound for it (312), or none can take it.
-    fn unroutable(&self, message: &Outgoing, (code, text): &Returned) -> Outcome {
+    fn unroutable(&self, message: &OutgoingMessage, (code, text): &ReturnReason) -> Outcome {
         let text = format!(
             "{}: {text}: no queue is bound to routing key {:?} on exchange {:?}; bind one",
             self.settings.shown,
@@ -173,7 +173,7 @@ impl Publisher {
     }
 
     /// `basic.nack`: a queue is full and refuses, or could not store it. The event is not at fault.
-    fn refused(&self, message: &Outgoing) -> Outcome {
+    fn refused(&self, message: &OutgoingMessage) -> Outcome {
         let text = format!(
             "{}: a queue bound to exchange {:?} with routing key {:?} rejected the message; it may be full or \
              unavailable",
@@ -221,7 +221,7 @@ async fn channel(connection: &lapin::Connection) -> Result<Channel, lapin::Error
 /// The id of the message that this confirm brought back, and why. The client hands a returned message to whichever
 /// confirm it settles next, and an acknowledgement of several settles them in any order: only the id says whose it is.
 /// (All of them have come once every confirm of the window has: the broker sends the return before the confirm.)
-fn taken(confirmation: Confirmation) -> Option<(String, Returned)> {
+fn taken(confirmation: Confirmation) -> Option<(String, ReturnReason)> {
     let message = confirmation.take_message()?;
     let id = message.delivery.properties.message_id().as_ref()?.to_string();
     Some((id, (message.reply_code, message.reply_text.to_string())))

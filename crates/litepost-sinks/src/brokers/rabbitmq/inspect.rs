@@ -12,7 +12,7 @@ use super::{Settings, Unroutable, errors};
 use crate::inspect::InspectionFinding;
 
 /// Looks.
-pub(super) async fn look(
+pub(super) async fn findings(
     settings: &Settings,
     connection: &Connection,
     topics: &[String],

@@ -11,15 +11,14 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 use litepost_core::{EventRef, Rejection};
 
 use super::Settings;
-use crate::shared::message::Mapping;
+use crate::shared::message::MessageEncoder;
 
 /// All headers travel in one frame. This much of it is reserved for the other properties.
 const PROPERTIES_BYTES: usize = 1_024;
 /// RabbitMQ's sender-selected distribution: these headers name further queues.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 
-/// One message.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingMessage {
     pub(super) exchange: ShortString,
     pub(super) routing_key: ShortString,
     pub(super) properties: BasicProperties,
@@ -29,10 +28,10 @@ pub(super) struct Outgoing {
 /// The message for this event. `frame_max` is the connection's frame size: the broker closes it at a larger frame.
 pub(super) fn outgoing(
     settings: &Settings,
-    mapping: &Mapping,
+    mapping: &MessageEncoder,
     frame_max: usize,
     event: &EventRef,
-) -> Result<Outgoing, Rejection> {
+) -> Result<OutgoingMessage, Rejection> {
     let exchange = match &settings.exchange {
         Some(template) => template.render(event)?,
         None => String::new(),
@@ -68,7 +67,7 @@ pub(super) fn outgoing(
     if let Ok(seconds) = u64::try_from(event.created_at.0.div_euclid(1_000)) {
         properties = properties.with_timestamp(seconds);
     }
-    Ok(Outgoing {
+    Ok(OutgoingMessage {
         exchange: short("exchange", exchange)?,
         routing_key: short("routing key", routing_key)?,
         properties,

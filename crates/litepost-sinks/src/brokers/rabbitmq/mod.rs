@@ -24,7 +24,7 @@ use serde::Deserialize;
 use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -96,15 +96,15 @@ enum Unroutable {
 
 /// AMQP's short strings have 255 bytes. In a topic exchange `.` separates words; `*` and `#` mean something in bindings
 /// only.
-static ROUTING_KEY: Rules = Rules {
+static ROUTING_KEY: NameRules = NameRules {
     what: "routing key",
     bytes_max: 255,
     plain: |c| !c.is_control(),
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |key| if key.contains(char::is_control) { Err("control characters are not allowed") } else { Ok(()) },
 };
 
-static EXCHANGE: Rules = Rules { what: "exchange", ..ROUTING_KEY };
+static EXCHANGE: NameRules = NameRules { what: "exchange", ..ROUTING_KEY };
 
 /// CloudEvents are spelt as Knative's binding to RabbitMQ has it, which the SDKs read (there is none by CNCF for AMQP
 /// 0-9-1): <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>. The
@@ -133,8 +133,8 @@ struct Settings {
     /// Host and port, for messages.
     shown: String,
     /// `None` is the default exchange.
-    exchange: Option<Template>,
-    routing_key: Template,
+    exchange: Option<NameTemplate>,
+    routing_key: NameTemplate,
     messages: MessageSettings,
     unroutable: Unroutable,
     persistent: bool,
@@ -154,7 +154,8 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let uri = uri(connection.url.expose()).ok_or_else(|| {
         error("url", "is not an AMQP URL; use amqp://user:password@host:port/vhost (write the vhost / as %2f)".into())
     })?;
-    let template = |key: &str, text: &str, rules| Template::compile(text, rules).map_err(|e| error(key, e.to_string()));
+    let template =
+        |key: &str, text: &str, rules| NameTemplate::compile(text, rules).map_err(|e| error(key, e.to_string()));
     let exchange = match connection.exchange.as_str() {
         "" => None,
         text => Some(template("exchange", text, &EXCHANGE)?),
@@ -210,7 +211,7 @@ impl SinkFactory for Factory {
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
         Box::pin(async move {
             let connection = connection::open(&self.settings).await?;
-            let found = inspect::look(&self.settings, &connection, &context.topics).await;
+            let found = inspect::findings(&self.settings, &connection, &context.topics).await;
             // What was asked is answered; a good-bye that fails changes nothing.
             let _ = connection.close(200, "OK".into()).await;
             found

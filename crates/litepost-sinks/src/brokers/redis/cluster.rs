@@ -22,11 +22,11 @@ use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
 
 use super::Settings;
-use super::connection::{self, Claim, REMEMBER_MS, STATE};
-use super::deliver::{self, Entry, RUN_BYTES, RUN_EVENTS};
-use super::limit::Limit;
+use super::connection::{self, LaneClaim, REMEMBER_MS, STATE};
+use super::deliver::{self, RUN_BYTES, RUN_EVENTS, StreamEntry};
+use super::limit::SizeLimitEstimate;
 use crate::clock;
-use crate::shared::message::Mapping;
+use crate::shared::message::MessageEncoder;
 use crate::sink::{Batch, Sink, SinkContext};
 
 const ADD: &str = concat!(include_str!("append.lua"), include_str!("slot.lua"));
@@ -37,13 +37,13 @@ const RUNS: &str = "slot:";
 const SLOTS: usize = 16_384;
 
 /// A slot's hash tag: the smallest number that hashes to it. It is part of stored key names.
-type Tag = u32;
+type HashTag = u32;
 
-fn tag_of(stream: &str) -> Tag {
-    static TAGS: LazyLock<HashMap<Slot, Tag>> = LazyLock::new(|| {
+fn tag_of(stream: &str) -> HashTag {
+    static TAGS: LazyLock<HashMap<Slot, HashTag>> = LazyLock::new(|| {
         let (mut tags, mut tag) = (HashMap::with_capacity(SLOTS), 0);
         while tags.len() < SLOTS {
-            tags.entry(Slot::for_key(Tag::to_string(&tag))).or_insert(tag);
+            tags.entry(Slot::for_key(HashTag::to_string(&tag))).or_insert(tag);
             tag += 1;
         }
         tags
@@ -63,11 +63,11 @@ struct SlotState {
 }
 
 /// The key of a slot's state.
-fn slot_key(context: &SinkContext, tag: Tag) -> String {
+fn slot_key(context: &SinkContext, tag: HashTag) -> String {
     format!("{STATE}{{{tag}}}:{}:{}:{}", context.state_name(), context.origin, context.epoch)
 }
 
-fn lost(settings: &Settings, context: &SinkContext, tag: Tag) -> String {
+fn lost(settings: &Settings, context: &SinkContext, tag: HashTag) -> String {
     let (shown, state) = (&settings.shown, slot_key(context, tag));
     format!("{shown}: a cluster node has lost data: acknowledged entries in the hash slot of {state} are missing")
 }
@@ -77,7 +77,7 @@ async fn recorded_slots(
     settings: &Settings,
     connection: &mut ClusterConnection,
     state: &str,
-) -> Result<HashMap<Tag, SlotState>, Unavailable> {
+) -> Result<HashMap<HashTag, SlotState>, Unavailable> {
     let fields: Result<HashMap<String, String>, _> = cmd("HGETALL").arg(state).query_async(connection).await;
     let slot = |(field, runs): (String, String)| {
         Some((field.strip_prefix(RUNS)?.parse().ok()?, SlotState { runs: runs.parse().ok()?, ..SlotState::default() }))
@@ -89,8 +89,8 @@ async fn recorded_slots(
 async fn slots_behind(
     context: &SinkContext,
     connection: &ClusterConnection,
-    slots: &HashMap<Tag, SlotState>,
-) -> Vec<Result<(Tag, i64), RedisError>> {
+    slots: &HashMap<HashTag, SlotState>,
+) -> Vec<Result<(HashTag, i64), RedisError>> {
     let field = format!("runs:{}:{}", context.generation, context.lane.index);
     let mut requests = Vec::new();
     for (&tag, slot) in slots {
@@ -124,17 +124,17 @@ pub(super) async fn recheck(
 pub(super) struct ClusterSink {
     settings: Arc<Settings>,
     connection: ClusterConnection,
-    claim: Claim,
-    limit: Limit,
-    slots: HashMap<Tag, SlotState>,
-    mapping: Mapping,
+    claim: LaneClaim,
+    limit: SizeLimitEstimate,
+    slots: HashMap<HashTag, SlotState>,
+    mapping: MessageEncoder,
     context: SinkContext,
 }
 
 /// The entries that one run of slot.lua adds.
 #[derive(Default)]
-struct Run<'a> {
-    entries: Vec<Entry<'a>>,
+struct SlotBatch<'a> {
+    entries: Vec<StreamEntry<'a>>,
     bytes: usize,
 }
 
@@ -143,8 +143,8 @@ impl ClusterSink {
     pub(super) async fn open(
         settings: Arc<Settings>,
         mut connection: ClusterConnection,
-        limit: Limit,
-        mapping: Mapping,
+        limit: SizeLimitEstimate,
+        mapping: MessageEncoder,
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
         let claim = connection::claim(&settings, context, &mut connection).await?;
@@ -209,7 +209,12 @@ impl ClusterSink {
     }
 
     /// The entries to add, each with its slot. The other events get their outcome here.
-    fn entries<'a>(&self, batch: &'a Batch, bulk_bytes: usize, outcomes: &mut [Outcome]) -> Vec<(Tag, Entry<'a>)> {
+    fn entries<'a>(
+        &self,
+        batch: &'a Batch,
+        bulk_bytes: usize,
+        outcomes: &mut [Outcome],
+    ) -> Vec<(HashTag, StreamEntry<'a>)> {
         let mut lines: HashMap<OrderingGroup, usize> = HashMap::new();
         let mut refused = HashSet::new();
         let mut entries = Vec::with_capacity(batch.events.len());
@@ -223,7 +228,7 @@ impl ClusterSink {
                 outcomes[at] = Outcome::Delivered;
                 continue;
             }
-            match Entry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
+            match StreamEntry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
                 Ok(entry) => entries.push((tag_of(&entry.stream), entry)),
                 Err(rejection) => {
                     outcomes[at] = Outcome::Rejected(rejection);
@@ -235,7 +240,12 @@ impl ClusterSink {
     }
 
     /// Runs slot.lua; returns the slot's number of runs and one word per entry.
-    async fn run(&self, batch: &Batch, tag: Tag, entries: &[Entry<'_>]) -> Result<(i64, Vec<String>), Unavailable> {
+    async fn run(
+        &self,
+        batch: &Batch,
+        tag: HashTag,
+        entries: &[StreamEntry<'_>],
+    ) -> Result<(i64, Vec<String>), Unavailable> {
         let state = slot_key(&self.context, tag);
         let mut expected = self.slots.get(&tag).map_or(0, |slot| slot.runs);
         loop {
@@ -254,7 +264,7 @@ impl ClusterSink {
         }
     }
 
-    fn command(&self, batch: &Batch, tag: Tag, state: &str, expected: i64, entries: &[Entry<'_>]) -> Cmd {
+    fn command(&self, batch: &Batch, tag: HashTag, state: &str, expected: i64, entries: &[StreamEntry<'_>]) -> Cmd {
         let (context, now) = (&self.context, clock::wall().0);
         let slot = self.slots.get(&tag);
         let covered = slot.into_iter().flat_map(|slot| slot.records.range(..=self.claim.reached));
@@ -264,7 +274,7 @@ impl ClusterSink {
         // After `rewind --reapply`, what earlier generations added is added again.
         let counting = context.former.iter().filter(|split| split.counts).map(|split| split.generation);
         let oldest = counting.min().unwrap_or(context.generation);
-        let entries: Vec<&Entry<'_>> = entries.iter().collect();
+        let entries: Vec<&StreamEntry<'_>> = entries.iter().collect();
         let mut command = cmd("EVAL");
         command.arg(ADD);
         deliver::push_script(&mut command, state, batch, &entries, |command| {
@@ -302,8 +312,8 @@ impl ClusterSink {
     fn settle(
         &mut self,
         batch: &Batch,
-        tag: Tag,
-        entries: &[Entry<'_>],
+        tag: HashTag,
+        entries: &[StreamEntry<'_>],
         answer: Result<(i64, Vec<String>), Unavailable>,
         outcomes: &mut [Outcome],
     ) {
@@ -328,7 +338,12 @@ impl ClusterSink {
     }
 
     /// Runs record.lua. In order, the position stops before the first event that was not delivered.
-    async fn record(&mut self, batch: &Batch, outcomes: &[Outcome], used: &BTreeSet<Tag>) -> Result<(), Unavailable> {
+    async fn record(
+        &mut self,
+        batch: &Batch,
+        outcomes: &[Outcome],
+        used: &BTreeSet<HashTag>,
+    ) -> Result<(), Unavailable> {
         if !outcomes.contains(&Outcome::Delivered) {
             return Ok(());
         }
@@ -357,12 +372,12 @@ impl ClusterSink {
 
 /// Takes the runs that may be sent concurrently. A line uses one slot at a time, so that no event is added before its
 /// predecessor's outcome is known, and each slot receives its entries in the order of the batch.
-fn next_runs<'a>(pending: &mut Vec<(Tag, Entry<'a>)>) -> Vec<(Tag, Run<'a>)> {
-    let mut runs: HashMap<Tag, Run<'a>> = HashMap::new();
-    let mut slot_of_line: HashMap<usize, Tag> = HashMap::new();
+fn next_runs<'a>(pending: &mut Vec<(HashTag, StreamEntry<'a>)>) -> Vec<(HashTag, SlotBatch<'a>)> {
+    let mut runs: HashMap<HashTag, SlotBatch<'a>> = HashMap::new();
+    let mut slot_of_line: HashMap<usize, HashTag> = HashMap::new();
     let (mut closed_lines, mut closed_slots) = (HashSet::new(), HashSet::new());
     for (tag, entry) in std::mem::take(pending) {
-        let is_full = |run: &Run<'_>| run.entries.len() == RUN_EVENTS || run.bytes + entry.bytes() > RUN_BYTES;
+        let is_full = |run: &SlotBatch<'_>| run.entries.len() == RUN_EVENTS || run.bytes + entry.bytes() > RUN_BYTES;
         let waits = closed_lines.contains(&entry.line)
             || closed_slots.contains(&tag)
             || runs.get(&tag).is_some_and(is_full)

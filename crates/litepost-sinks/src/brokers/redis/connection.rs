@@ -15,7 +15,7 @@ use litepost_engine::{loss, recovery};
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
 
-use super::limit::Limit;
+use super::limit::SizeLimitEstimate;
 use super::{OnLoss, Settings};
 use crate::clock;
 use crate::sink::SinkContext;
@@ -30,16 +30,16 @@ const OPEN: &str = include_str!("open.lua");
 const DELIVER: &str = concat!(include_str!("append.lua"), include_str!("deliver.lua"));
 const FORMER: &str = include_str!("former.lua");
 
-/// What was added by lanes of earlier splits, or before a failover.
+/// The entries added under earlier lane assignments, or before a failover.
 #[derive(Default)]
-pub(super) struct Former {
+pub(super) struct FormerEntries {
     pub(super) lanes: Vec<FormerLaneWatermarks>,
     pub(super) alone: BTreeSet<Seq>,
     /// Added in order, even if the outbox has them in a blocked key: a failover or a restore may have lost its release.
     released: Vec<SeqRanges>,
 }
 
-impl Former {
+impl FormerEntries {
     /// Whether one of them has added the event.
     pub(super) fn added(&self, event: &Event, order: DeliveryOrder) -> bool {
         let is_covered = match order {
@@ -52,8 +52,8 @@ impl Former {
     }
 }
 
-/// What the server remembers of a claimed lane.
-pub(super) struct Claim {
+/// The server's record of a claimed lane.
+pub(super) struct LaneClaim {
     /// Key of the lane's state.
     pub(super) state: String,
     /// The last position added in order.
@@ -61,12 +61,12 @@ pub(super) struct Claim {
     /// Added out of order by this lane.
     pub(super) alone: BTreeSet<Seq>,
     /// What lanes of earlier splits have added.
-    pub(super) former: Former,
+    pub(super) former: FormerEntries,
     /// What the watermark has passed without adding it.
-    pub(super) gaps: super::gaps::Gaps,
+    pub(super) gaps: super::gaps::LaneGaps,
 }
 
-impl Claim {
+impl LaneClaim {
     pub(super) fn applied(&self) -> AppliedEvents {
         // `in_order` cannot have gaps.
         let (reached, passed) = (Seq(self.reached), self.gaps.passed(0));
@@ -80,13 +80,13 @@ impl Claim {
     }
 }
 
-/// What the sink of a single server works with.
-pub(super) struct Session {
+/// A connection to a single server, with its claimed lane.
+pub(super) struct RedisSession {
     pub(super) connection: MultiplexedConnection,
-    pub(super) claim: Claim,
+    pub(super) claim: LaneClaim,
     /// Hash of the script that delivers, which the server has loaded.
     pub(super) script: String,
-    pub(super) limit: Limit,
+    pub(super) limit: SizeLimitEstimate,
 }
 
 /// Claims the lane on a single server.
@@ -94,12 +94,12 @@ pub(super) async fn open(
     settings: &Settings,
     context: &SinkContext,
     mut connection: MultiplexedConnection,
-    limit: Limit,
-) -> Result<Session, Unavailable> {
+    limit: SizeLimitEstimate,
+) -> Result<RedisSession, Unavailable> {
     let script = cmd("SCRIPT").arg("LOAD").arg(DELIVER).query_async(&mut connection).await;
     let script = script.map_err(|e| unavailable(&settings.shown, &e))?;
     let claim = claim(settings, context, &mut connection).await?;
-    Ok(Session { connection, claim, script, limit })
+    Ok(RedisSession { connection, claim, script, limit })
 }
 
 /// Fails where [`claim`] would find lost data or a copied outbox, and writes nothing. Returns the key of the lane's state.
@@ -169,7 +169,7 @@ pub(super) async fn claim(
     settings: &Settings,
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
-) -> Result<Claim, Unavailable> {
+) -> Result<LaneClaim, Unavailable> {
     if let Some((confirmed, cause)) = super::earlier::loss(settings, context, connection).await? {
         on_loss(settings, context, confirmed, &cause).await?;
     }
@@ -214,7 +214,7 @@ pub(super) async fn claim(
     inherit(settings, context, connection, &mut former).await?;
     let gaps = super::gaps::read(settings, connection, &state).await?;
     former.released.push(super::gaps::added(context, &gaps, Seq(reached)));
-    Ok(Claim { state, reached, alone, former, gaps })
+    Ok(LaneClaim { state, reached, alone, former, gaps })
 }
 
 /// If the outbox was adopted after a failover, takes the lane's state in the epoch before, and adds what agrees with the log.
@@ -222,7 +222,7 @@ async fn inherit(
     settings: &Settings,
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
-    former: &mut Former,
+    former: &mut FormerEntries,
 ) -> Result<(), Unavailable> {
     let is_pending = |(generation, head): (i64, Seq)| generation == context.generation && head.0 > context.acked;
     if !context.lineage().failed_over_in(context.epoch - 1) || !context.lineage().adopted.is_some_and(is_pending) {
@@ -285,8 +285,8 @@ async fn former(
     settings: &Settings,
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
-) -> Result<Former, Unavailable> {
-    let mut all = Former::default();
+) -> Result<FormerEntries, Unavailable> {
+    let mut all = FormerEntries::default();
     for before in context.former.iter() {
         let (mut marks, mut passed) = (Vec::new(), Vec::new());
         for lane in 0..before.split.lanes {

@@ -11,11 +11,11 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{AppliedEvents, EventRef, OrderingGroup, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use redis::{Cmd, Pipeline, RedisError, Value};
 
-use super::connection::{self, Session};
-use super::direct::Direct;
+use super::connection::{self, RedisSession};
+use super::direct::DirectWriteState;
 use super::{PAYLOAD, Settings};
 use crate::clock;
-use crate::shared::message::{CONTENT_ENCODING, Mapping, Message};
+use crate::shared::message::{BrokerMessage, CONTENT_ENCODING, MessageEncoder};
 use crate::sink::{Batch, Sink, SinkContext};
 
 /// Events that one run of the script adds: it holds the server up for everybody else.
@@ -28,27 +28,27 @@ const FIELDS_MAX: usize = 4_000;
 /// One connection.
 pub(super) struct RedisSink {
     pub(super) settings: Arc<Settings>,
-    pub(super) session: Session,
-    pub(super) direct: Direct,
-    pub(super) mapping: Mapping,
+    pub(super) session: RedisSession,
+    pub(super) direct: DirectWriteState,
+    pub(super) mapping: MessageEncoder,
     pub(super) context: SinkContext,
 }
 
-/// An event made ready: where it goes, and what it is there.
-pub(super) struct Entry<'a> {
+/// An encoded event and its stream.
+pub(super) struct StreamEntry<'a> {
     /// Its place in the batch.
     pub(super) at: usize,
     pub(super) stream: String,
     pub(super) line: usize,
     /// Bytes of its largest value.
     pub(super) largest: usize,
-    message: Message<'a>,
+    message: BrokerMessage<'a>,
 }
 
-impl<'a> Entry<'a> {
+impl<'a> StreamEntry<'a> {
     pub(super) fn new(
         settings: &Settings,
-        mapping: &Mapping,
+        mapping: &MessageEncoder,
         bulk_bytes: usize,
         event: &'a EventRef,
         at: usize,
@@ -92,14 +92,19 @@ impl<'a> Entry<'a> {
 }
 
 impl RedisSink {
-    pub(super) fn new(settings: Arc<Settings>, session: Session, mapping: Mapping, context: &SinkContext) -> Self {
-        Self { settings, session, direct: Direct::default(), mapping, context: context.clone() }
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        session: RedisSession,
+        mapping: MessageEncoder,
+        context: &SinkContext,
+    ) -> Self {
+        Self { settings, session, direct: DirectWriteState::default(), mapping, context: context.clone() }
     }
 
     async fn add(&mut self, batch: &Batch) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
         let in_order = batch.order == DeliveryOrder::InOrder;
-        let Session { connection, claim, .. } = &mut self.session;
+        let RedisSession { connection, claim, .. } = &mut self.session;
         if let Err(unavailable) =
             super::gaps::before_batch(&self.settings, &self.context, connection, claim, batch).await
         {
@@ -140,17 +145,17 @@ impl RedisSink {
     async fn add_entries(
         &mut self,
         batch: &Batch,
-        entries: &[Entry<'_>],
+        entries: &[StreamEntry<'_>],
         outcomes: &mut [Outcome],
     ) -> Result<(), Unavailable> {
         let in_order = batch.order == DeliveryOrder::InOrder;
         // Out of order, a run must know which lines have failed in the one before it.
         let together = if in_order { usize::MAX } else { 1 };
         let mut failed: Vec<usize> = Vec::new();
-        for group in runs(entries, RUN_EVENTS, Entry::bytes).chunks(together) {
-            let group: Vec<Vec<&Entry<'_>>> =
+        for group in runs(entries, RUN_EVENTS, StreamEntry::bytes).chunks(together) {
+            let group: Vec<Vec<&StreamEntry<'_>>> =
                 group.iter().map(|run| run.iter().filter(|entry| !failed.contains(&entry.line)).collect()).collect();
-            let group: Vec<Vec<&Entry<'_>>> = group.into_iter().filter(|run| !run.is_empty()).collect();
+            let group: Vec<Vec<&StreamEntry<'_>>> = group.into_iter().filter(|run| !run.is_empty()).collect();
             let answers = self.run(batch, &group, in_order).await?;
             for (entry, word) in group.iter().flatten().zip(&answers) {
                 outcomes[entry.at] = outcome(&self.settings.shown, word);
@@ -170,7 +175,7 @@ impl RedisSink {
         from: usize,
         bulk_bytes: usize,
         outcomes: &mut [Outcome],
-    ) -> Vec<Entry<'a>> {
+    ) -> Vec<StreamEntry<'a>> {
         let in_order = batch.order == DeliveryOrder::InOrder;
         let mut lines: HashMap<OrderingGroup, usize> = HashMap::new();
         let mut entries = Vec::with_capacity(batch.events.len() - from);
@@ -190,7 +195,7 @@ impl RedisSink {
                 outcomes[at] = Outcome::Delivered;
                 continue;
             }
-            match Entry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
+            match StreamEntry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
                 Ok(entry) => entries.push(entry),
                 Err(rejection) => {
                     outcomes[at] = Outcome::Rejected(rejection);
@@ -208,7 +213,7 @@ impl RedisSink {
     async fn run(
         &mut self,
         batch: &Batch,
-        runs: &[Vec<&Entry<'_>>],
+        runs: &[Vec<&StreamEntry<'_>>],
         in_order: bool,
     ) -> Result<Vec<String>, Unavailable> {
         let mut pipeline = Pipeline::with_capacity(runs.len() + 5);
@@ -247,7 +252,7 @@ impl RedisSink {
         waited.map(|()| words)
     }
 
-    fn command(&self, batch: &Batch, run: &[&Entry<'_>], in_order: bool, reached: i64) -> Cmd {
+    fn command(&self, batch: &Batch, run: &[&StreamEntry<'_>], in_order: bool, reached: i64) -> Cmd {
         let mut command = redis::cmd("EVALSHA");
         command.arg(&self.session.script);
         push_script(&mut command, &self.session.claim.state, batch, run, |command| {
@@ -273,7 +278,7 @@ pub(super) fn push_script(
     command: &mut Cmd,
     state: &str,
     batch: &Batch,
-    run: &[&Entry<'_>],
+    run: &[&StreamEntry<'_>],
     head: impl FnOnce(&mut Cmd),
 ) {
     let mut streams: Vec<&str> = Vec::new();

@@ -28,9 +28,9 @@ use litepost_core::{EventRef, Unavailable, UnavailableKind};
 use redis::{Cmd, Pipeline, RedisError, Value};
 
 use super::Settings;
-use super::connection::{self, Claim, Session};
-use super::deliver::{Entry, RUN_BYTES, RedisSink, runs};
-use crate::shared::message::Mapping;
+use super::connection::{self, LaneClaim, RedisSession};
+use super::deliver::{RUN_BYTES, RedisSink, StreamEntry, runs};
+use crate::shared::message::MessageEncoder;
 use crate::sink::Batch;
 
 /// Fewer events than this go through the script: there is nothing to gain.
@@ -47,58 +47,57 @@ const MISSES_MAX: u32 = 6;
 const GUARD: &str = include_str!("guard.lua");
 const FINISH: &str = include_str!("finish.lua");
 
-/// What the connection is ready for.
 #[derive(Default)]
-pub(super) struct Direct {
+pub(super) struct DirectWriteState {
     /// The server has taken MULTI; until EXEC or DISCARD nothing else may be sent.
     begun: bool,
     /// What stands there, while the server sees to it that it still does.
-    guard: Option<Guard>,
+    guard: Option<FencingReply>,
     /// What is watched from the next answer on.
     streams: Vec<String>,
     misses: u32,
     /// So many batches do not try.
     skips: u32,
     /// Of the next batch, in all likelihood.
-    ahead: VecDeque<Ready>,
+    ahead: VecDeque<AddCommand>,
 }
 
 /// The command that adds an event.
-struct Ready {
+struct AddCommand {
     event: EventRef,
     stream: String,
     command: Cmd,
     bytes: usize,
 }
 
-impl Ready {
+impl AddCommand {
     /// `None` when the event can be no entry; the script's way says why.
-    fn new(settings: &Settings, mapping: &Mapping, bulk_bytes: usize, event: &EventRef) -> Option<Self> {
-        let entry = Entry::new(settings, mapping, bulk_bytes, event, 0, 0).ok()?;
+    fn new(settings: &Settings, mapping: &MessageEncoder, bulk_bytes: usize, event: &EventRef) -> Option<Self> {
+        let entry = StreamEntry::new(settings, mapping, bulk_bytes, event, 0, 0).ok()?;
         let command = xadd(settings, event.seq.0, &entry);
         Some(Self { event: event.clone(), bytes: entry.bytes(), stream: entry.stream, command })
     }
 }
 
-/// What guard.lua has answered.
-struct Guard {
+/// The result of guard.lua.
+struct FencingReply {
     seq: i64,
     /// By stream.
-    tops: HashMap<String, Top>,
+    tops: HashMap<String, HighestStreamId>,
 }
 
-/// The beginning of the highest id that a stream has had.
-enum Top {
+/// The first part of the highest id that a stream has had.
+enum HighestStreamId {
     NoKey,
     NoStream,
     Milliseconds(u64),
 }
 
 /// The streams of a run, each with its first and its last event.
-struct Ends<'a>(Vec<(&'a str, i64, i64)>);
+struct StreamRanges<'a>(Vec<(&'a str, i64, i64)>);
 
-impl<'a> Ends<'a> {
-    fn of(run: &'a [Ready]) -> Self {
+impl<'a> StreamRanges<'a> {
+    fn of(run: &'a [AddCommand]) -> Self {
         let mut ends: Vec<(&str, i64, i64)> = Vec::new();
         let mut places: HashMap<&str, usize> = HashMap::new();
         let mut before: Option<(&str, usize)> = None;
@@ -118,33 +117,36 @@ impl<'a> Ends<'a> {
     }
 }
 
-impl Guard {
+impl FencingReply {
     /// From guard.lua's answer; `None` when it is not plain.
     fn new(streams: &[String], answer: &[String]) -> Option<Self> {
         let (seq, tops) = answer.split_first()?;
         let top = |text: &String| match text.as_str() {
-            "" => Top::NoKey,
-            id => id.split_once('-').and_then(|(ms, _)| ms.parse().ok()).map_or(Top::NoStream, Top::Milliseconds),
+            "" => HighestStreamId::NoKey,
+            id => id
+                .split_once('-')
+                .and_then(|(ms, _)| ms.parse().ok())
+                .map_or(HighestStreamId::NoStream, HighestStreamId::Milliseconds),
         };
         let tops = streams.iter().cloned().zip(tops.iter().map(top)).collect();
         Some(Self { seq: seq.parse().ok()?, tops })
     }
 
     /// Whether every entry of the run can get its event's position as its id, and none is there yet.
-    fn allows(&self, ends: &Ends<'_>, reached: i64, create_stream: bool) -> bool {
+    fn allows(&self, ends: &StreamRanges<'_>, reached: i64, create_stream: bool) -> bool {
         self.seq >= reached
             && ends.0.iter().all(|(stream, first, _)| {
                 *first > self.seq
                     && match self.tops.get(*stream) {
-                        Some(Top::NoKey) => create_stream,
-                        Some(Top::Milliseconds(ms)) => u64::try_from(*first).is_ok_and(|first| first > *ms),
-                        Some(Top::NoStream) | None => false,
+                        Some(HighestStreamId::NoKey) => create_stream,
+                        Some(HighestStreamId::Milliseconds(ms)) => u64::try_from(*first).is_ok_and(|first| first > *ms),
+                        Some(HighestStreamId::NoStream) | None => false,
                     }
             })
     }
 }
 
-impl Direct {
+impl DirectWriteState {
     /// Before a script: ends the transaction that was begun, and with it what is watched.
     pub(super) fn abandon(&mut self, pipeline: &mut Pipeline) {
         self.guard = None;
@@ -192,14 +194,14 @@ impl Direct {
         pipeline.cmd("MULTI");
     }
 
-    /// Takes what [`Direct::push_tail`] has asked for off the replies. A server that does not allow it just stays with the
+    /// Takes what [`DirectWriteState::push_tail`] has asked for off the replies. A server that does not allow it just stays with the
     /// script.
     pub(super) fn take_tail(&mut self, replies: &mut Vec<Value>) {
         let (begun, answer, watched) = (replies.pop(), replies.pop(), replies.pop());
         self.begun = matches!(begun, Some(Value::Okay));
         let guard = answer.and_then(|answer| redis::from_redis_value::<Vec<String>>(answer).ok());
         let plain = self.begun && matches!(watched, Some(Value::Okay));
-        self.guard = guard.filter(|_| plain).and_then(|answer| Guard::new(&self.streams, &answer));
+        self.guard = guard.filter(|_| plain).and_then(|answer| FencingReply::new(&self.streams, &answer));
         if self.guard.is_none() {
             self.missed();
         }
@@ -217,14 +219,15 @@ impl RedisSink {
         let ready = self.ready(batch);
         let create_stream = self.settings.create_stream;
         // The commands are given away run by run; what a run is was decided before.
-        let lens: Vec<usize> = runs(&ready, EVENTS_MAX, |ready| ready.bytes).into_iter().map(<[Ready]>::len).collect();
+        let lens: Vec<usize> =
+            runs(&ready, EVENTS_MAX, |ready| ready.bytes).into_iter().map(<[AddCommand]>::len).collect();
         let mut rest = ready.into_iter();
         for len in lens {
             if len < EVENTS_MIN {
                 break;
             }
-            let run: Vec<Ready> = rest.by_ref().take(len).collect();
-            let (ends, reached) = (Ends::of(&run), self.session.claim.reached);
+            let run: Vec<AddCommand> = rest.by_ref().take(len).collect();
+            let (ends, reached) = (StreamRanges::of(&run), self.session.claim.reached);
             let Some(guard) = &self.direct.guard else { break };
             if !guard.allows(&ends, reached, create_stream) {
                 self.direct.missed();
@@ -247,7 +250,7 @@ impl RedisSink {
     }
 
     /// The beginning of the batch: what was made ready before, and the rest now.
-    fn ready(&mut self, batch: &Batch) -> Vec<Ready> {
+    fn ready(&mut self, batch: &Batch) -> Vec<AddCommand> {
         let mut ahead = std::mem::take(&mut self.direct.ahead);
         let mut found = Vec::with_capacity(batch.events.len());
         for event in &batch.events {
@@ -259,7 +262,8 @@ impl RedisSink {
                 ahead.pop_front();
             }
             let known = if ahead.front().is_some_and(|ready| ready.event.is(event)) { ahead.pop_front() } else { None };
-            let ready = known.or_else(|| Ready::new(&self.settings, &self.mapping, self.session.limit.proven, event));
+            let ready =
+                known.or_else(|| AddCommand::new(&self.settings, &self.mapping, self.session.limit.proven, event));
             match ready {
                 Some(ready) => found.push(ready),
                 None => break,
@@ -269,12 +273,12 @@ impl RedisSink {
     }
 
     /// `false`: it does not stand, and has added nothing. What is upcoming is made ready meanwhile.
-    async fn transaction(&mut self, run: Vec<Ready>, upcoming: &[EventRef]) -> Result<bool, Unavailable> {
+    async fn transaction(&mut self, run: Vec<AddCommand>, upcoming: &[EventRef]) -> Result<bool, Unavailable> {
         let Some(last) = run.last().map(|ready| ready.event.clone()) else { return Ok(true) };
-        let Session { claim: Claim { state, .. }, connection, limit, .. } = &mut self.session;
+        let RedisSession { claim: LaneClaim { state, .. }, connection, limit, .. } = &mut self.session;
         let entries = run.len();
         let mut pipeline = Pipeline::with_capacity(entries + 6);
-        let finish = finish(state, &last, &Ends::of(&run));
+        let finish = finish(state, &last, &StreamRanges::of(&run));
         for ready in run {
             pipeline.add_command(ready.command);
         }
@@ -296,7 +300,7 @@ impl RedisSink {
                 if at.is_multiple_of(YIELD_EVERY) {
                     tokio::task::yield_now().await;
                 }
-                let Some(ready) = Ready::new(&self.settings, &self.mapping, limit.proven, event) else { break };
+                let Some(ready) = AddCommand::new(&self.settings, &self.mapping, limit.proven, event) else { break };
                 bytes += ready.bytes;
                 meanwhile.push_back(ready);
                 if bytes > RUN_BYTES {
@@ -328,7 +332,7 @@ impl RedisSink {
 }
 
 /// The command that moves the position behind the run's last event.
-fn finish(state: &str, last: &EventRef, ends: &Ends<'_>) -> Cmd {
+fn finish(state: &str, last: &EventRef, ends: &StreamRanges<'_>) -> Cmd {
     let mut finish = redis::cmd("EVAL");
     finish.arg(FINISH).arg(1 + ends.0.len()).arg(state);
     for (stream, ..) in &ends.0 {
@@ -351,7 +355,7 @@ fn stands(answers: &[Value], entries: usize) -> bool {
     }
 }
 
-fn xadd(settings: &Settings, seq: i64, entry: &Entry<'_>) -> Cmd {
+fn xadd(settings: &Settings, seq: i64, entry: &StreamEntry<'_>) -> Cmd {
     // The name, the key, what may stand before the id, the id.
     let mut command = Cmd::with_capacity(8 + entry.words(), 256 + entry.stream.len() + entry.bytes());
     command.arg("XADD").arg(&entry.stream);

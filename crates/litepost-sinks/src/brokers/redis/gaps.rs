@@ -10,7 +10,7 @@ use redis::aio::ConnectionLike;
 use redis::cmd;
 
 use super::Settings;
-use super::connection::{Claim, fenced, unavailable};
+use super::connection::{LaneClaim, fenced, unavailable};
 use crate::sink::{Batch, SinkContext};
 
 /// Beyond this many ranges, the older half is merged into one.
@@ -20,16 +20,15 @@ const RANGES_MAX: usize = 1_024;
 const STORE: &str = "local token = redis.call('HGET', KEYS[1], 'token') \
     if token == ARGV[1] then redis.call('HSET', KEYS[1], 'gaps', ARGV[2]) end return token or '0'";
 
-/// The gaps of one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Gaps {
+pub(super) struct LaneGaps {
     /// Every passed position is in one of these.
     pub(super) ranges: SeqRanges,
     /// Up to here the ranges also contain added events: they were merged, or version 0.1.1 moved the watermark without a record.
     exact_after: Seq,
 }
 
-impl Gaps {
+impl LaneGaps {
     fn parse(text: &str) -> Option<Self> {
         let (exact_after, ranges) = text.split_once(' ')?;
         Some(Self { ranges: SeqRanges::parse(ranges)?, exact_after: Seq(exact_after.parse().ok()?) })
@@ -50,18 +49,18 @@ pub(super) async fn read(
     settings: &Settings,
     connection: &mut (impl ConnectionLike + Send),
     state: &str,
-) -> Result<Gaps, Unavailable> {
+) -> Result<LaneGaps, Unavailable> {
     let text = cmd("HGET").arg(state).arg("gaps").query_async(connection).await;
     let text: Option<String> = text.map_err(|error| unavailable(&settings.shown, &error))?;
-    Ok(text.as_deref().and_then(Gaps::parse).unwrap_or_else(|| {
+    Ok(text.as_deref().and_then(LaneGaps::parse).unwrap_or_else(|| {
         let (mut ranges, exact_after) = (SeqRanges::default(), Seq(i64::MAX - 1));
         ranges.insert_range(Seq(1), exact_after);
-        Gaps { ranges, exact_after }
+        LaneGaps { ranges, exact_after }
     }))
 }
 
 /// The positions up to `watermark` whose events were certainly added in order. An earlier filter may have skipped an event.
-pub(super) fn added(context: &SinkContext, gaps: &Gaps, watermark: Seq) -> SeqRanges {
+pub(super) fn added(context: &SinkContext, gaps: &LaneGaps, watermark: Seq) -> SeqRanges {
     recovery::complement(&gaps.ranges, context.lineage().filter_changed_at.0, watermark.0)
 }
 
@@ -70,7 +69,7 @@ pub(super) async fn before_batch(
     settings: &Settings,
     context: &SinkContext,
     connection: &mut (impl ConnectionLike + Send),
-    claim: &mut Claim,
+    claim: &mut LaneClaim,
     batch: &Batch,
 ) -> Result<(), Unavailable> {
     if batch.order != DeliveryOrder::InOrder {
@@ -103,7 +102,7 @@ pub(super) async fn before_batch(
         gaps.insert_range(gaps.as_slice()[0].0, last);
         exact_after = exact_after.max(last);
     }
-    let gaps = Gaps { ranges: gaps, exact_after };
+    let gaps = LaneGaps { ranges: gaps, exact_after };
     if gaps == claim.gaps {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use litepost_core::Unavailable;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{RedisError, Value, cmd};
 
-use super::topology::{self, Connected};
+use super::topology::{self, ConnectedServer};
 use super::{Settings, connection};
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
@@ -18,7 +18,7 @@ use crate::sink::SinkContext;
 const WRITABLE: &str = "#!lua\nreturn redis.acl_check_cmd('XADD', KEYS[1], '*', 'field', 'value') and 1 or 0";
 
 pub(super) async fn inspect(settings: &Settings, context: &SinkContext) -> Result<Vec<InspectionFinding>, Unavailable> {
-    let Connected { mut server, cluster } = topology::connect(settings).await?;
+    let ConnectedServer { mut server, cluster } = topology::connect(settings).await?;
     let mut found = if let Some(mut cluster) = cluster {
         let mut found = vec![InspectionFinding::found("a Redis Cluster")];
         found.extend(keys(settings, context, &mut cluster).await?);

@@ -11,7 +11,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{ErrorKind, RedisResult, cmd};
 
 use super::connection::unavailable;
-use super::deliver::Entry;
+use super::deliver::StreamEntry;
 use super::{Settings, topology};
 
 /// The default of `proto-max-bulk-len`, bytes.
@@ -23,15 +23,15 @@ const SAFE_BYTES: usize = (1 << 20) - MARGIN_BYTES;
 /// Connections that a size must end.
 const REFUSALS: usize = 3;
 
-/// What one connection knows about the limit, in bytes.
-pub(super) struct Limit {
+/// One connection's estimate of the limit, in bytes.
+pub(super) struct SizeLimitEstimate {
     /// Values up to this size are taken.
     pub(super) proven: usize,
     /// Larger values are not.
     pub(super) most: usize,
 }
 
-impl Limit {
+impl SizeLimitEstimate {
     /// Reads the server's settings, if it shows them.
     pub(super) async fn ask(connection: &mut MultiplexedConnection) -> Self {
         let mut limit = Self { proven: usize::MAX, most: usize::MAX };
@@ -66,7 +66,7 @@ impl Limit {
     }
 
     /// The sizes among `entries` that are not known to fit.
-    pub(super) fn unproven<'a, 'e: 'a>(&self, entries: impl Iterator<Item = &'a Entry<'e>>) -> Vec<usize> {
+    pub(super) fn unproven<'a, 'e: 'a>(&self, entries: impl Iterator<Item = &'a StreamEntry<'e>>) -> Vec<usize> {
         entries.map(|entry| entry.largest).filter(|bytes| *bytes > self.proven).collect()
     }
 }

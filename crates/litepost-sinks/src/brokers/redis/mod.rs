@@ -30,11 +30,11 @@ use serde::Deserialize;
 
 use self::cluster::ClusterSink;
 use self::deliver::RedisSink;
-use self::topology::{Connected, Servers};
+use self::topology::{ConfiguredServers, ConnectedServer};
 use crate::inspect::InspectionFinding;
 use crate::shared::compress::Compression;
 use crate::shared::message::{Body, HeaderRules, MessageSettings};
-use crate::shared::template::{Otherwise, Rules, Template};
+use crate::shared::template::{EscapePolicy, NameRules, NameTemplate};
 use crate::sink::{DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
@@ -113,10 +113,10 @@ enum OnLoss {
 
 /// The checked settings, shared by all connections of the destination.
 struct Settings {
-    servers: Redacted<Servers>,
+    servers: Redacted<ConfiguredServers>,
     /// The server as people may see it: host and port.
     shown: String,
-    stream: Template,
+    stream: NameTemplate,
     create_stream: bool,
     max_len: Option<u64>,
     messages: MessageSettings,
@@ -127,11 +127,11 @@ struct Settings {
 }
 
 /// Any key will do; only its length has a bound, of our own.
-static STREAM: Rules = Rules {
+static STREAM: NameRules = NameRules {
     what: "stream",
     bytes_max: 1_024,
     plain: |_| true,
-    otherwise: Otherwise::Reject,
+    otherwise: EscapePolicy::Reject,
     check: |stream| {
         if stream.starts_with(connection::STATE) {
             Err("keys that begin with litepost: are reserved for delivery positions")
@@ -170,7 +170,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         settings: Arc::new(Settings {
             servers: Redacted::new(servers),
             shown: shown.join(","),
-            stream: Template::compile(&given.stream, &STREAM)
+            stream: NameTemplate::compile(&given.stream, &STREAM)
                 .map_err(|e| SinkConfigError::new("connection.stream", e.to_string()))?,
             create_stream: given.create_stream,
             max_len: given.max_len,
@@ -183,7 +183,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }))
 }
 
-fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkConfigError> {
+fn servers(settings: &SinkSettings, given: &Connection) -> Result<ConfiguredServers, SinkConfigError> {
     let error = |message: String| SinkConfigError::new("connection", message);
     if given.url.expose().split_once("://").is_some_and(|(scheme, _)| scheme.contains("sentinel")) {
         return Err(SinkConfigError::new("connection.url", topology::SENTINEL));
@@ -214,7 +214,7 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkC
         };
         clients.push(client.map_err(|e| error(e.to_string()))?);
     }
-    Ok(Servers { clients, certificates })
+    Ok(ConfiguredServers { clients, certificates })
 }
 
 impl SinkFactory for Factory {
@@ -226,8 +226,8 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let mapping = self.settings.messages.mapping(&context.origin);
             let settings = Arc::clone(&self.settings);
-            let Connected { mut server, cluster } = topology::connect(&settings).await?;
-            let limit = limit::Limit::ask(&mut server).await;
+            let ConnectedServer { mut server, cluster } = topology::connect(&settings).await?;
+            let limit = limit::SizeLimitEstimate::ask(&mut server).await;
             if let Some(cluster) = cluster {
                 let sink = ClusterSink::open(settings, cluster, limit, mapping, context).await?;
                 return Ok(Box::new(sink) as Box<dyn Sink>);
@@ -244,10 +244,10 @@ impl SinkFactory for Factory {
     fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
         Box::pin(async move {
             match topology::connect(&self.settings).await? {
-                Connected { cluster: Some(mut cluster), .. } => {
+                ConnectedServer { cluster: Some(mut cluster), .. } => {
                     cluster::recheck(&self.settings, context, &mut cluster).await
                 }
-                Connected { mut server, .. } => connection::recheck(&self.settings, context, &mut server).await,
+                ConnectedServer { mut server, .. } => connection::recheck(&self.settings, context, &mut server).await,
             }
         })
     }

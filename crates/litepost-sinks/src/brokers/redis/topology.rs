@@ -20,8 +20,7 @@ const REDIRECTS_MAX: u32 = 5;
 /// The longest pause between those attempts, milliseconds.
 const PAUSE_MAX_MS: u64 = 200;
 
-/// The configured servers.
-pub(super) struct Servers {
+pub(super) struct ConfiguredServers {
     /// One, or several nodes of a cluster.
     pub(super) clients: Vec<Client>,
     /// For the nodes that a cluster names.
@@ -29,7 +28,7 @@ pub(super) struct Servers {
 }
 
 /// The first configured server that answered, and its cluster if it is in one.
-pub(super) struct Connected {
+pub(super) struct ConnectedServer {
     pub(super) server: MultiplexedConnection,
     pub(super) cluster: Option<ClusterConnection>,
 }
@@ -50,7 +49,7 @@ pub(super) fn urls(text: &str) -> Vec<&str> {
     urls
 }
 
-pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailable> {
+pub(super) async fn connect(settings: &Settings) -> Result<ConnectedServer, Unavailable> {
     let failed = |error: RedisError| unavailable(&settings.shown, &error);
     let servers = settings.servers.expose();
     let mut server = first_reachable(settings).await?;
@@ -58,7 +57,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
     let error = match cmd("EVAL").arg("return 1").arg(keys.len()).arg(&keys).exec_async(&mut server).await {
         Ok(()) => None,
         Err(error) if error.is_cluster_error() || error.code() == Some("CROSSSLOT") => {
-            return Ok(Connected { cluster: Some(cluster(settings, &mut server).await?), server });
+            return Ok(ConnectedServer { cluster: Some(cluster(settings, &mut server).await?), server });
         }
         // An ACL may allow the lane's own keys and not these.
         Err(error) if error.code() == Some("NOPERM") => None,
@@ -74,7 +73,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
                 format!("{}: several URLs are configured, but this server is not in a cluster", settings.shown);
             Err(Unavailable::new(UnavailableKind::Server, message))
         }
-        None => Ok(Connected { server, cluster: None }),
+        None => Ok(ConnectedServer { server, cluster: None }),
     }
 }
 
@@ -102,7 +101,7 @@ async fn cluster(settings: &Settings, server: &mut MultiplexedConnection) -> Res
         trouble.message.push_str(" (the database is sharded: enable its Redis Cluster API and allow CLUSTER SLOTS)");
         return Err(trouble);
     }
-    let Servers { clients, certificates } = settings.servers.expose();
+    let ConfiguredServers { clients, certificates } = settings.servers.expose();
     let mut builder = ClusterClient::builder(clients.iter().map(|client| client.get_connection_info().clone()))
         .connection_timeout(settings.connect_timeout)
         .response_timeout(settings.timeout)

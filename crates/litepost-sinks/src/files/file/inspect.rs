@@ -7,7 +7,7 @@ use litepost::platform::check_writable;
 
 use crate::inspect::InspectionFinding;
 
-pub(super) fn look(path: &Path, sync: bool) -> Vec<InspectionFinding> {
+pub(super) fn findings(path: &Path, sync: bool) -> Vec<InspectionFinding> {
     let shown = path.display();
     let mut found = Vec::new();
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());

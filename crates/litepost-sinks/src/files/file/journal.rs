@@ -14,8 +14,8 @@ use litepost::platform::sync_directory;
 use litepost_core::{Seq, Unavailable};
 use litepost_engine::saved::SettledEvents;
 
-use super::place::Place;
-use super::recent::{Identity, LINES_MAX, Writer, digest};
+use super::place::FilePosition;
+use super::recent::{LINES_MAX, LineAuthor, LineIdentity, digest};
 use super::writer::unavailable;
 use crate::platform::open_event_file;
 
@@ -34,10 +34,10 @@ pub(super) struct Journal {
     /// The length before the last intent.
     settled_bytes: u64,
     /// Oldest first.
-    lines: Vec<Identity>,
+    lines: Vec<LineIdentity>,
     keys: HashSet<u128>,
     /// Where the last stored line ends.
-    pub(super) end: Place,
+    pub(super) end: FilePosition,
     /// So many of the newest lines are kept although they are settled, to tell whose lines the file has.
     window: usize,
     /// The lanes that have reported their progress, and the lines that were recorded since the first of them did.
@@ -46,11 +46,11 @@ pub(super) struct Journal {
 }
 
 /// A batch without a result.
-struct Intent {
-    place: Place,
+struct WriteIntent {
+    place: FilePosition,
     /// Where its lines begin in the journal.
     start: u64,
-    lines: Vec<Identity>,
+    lines: Vec<LineIdentity>,
 }
 
 /// The journal of the file at `path`.
@@ -59,7 +59,7 @@ pub(super) fn path_of(path: &Path) -> PathBuf {
     path.with_file_name(format!(".litepost-file-{:032x}", digest(name)))
 }
 
-/// As [`Place::require_kept`] for the last finished batch, without the file's lock. Passes if there is nothing to compare.
+/// As [`FilePosition::require_kept`] for the last finished batch, without the file's lock. Passes if there is nothing to compare.
 pub(super) fn require_kept(path: &Path) -> Result<(), Unavailable> {
     let last_record = || -> io::Result<[u64; 8]> {
         let (mut journal, mut words) = (File::open(path_of(path))?, [[0; 8]; 8]);
@@ -70,7 +70,7 @@ pub(super) fn require_kept(path: &Path) -> Result<(), Unavailable> {
     };
     let Ok([DONE, offset, file, anchor, modified, ..]) = last_record() else { return Ok(()) };
     let Ok(mut events) = File::open(path) else { return Ok(()) };
-    Place { offset, file, anchor, modified }.require_kept(path, &mut events)
+    FilePosition { offset, file, anchor, modified }.require_kept(path, &mut events)
 }
 
 impl Journal {
@@ -94,7 +94,7 @@ impl Journal {
         if let Some(intent) = intent {
             let count = intent.place.count_written(&intent.lines, path, events)?;
             file.set_len(intent.start + count as u64 * RECORD_BYTES).map_err(failed)?;
-            end = Place::default();
+            end = FilePosition::default();
             append(&mut file, &marker(DONE, end)).map_err(failed)?;
             lines.extend(&intent.lines[..count]);
         }
@@ -115,16 +115,16 @@ impl Journal {
     }
 
     /// The lines that were written, to whichever file.
-    pub(super) fn lines(&self) -> &[Identity] {
+    pub(super) fn lines(&self) -> &[LineIdentity] {
         &self.lines
     }
 
-    pub(super) fn has(&self, event: Identity) -> bool {
-        [event, Identity { event: 0, ..event }].iter().any(|known| self.keys.contains(&known.key_in_run()))
+    pub(super) fn has(&self, event: LineIdentity) -> bool {
+        [event, LineIdentity { event: 0, ..event }].iter().any(|known| self.keys.contains(&known.key_in_run()))
     }
 
     /// The positions of those `events`, all of one run, that a later line of their key follows.
-    pub(super) fn passed(&self, events: &[Identity]) -> Vec<Seq> {
+    pub(super) fn passed(&self, events: &[LineIdentity]) -> Vec<Seq> {
         let Some(run) = events.first().map(|event| event.writer.run) else { return Vec::new() };
         let mut newest: HashMap<u64, Seq> = events.iter().map(|event| (event.group, Seq::ZERO)).collect();
         for line in self.lines.iter().filter(|line| line.writer.run == run) {
@@ -134,7 +134,7 @@ impl Journal {
     }
 
     /// Records lines that the file already has, and where it ends.
-    pub(super) fn found(&mut self, events: &[Identity], end: Place) -> io::Result<()> {
+    pub(super) fn found(&mut self, events: &[LineIdentity], end: FilePosition) -> io::Result<()> {
         if events.is_empty() && end == self.end {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl Journal {
     }
 
     /// Records that these lines are about to be appended at `place`.
-    pub(super) fn intend(&mut self, place: Place, events: &[Identity]) -> io::Result<()> {
+    pub(super) fn intend(&mut self, place: FilePosition, events: &[LineIdentity]) -> io::Result<()> {
         if self.file.metadata()?.len() / RECORD_BYTES > (self.lines.len() + self.window) as u64 {
             self.shorten()?;
         }
@@ -163,7 +163,7 @@ impl Journal {
     }
 
     /// Records that the intended lines are stored. The next intent syncs this.
-    pub(super) fn done(&mut self, events: &[Identity], end: Place) -> io::Result<()> {
+    pub(super) fn done(&mut self, events: &[LineIdentity], end: FilePosition) -> io::Result<()> {
         append(&mut self.file, &marker(DONE, end))?;
         self.end = end;
         self.lines.extend(events);
@@ -177,14 +177,14 @@ impl Journal {
     }
 
     /// Whether it is time to call [`Journal::forget`] for this lane.
-    pub(super) fn asks(&self, writer: Writer) -> bool {
+    pub(super) fn asks(&self, writer: LineAuthor) -> bool {
         self.lines.len() > self.window && !self.reported.contains(&writer.lane)
     }
 
     /// Forgets the older lines that the writer's outbox will not send again.
-    pub(super) fn forget(&mut self, writer: Writer, saved: &SettledEvents) {
+    pub(super) fn forget(&mut self, writer: LineAuthor, saved: &SettledEvents) {
         self.reported.insert(writer.lane);
-        let is_settled = |line: &Identity| match line.writer {
+        let is_settled = |line: &LineIdentity| match line.writer {
             of if of.lane == writer.lane => saved.is_settled(line.seq, line.group),
             of if of.run == writer.run => saved.is_settled_by_all(line.seq),
             of => of.outbox == writer.outbox,
@@ -213,13 +213,13 @@ fn append(file: &mut File, records: &[u8]) -> io::Result<()> {
     file.write_all(records)
 }
 
-fn marker(kind: u64, Place { offset, file, anchor, modified }: Place) -> Vec<u8> {
+fn marker(kind: u64, FilePosition { offset, file, anchor, modified }: FilePosition) -> Vec<u8> {
     [kind, offset, file, anchor, modified, 0, 0, 0].map(u64::to_le_bytes).concat()
 }
 
-fn records(events: &[Identity]) -> Vec<u8> {
+fn records(events: &[LineIdentity]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for &Identity { line, writer: Writer { outbox, run, lane }, seq, event, group } in events {
+    for &LineIdentity { line, writer: LineAuthor { outbox, run, lane }, seq, event, group } in events {
         let words = [outbox, run, lane, seq.0.cast_unsigned(), group, event];
         bytes.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
         bytes.extend_from_slice(&line.to_le_bytes());
@@ -228,14 +228,14 @@ fn records(events: &[Identity]) -> Vec<u8> {
 }
 
 /// The lines that were written, where they end, and the last batch if it has no result. An incomplete record is removed.
-fn read(file: &mut File) -> io::Result<(Vec<Identity>, Place, Option<Intent>)> {
+fn read(file: &mut File) -> io::Result<(Vec<LineIdentity>, FilePosition, Option<WriteIntent>)> {
     let length = file.metadata()?.len();
     if !length.is_multiple_of(RECORD_BYTES) {
         file.set_len(length - length % RECORD_BYTES)?;
     }
     file.rewind()?;
     let mut reader = BufReader::with_capacity(1 << 16, file);
-    let (mut lines, mut end, mut intent) = (Vec::new(), Place::default(), None::<Intent>);
+    let (mut lines, mut end, mut intent) = (Vec::new(), FilePosition::default(), None::<WriteIntent>);
     for number in 1..=length / RECORD_BYTES {
         let mut words = [[0; 8]; 8];
         reader.read_exact(words.as_flattened_mut())?;
@@ -243,14 +243,22 @@ fn read(file: &mut File) -> io::Result<(Vec<Identity>, Place, Option<Intent>)> {
             [BLANK, ..] => {}
             [kind @ (INTENT | DONE), offset, file, anchor, modified, ..] => {
                 lines.extend(intent.take().into_iter().flat_map(|earlier| earlier.lines));
-                end = Place { offset, file, anchor, modified };
-                intent =
-                    (kind == INTENT).then(|| Intent { place: end, start: number * RECORD_BYTES, lines: Vec::new() });
+                end = FilePosition { offset, file, anchor, modified };
+                intent = (kind == INTENT).then(|| WriteIntent {
+                    place: end,
+                    start: number * RECORD_BYTES,
+                    lines: Vec::new(),
+                });
             }
             [outbox, run, lane, seq, group, event, low, high] => {
                 let line = (u128::from(high) << 64) | u128::from(low);
-                let event =
-                    Identity { line, writer: Writer { outbox, run, lane }, seq: Seq(seq.cast_signed()), event, group };
+                let event = LineIdentity {
+                    line,
+                    writer: LineAuthor { outbox, run, lane },
+                    seq: Seq(seq.cast_signed()),
+                    event,
+                    group,
+                };
                 intent.as_mut().map_or(&mut lines, |intent| &mut intent.lines).push(event);
             }
         }
@@ -269,27 +277,30 @@ mod tests {
         Journal { window: 4, ..Journal::open(path, &mut open_event_file(path).unwrap(), false).unwrap().unwrap() }
     }
 
-    fn write(journal: &mut Journal, event: Identity) {
-        journal.intend(Place::default(), &[event]).unwrap();
-        journal.done(&[event], Place::default()).unwrap();
+    fn write(journal: &mut Journal, event: LineIdentity) {
+        journal.intend(FilePosition::default(), &[event]).unwrap();
+        journal.done(&[event], FilePosition::default()).unwrap();
     }
 
     fn topic(name: &str) -> OrderingGroup {
         OrderingGroup { kind: OrderingGroupKind::Topic, name: name.into() }
     }
 
-    fn event(writer: Writer, seq: i64, name: &str) -> Identity {
-        Identity::new(&seq.to_le_bytes(), writer, Seq(seq), topic(name).hash())
+    fn event(writer: LineAuthor, seq: i64, name: &str) -> LineIdentity {
+        LineIdentity::new(&seq.to_le_bytes(), writer, Seq(seq), topic(name).hash())
     }
 
     #[test]
     fn a_line_is_kept_until_it_is_settled_however_many_follow() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events");
-        let (north, south) = (Writer::of("north", "", "0"), Writer::of("south", "", "0"));
-        let other_lane = Writer::of("north", "", "1");
-        let settled =
-            [event(Writer::of("north", "rewound", "0"), 9, "a"), event(other_lane, 1, "a"), event(north, 2, "paused")];
+        let (north, south) = (LineAuthor::of("north", "", "0"), LineAuthor::of("south", "", "0"));
+        let other_lane = LineAuthor::of("north", "", "1");
+        let settled = [
+            event(LineAuthor::of("north", "rewound", "0"), 9, "a"),
+            event(other_lane, 1, "a"),
+            event(north, 2, "paused"),
+        ];
         let unsettled =
             [event(north, 3, "paused"), event(other_lane, 4, "a"), event(south, 1, "a"), event(north, 999, "a")];
         let paused = BlockedGroup {
@@ -324,7 +335,7 @@ mod tests {
     fn a_torn_record_is_removed() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("events");
-        let [old, new] = [1, 2].map(|seq| event(Writer::of("north", "", ""), seq, "a"));
+        let [old, new] = [1, 2].map(|seq| event(LineAuthor::of("north", "", ""), seq, "a"));
         append(&mut open(&path).file, &[vec![0; 64], records(&[old]), vec![7; 3]].concat()).unwrap();
         write(&mut open(&path), new);
         let journal = open(&path);

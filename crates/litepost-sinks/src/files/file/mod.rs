@@ -24,7 +24,7 @@ use litepost_core::{
 use serde::Deserialize;
 
 use self::journal::Journal;
-use self::recent::{Identity, Writer, fingerprint};
+use self::recent::{LineAuthor, LineIdentity, fingerprint};
 use self::writer::EventFile;
 use crate::inspect::InspectionFinding;
 use crate::shared::encode::{self, Format};
@@ -68,19 +68,19 @@ struct Factory {
     sync: bool,
 }
 
-type Shared = Mutex<Option<EventFile>>;
+type SharedEventFile = Mutex<Option<EventFile>>;
 
 /// A file that this process has open for a destination.
-struct Open {
+struct OpenFileEntry {
     path: PathBuf,
     destination: Arc<str>,
     /// There while a sink has it.
-    file: Weak<Shared>,
+    file: Weak<SharedEventFile>,
 }
 
 /// One for all lanes, slots and outbox files of a destination, whichever factory their sinks are of (a configuration that is read
 /// again makes others): a second one would shut itself out by its own lock.
-static OPEN: Mutex<Vec<Open>> = Mutex::new(Vec::new());
+static OPEN: Mutex<Vec<OpenFileEntry>> = Mutex::new(Vec::new());
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Connection { path, format, sync } = settings::connection(settings)?;
@@ -89,13 +89,17 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 }
 
 /// The file that all sinks of a destination share.
-fn shared(path: &Path, destination: &Arc<str>) -> Arc<Shared> {
+fn shared(path: &Path, destination: &Arc<str>) -> Arc<SharedEventFile> {
     let mut all = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|open| open.file.strong_count() > 0);
     let known = all.iter().find(|open| open.path == path && open.destination == *destination);
     known.and_then(|open| open.file.upgrade()).unwrap_or_else(|| {
         let file = Arc::default();
-        all.push(Open { path: path.to_owned(), destination: Arc::clone(destination), file: Arc::downgrade(&file) });
+        all.push(OpenFileEntry {
+            path: path.to_owned(),
+            destination: Arc::clone(destination),
+            file: Arc::downgrade(&file),
+        });
         file
     })
 }
@@ -109,7 +113,7 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let run = format!("{} {} {}", context.epoch, context.restarts(), context.state_name());
             let lane = format!("{} {} {}", context.generation, context.lane.index, context.ordering.as_str());
-            let writer = Writer::of(&context.origin, &run, &lane);
+            let writer = LineAuthor::of(&context.origin, &run, &lane);
             let open = shared(&self.path, &context.destination);
             let (path, sync) = (self.path.clone(), self.sync);
             let opened = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await;
@@ -140,7 +144,7 @@ impl SinkFactory for Factory {
 
     /// Looks at the file and its folder; taking the file would cut a torn line off.
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<InspectionFinding>, Unavailable>> {
-        Box::pin(std::future::ready(Ok(inspect::look(&self.path, self.sync))))
+        Box::pin(std::future::ready(Ok(inspect::findings(&self.path, self.sync))))
     }
 
     /// `copytruncate` may remove the last lines after they were acknowledged.
@@ -173,8 +177,8 @@ struct FileSink {
     origin: Arc<str>,
     ordering: Ordering,
     log: LogPeek,
-    open: Arc<Shared>,
-    writer: Writer,
+    open: Arc<SharedEventFile>,
+    writer: LineAuthor,
     /// Whether the journal asks for this lane's progress.
     is_asked: bool,
 }
@@ -182,7 +186,7 @@ struct FileSink {
 /// Runs `work` on a thread that may block. When the caller is dropped half-way, the work still ends, under the
 /// lock: what it wrote is known to the next attempt, which does not write it again.
 async fn blocking<T: Send + 'static>(
-    open: &Arc<Shared>,
+    open: &Arc<SharedEventFile>,
     work: impl FnOnce(&mut Option<EventFile>) -> Result<T, Unavailable> + Send + 'static,
 ) -> Result<T, Unavailable> {
     let open = Arc::clone(open);
@@ -243,7 +247,7 @@ impl FileSink {
     fn ask_journal(
         &self,
         events: &[EventRef],
-        select: fn(&Journal, &[Identity]) -> Vec<Seq>,
+        select: fn(&Journal, &[LineIdentity]) -> Vec<Seq>,
     ) -> BoxFuture<'_, Vec<Seq>> {
         let events: Vec<_> = events.iter().map(|event| identify(event, &[], self.writer, self.ordering)).collect();
         let selected = blocking(&self.open, move |open| {
@@ -253,8 +257,8 @@ impl FileSink {
     }
 }
 
-fn identify(event: &EventRef, line: &[u8], writer: Writer, ordering: Ordering) -> Identity {
-    Identity { event: fingerprint(event), ..Identity::new(line, writer, event.seq, line_hash(event, ordering)) }
+fn identify(event: &EventRef, line: &[u8], writer: LineAuthor, ordering: Ordering) -> LineIdentity {
+    LineIdentity { event: fingerprint(event), ..LineIdentity::new(line, writer, event.seq, line_hash(event, ordering)) }
 }
 
 /// The lines of the events, and where each ends.
@@ -271,7 +275,7 @@ fn append(
     open: &mut Option<EventFile>,
     path: &Path,
     sync: bool,
-    lines: &[(Identity, &[u8])],
+    lines: &[(LineIdentity, &[u8])],
 ) -> Result<(), Unavailable> {
     const ROTATIONS_MAX: usize = 3;
     for _ in 0..ROTATIONS_MAX {

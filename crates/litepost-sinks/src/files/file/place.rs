@@ -13,7 +13,7 @@ use litepost::platform::{FileId, file_id, open_file_id};
 use litepost_core::{StopReason, Unavailable, UnavailableKind};
 
 use super::journal;
-use super::recent::{Identity, line_digest, short_digest};
+use super::recent::{LineIdentity, line_digest, short_digest};
 use super::writer::{cut_torn_line, unavailable};
 
 /// How many bytes before a position recognise its file.
@@ -22,9 +22,8 @@ const ANCHOR_BYTES: u64 = 256;
 /// What compressors add to a file's name. They create their output before they read, and delete their input at the end.
 const COMPRESSED: [&str; 7] = ["gz", "xz", "zst", "bz2", "lz4", "lz", "zip"];
 
-/// A position in a file.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct FilePosition {
     pub(super) offset: u64,
     /// Finds the file after a rename.
     pub(super) file: u64,
@@ -35,7 +34,7 @@ pub(super) struct Place {
     pub(super) modified: u64,
 }
 
-impl Place {
+impl FilePosition {
     pub(super) fn end_of(file: &mut File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         let (offset, modified) = (metadata.len(), modified(&metadata));
@@ -69,7 +68,7 @@ impl Place {
     /// How many of `lines` were written: to `current`, the file at `path`; to a rotated one; or to one that an operator supplies.
     pub(super) fn count_written(
         self,
-        lines: &[Identity],
+        lines: &[LineIdentity],
         path: &Path,
         current: &mut File,
     ) -> Result<usize, Unavailable> {
@@ -156,7 +155,7 @@ impl Place {
     }
 
     /// Counts in a file that the relay has written, and syncs the lines that will now count as delivered.
-    fn count_in(self, file: &mut File, path: &Path, lines: &[Identity]) -> Result<Option<usize>, Unavailable> {
+    fn count_in(self, file: &mut File, path: &Path, lines: &[LineIdentity]) -> Result<Option<usize>, Unavailable> {
         let mut count = || {
             file.sync_data()?;
             if self.offset == 0 && file.metadata()?.len() == 0 {
@@ -169,7 +168,7 @@ impl Place {
     }
 
     /// A compressed file that is not finished gives an error, unless it has all lines.
-    fn count_in_copy(self, copy: &Path, lines: &[Identity]) -> io::Result<Option<usize>> {
+    fn count_in_copy(self, copy: &Path, lines: &[LineIdentity]) -> io::Result<Option<usize>> {
         let (mut file, start) = (File::open(copy)?, self.offset.saturating_sub(ANCHOR_BYTES));
         if !has_extension(copy, "gz") {
             file.seek(SeekFrom::Start(start))?;
@@ -181,7 +180,7 @@ impl Place {
     }
 
     /// `None` if the batch did not go to the file that `text` reads, from the start of the anchor.
-    fn count(self, mut text: impl BufRead, lines: &[Identity]) -> io::Result<Option<usize>> {
+    fn count(self, mut text: impl BufRead, lines: &[LineIdentity]) -> io::Result<Option<usize>> {
         let mut line = Vec::new();
         text.by_ref().take(self.offset.min(ANCHOR_BYTES)).read_to_end(&mut line)?;
         if self.offset > 0 && short_digest(&line) != self.anchor {

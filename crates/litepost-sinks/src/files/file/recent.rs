@@ -23,9 +23,9 @@ const TAIL_SCAN_BYTES: u64 = 64 << 20;
 /// One of these is in every line with an encrypted payload, which differs with each attempt.
 const ENCRYPTED: [&str; 2] = [ENCRYPTION_HEADER, "application/jose"];
 
-/// Who writes a line.
+/// The outbox, run and lane that wrote a line.
 #[derive(Clone, Copy)]
-pub(super) struct Writer {
+pub(super) struct LineAuthor {
     pub(super) outbox: u64,
     /// Changes when the outbox's events are meant to be written again.
     pub(super) run: u64,
@@ -33,7 +33,7 @@ pub(super) struct Writer {
     pub(super) lane: u64,
 }
 
-impl Writer {
+impl LineAuthor {
     pub(super) fn of(origin: &str, run: &str, lane: &str) -> Self {
         let [outbox, run, lane] = [origin, &format!("{origin} {run}"), &format!("{origin} {run} {lane}")]
             .map(|name| short_digest(name.as_bytes()));
@@ -43,9 +43,9 @@ impl Writer {
 
 /// An event, by its line and its writer.
 #[derive(Clone, Copy)]
-pub(super) struct Identity {
+pub(super) struct LineIdentity {
     pub(super) line: u128,
-    pub(super) writer: Writer,
+    pub(super) writer: LineAuthor,
     pub(super) seq: Seq,
     /// See [`fingerprint`]. It is 0 in the journals of version 0.1.2.
     pub(super) event: u64,
@@ -58,8 +58,8 @@ pub(super) fn fingerprint(event: &Event) -> u64 {
     (fnv1a(event.id.as_bytes()) ^ event.created_at.0.cast_unsigned()).max(1)
 }
 
-impl Identity {
-    pub(super) fn new(line: &[u8], writer: Writer, seq: Seq, group: u64) -> Self {
+impl LineIdentity {
+    pub(super) fn new(line: &[u8], writer: LineAuthor, seq: Seq, group: u64) -> Self {
         Self { line: line_digest(line), writer, seq, event: 0, group }
     }
 
@@ -77,12 +77,12 @@ impl Identity {
 
 /// The newest lines of a file. Those that were found in it have no outbox until the journal names one, or one claims them.
 #[derive(Default)]
-pub(super) struct Recent {
+pub(super) struct RecentLines {
     queue: VecDeque<u128>,
     set: HashSet<u128>,
 }
 
-impl Recent {
+impl RecentLines {
     pub(super) fn read(file: &mut File) -> io::Result<Self> {
         let start = file.metadata()?.len().saturating_sub(TAIL_SCAN_BYTES);
         file.seek(SeekFrom::Start(start))?;
@@ -96,7 +96,7 @@ impl Recent {
     }
 
     /// Assigns the lines that were found to the outboxes that wrote them.
-    pub(super) fn assign(&mut self, written: &[Identity]) {
+    pub(super) fn assign(&mut self, written: &[LineIdentity]) {
         let found: Vec<_> = written.iter().filter(|event| self.set.contains(&event.line)).collect();
         for event in found {
             self.set.remove(&event.line);
@@ -105,7 +105,7 @@ impl Recent {
     }
 
     /// Whether the file holds the event. One line counts for one outbox only.
-    pub(super) fn claims(&mut self, event: Identity) -> bool {
+    pub(super) fn claims(&mut self, event: LineIdentity) -> bool {
         if self.set.remove(&event.line) {
             // The queue keeps its length, so that no line is forgotten before its own event is resent.
             self.set.insert(event.key());
@@ -113,7 +113,7 @@ impl Recent {
         self.set.contains(&event.key())
     }
 
-    pub(super) fn remember(&mut self, event: Identity) {
+    pub(super) fn remember(&mut self, event: LineIdentity) {
         self.push(event.key());
     }
 
@@ -131,14 +131,14 @@ impl Recent {
 
 pub(super) fn line_digest(line: &[u8]) -> u128 {
     #[derive(Deserialize)]
-    struct Stable {
+    struct StableEventFields {
         id: String,
         created_at: Option<i64>,
         time: Option<String>,
     }
     let encrypted = std::str::from_utf8(line).ok().filter(|text| ENCRYPTED.iter().any(|mark| text.contains(mark)));
     match encrypted.and_then(|text| serde_json::from_str(text).ok()) {
-        Some(Stable { id, created_at, time }) => digest(format!("{created_at:?} {time:?} {id}").as_bytes()),
+        Some(StableEventFields { id, created_at, time }) => digest(format!("{created_at:?} {time:?} {id}").as_bytes()),
         None => digest(line),
     }
 }
@@ -168,9 +168,9 @@ mod tests {
         };
         let mut file = tempfile::tempfile().unwrap();
         write!(file, "{plain}{}", sealed("x", 1)).unwrap();
-        let mut recent = Recent::read(&mut file).unwrap();
+        let mut recent = RecentLines::read(&mut file).unwrap();
         let mut claims = |line: &str, outbox: &str| {
-            recent.claims(Identity::new(line.as_bytes(), Writer::of(outbox, "", ""), Seq(1), 0))
+            recent.claims(LineIdentity::new(line.as_bytes(), LineAuthor::of(outbox, "", ""), Seq(1), 0))
         };
         assert!(!claims(&plain.replace('1', "2"), "south"));
         assert_eq!([claims(plain, "north"), claims(plain, "north"), claims(plain, "south")], [true, true, false]);

@@ -14,8 +14,8 @@ use litepost_engine::saved::SettledEvents;
 use litepost_store::failpoint::{self, Failpoint};
 
 use super::journal::Journal;
-use super::place::Place;
-use super::recent::{Identity, Recent, Writer};
+use super::place::FilePosition;
+use super::recent::{LineAuthor, LineIdentity, RecentLines};
 use crate::platform::open_event_file;
 
 /// What every line begins with, by format. A torn end that begins otherwise is none of ours and is left alone.
@@ -26,11 +26,11 @@ pub(super) struct EventFile {
     path: PathBuf,
     file: File,
     sync: bool,
-    recent: Recent,
+    recent: RecentLines,
     /// `None` if this user may not write it.
     journal: Option<Journal>,
     /// Where the last batch ended.
-    end: Place,
+    end: FilePosition,
     /// Whether it was rotated or truncated during a batch, and has to be opened again.
     is_rotated: bool,
 }
@@ -76,10 +76,10 @@ impl EventFile {
         try_lock(&file).map_err(|e| locked(path, &e.into()))?;
         let journal = Journal::open(path, &mut file, sync)?;
         cut_torn_line(&mut file, path)?;
-        let end = Place::end_of(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
+        let end = FilePosition::end_of(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
         // After `end` is taken, so that no truncation falls between the two.
         journal.as_ref().map_or(Ok(()), |journal| journal.end.require_kept(path, &mut file))?;
-        let mut recent = Recent::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
+        let mut recent = RecentLines::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
         recent.assign(journal.as_ref().map_or(&[], Journal::lines));
         if sync {
             // What a killed relay wrote may not be on disk yet, and what is found here counts as delivered.
@@ -97,11 +97,11 @@ impl EventFile {
     }
 
     /// Whether it is time to call [`EventFile::forget`] for this lane.
-    pub(super) fn asks(&self, writer: Writer) -> bool {
+    pub(super) fn asks(&self, writer: LineAuthor) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.asks(writer))
     }
 
-    pub(super) fn forget(&mut self, writer: Writer, saved: &SettledEvents) {
+    pub(super) fn forget(&mut self, writer: LineAuthor, saved: &SettledEvents) {
         if let Some(journal) = &mut self.journal {
             journal.forget(writer, saved);
         }
@@ -118,7 +118,7 @@ impl EventFile {
 
     /// Appends the lines that were not written before. `false` if the file was rotated meanwhile: the caller then repeats the
     /// call on the [`EventFile::current`] one.
-    pub(super) fn append(&mut self, lines: &[(Identity, &[u8])]) -> Result<bool, Unavailable> {
+    pub(super) fn append(&mut self, lines: &[(LineIdentity, &[u8])]) -> Result<bool, Unavailable> {
         let (mut found, mut fresh, mut text) = (Vec::new(), Vec::new(), Vec::new());
         for &(event, line) in lines {
             if self.journal.as_ref().is_some_and(|journal| journal.has(event)) {
@@ -136,7 +136,7 @@ impl EventFile {
         if fresh.is_empty() {
             return Ok(true);
         }
-        let place = Place::end_of(&mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
+        let place = FilePosition::end_of(&mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
         // Checked before the intent replaces the journal's record of the end.
         if place != self.end && self.is_truncated() {
             return Ok(false);
@@ -273,8 +273,8 @@ mod tests {
         format!("{{\"id\":\"{id}\",\"payload\":\"x\"}}\n")
     }
 
-    fn event(id: &str) -> Identity {
-        Identity::new(line(id).as_bytes(), Writer::of("north", "", ""), Seq(1), 0)
+    fn event(id: &str) -> LineIdentity {
+        LineIdentity::new(line(id).as_bytes(), LineAuthor::of("north", "", ""), Seq(1), 0)
     }
 
     fn append(file: &mut EventFile, id: &str) -> Result<bool, Unavailable> {

@@ -12,9 +12,9 @@ static RULES: HeaderRules = HeaderRules {
     value: |_| true,
 };
 
-fn mapping(body: Body) -> Mapping {
+fn mapping(body: Body) -> MessageEncoder {
     let headers = HeaderTemplates::default();
-    Mapping { body, origin: "0af3".into(), headers, rules: &RULES, compression: None }
+    MessageEncoder { body, origin: "0af3".into(), headers, rules: &RULES, compression: None }
 }
 
 fn event(headers: &str) -> EventRef {
@@ -115,7 +115,7 @@ fn an_event_cannot_speak_for_the_broker_or_for_litepost() {
 fn the_configuration_adds_headers_and_an_event_cannot_replace_them() {
     let given = [("tenant", "t-{key}"), ("kind", "{type}")].map(|(n, v)| (n.to_owned(), v.to_owned()));
     let headers = HeaderTemplates::compile(&given.into(), &RULES).unwrap();
-    let mapping = Mapping { headers, ..mapping(Body::Raw) };
+    let mapping = MessageEncoder { headers, ..mapping(Body::Raw) };
     let event = event(r#"{"Tenant":"evil"}"#);
     let message = mapping.message(&event).unwrap();
     let named = |name: &str| message.headers.iter().filter(|(n, _)| n.eq_ignore_ascii_case(name)).count();
@@ -167,7 +167,7 @@ fn compression_is_told_and_what_is_encoded_already_stays_as_it_is() {
     let compression = Some(serde_json::from_str(r#"{"algorithm":"gzip"}"#).unwrap());
     let message = |body, headers: &str| {
         let event = event(headers).into();
-        let message = Mapping { compression, ..mapping(body) }.message(&event).unwrap();
+        let message = MessageEncoder { compression, ..mapping(body) }.message(&event).unwrap();
         let named = message.headers.iter().any(|(name, _)| name == CONTENT_ENCODING);
         (message.body.len(), message.content_encoding, named)
     };
@@ -181,7 +181,7 @@ fn compression_is_told_and_what_is_encoded_already_stays_as_it_is() {
 fn without_a_prefix_no_header_stands_for_an_attribute() {
     static BARE: HeaderRules = HeaderRules { cloudevents_prefix: "", ..RULES };
     let event = event(r#"{"datacontenttype":"x","dataschema":"x","id":"x","tenant":"t"}"#);
-    let message = Mapping { rules: &BARE, ..mapping(Body::CloudeventsBinary) };
+    let message = MessageEncoder { rules: &BARE, ..mapping(Body::CloudeventsBinary) };
     let message = message.message(&event).unwrap();
     assert!(message.headers.iter().all(|(_, value)| value != "x"), "{:?}", message.headers);
     assert!(message.headers.contains(&("tenant".into(), "t".into())));

@@ -9,7 +9,7 @@ use secrecy::SecretString;
 use serde::Deserialize;
 
 use super::header::with_header;
-use crate::seal::{self, Key, Sealed};
+use crate::seal::{self, EncryptionKey, ProtectedHeader};
 use crate::shared::media_type::{ENCRYPTION_HEADER, media_type};
 use crate::sink::SinkConfigError;
 
@@ -29,19 +29,19 @@ pub(super) struct Encryption {
 
 /// Encrypts the payloads of its topics.
 #[derive(Debug)]
-pub(super) struct Sealer {
+pub(super) struct PayloadEncryptor {
     id: String,
-    key: Key,
+    key: EncryptionKey,
     topics: TopicFilter,
 }
 
-impl Sealer {
+impl PayloadEncryptor {
     /// Checks the table.
     pub(super) fn new(given: &Encryption) -> Result<Self, SinkConfigError> {
         let error = |key: &str, message: String| SinkConfigError::new(format!("connection.encryption.{key}"), message);
         let mut current = None;
         for (id, text) in &given.keys {
-            let key = Key::parse(text).map_err(|e| error(&format!("keys.{id}"), e.to_string()))?;
+            let key = EncryptionKey::parse(text).map_err(|e| error(&format!("keys.{id}"), e.to_string()))?;
             if *id == given.key {
                 current = Some(key);
             }
@@ -59,7 +59,7 @@ impl Sealer {
         if !self.topics.matches(&event.topic) {
             return Ok(None);
         }
-        let header = Sealed::new(&self.id, media_type(event), &event.id, &event.topic);
+        let header = ProtectedHeader::new(&self.id, media_type(event), &event.id, &event.topic);
         let token = seal::seal(&self.key, &header, event.payload.bytes())
             .map_err(|e| Unavailable::new(UnavailableKind::Server, format!("encryption: {e}")))?;
         let headers = with_header(event, ENCRYPTION_HEADER, &self.id);
@@ -75,9 +75,9 @@ mod tests {
 
     const GOOD: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-    fn sealer(key: &str, value: &str, topics: Option<&str>) -> Result<Sealer, SinkConfigError> {
+    fn sealer(key: &str, value: &str, topics: Option<&str>) -> Result<PayloadEncryptor, SinkConfigError> {
         let keys = BTreeMap::from([("a".to_owned(), value.into())]);
-        Sealer::new(&Encryption { key: key.into(), keys, topics: topics.map(|t| vec![t.to_owned()]) })
+        PayloadEncryptor::new(&Encryption { key: key.into(), keys, topics: topics.map(|t| vec![t.to_owned()]) })
     }
 
     #[test]

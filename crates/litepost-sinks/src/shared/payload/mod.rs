@@ -14,8 +14,8 @@ use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Rejection, Unavailable};
 use serde::Deserialize;
 
-use self::claim::{ClaimCheck, Store, Upload};
-use self::encrypt::{Encryption, Sealer};
+use self::claim::{ClaimCheck, PayloadStore, PayloadUpload};
+use self::encrypt::{Encryption, PayloadEncryptor};
 use crate::clock;
 use crate::inspect::InspectionFinding;
 use crate::sink::{Batch, DeliveryPreview, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -66,22 +66,22 @@ impl SinkType {
         }
         let keys: Keys =
             toml::Value::Table(own).try_into().map_err(|e: toml::de::Error| settings::unreadable(&e, "connection"))?;
-        let stages = Stages {
-            sealer: keys.encryption.as_ref().map(Sealer::new).transpose()?,
-            store: keys.claim_check.as_ref().map(|given| Store::new(given, settings)).transpose()?,
+        let stages = PayloadStages {
+            sealer: keys.encryption.as_ref().map(PayloadEncryptor::new).transpose()?,
+            store: keys.claim_check.as_ref().map(|given| PayloadStore::new(given, settings)).transpose()?,
         };
         Ok(Arc::new(Factory { inner: (self.build)(&rest)?, stages: Arc::new(stages) }))
     }
 }
 
-struct Stages {
-    sealer: Option<Sealer>,
-    store: Option<Store>,
+struct PayloadStages {
+    sealer: Option<PayloadEncryptor>,
+    store: Option<PayloadStore>,
 }
 
 struct Factory {
     inner: Arc<dyn SinkFactory>,
-    stages: Arc<Stages>,
+    stages: Arc<PayloadStages>,
 }
 
 impl SinkFactory for Factory {
@@ -99,7 +99,7 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let inner = self.inner.connect(context).await?;
             let (stages, origin) = (Arc::clone(&self.stages), Arc::clone(&context.origin));
-            Ok(Box::new(Wrapped { inner, stages, origin }) as Box<dyn Sink>)
+            Ok(Box::new(PayloadStageSink { inner, stages, origin }) as Box<dyn Sink>)
         })
     }
 
@@ -119,13 +119,13 @@ impl SinkFactory for Factory {
     }
 }
 
-struct Wrapped {
+struct PayloadStageSink {
     inner: Box<dyn Sink>,
-    stages: Arc<Stages>,
+    stages: Arc<PayloadStages>,
     origin: Arc<str>,
 }
 
-impl Sink for Wrapped {
+impl Sink for PayloadStageSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             match self.stages.apply(batch, &self.origin).await {
@@ -139,7 +139,7 @@ impl Sink for Wrapped {
     crate::forward_sink!(inner);
 }
 
-impl Stages {
+impl PayloadStages {
     /// The batch with its payloads changed; `None` when there is nothing to change.
     async fn apply(&self, batch: &Batch, origin: &str) -> Result<Option<Batch>, Unavailable> {
         let began = clock::instant();
@@ -160,7 +160,7 @@ impl Stages {
     }
 
     /// The event to send, and the payload that must be stored first.
-    fn prepare(&self, event: &EventRef, origin: &str) -> Result<(EventRef, Option<Upload>), Unavailable> {
+    fn prepare(&self, event: &EventRef, origin: &str) -> Result<(EventRef, Option<PayloadUpload>), Unavailable> {
         let sealed = self.sealer.as_ref().map(|sealer| sealer.sealed(event)).transpose()?.flatten();
         let event = sealed.map_or_else(|| event.clone(), |sealed| event.replaced_by(sealed));
         Ok(match self.store.as_ref().and_then(|store| store.reference(&event, origin)) {

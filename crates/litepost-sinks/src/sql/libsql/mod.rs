@@ -17,7 +17,7 @@ use litepost_sql::libsql::client::HranaClient;
 use litepost_sql::libsql::{Connection, Database};
 
 use self::session::HranaSession;
-use super::shared::{self, Options, Server, Session as _, within};
+use super::shared::{self, ServerBackend, SqlSession as _, SqlSinkOptions, within};
 use crate::inspect::InspectionFinding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -35,13 +35,13 @@ pub(crate) const LIBSQL: SinkType = SinkType {
 pub(crate) const TURSO: SinkType = SinkType { name: "turso", summary: "alias of `libsql`", ..LIBSQL };
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let (database, options) = (Database::new(settings)?, Options::read_with_outbox_seq(settings)?);
+    let (database, options) = (Database::new(settings)?, SqlSinkOptions::read_with_outbox_seq(settings)?);
     Ok(shared::factory(LibSql { database, allows_affinity: options.allows_affinity }, options))
 }
 
 struct LibSql {
     database: Database,
-    /// See [`Options::allows_affinity`].
+    /// See [`SqlSinkOptions::allows_affinity`].
     allows_affinity: bool,
 }
 
@@ -51,7 +51,7 @@ impl std::fmt::Display for LibSql {
     }
 }
 
-impl Server for LibSql {
+impl ServerBackend for LibSql {
     type Session = HranaSession;
 
     fn limits(&self) -> TimeLimits {
@@ -68,7 +68,7 @@ impl Server for LibSql {
     async fn inspect(
         &self,
         _: &SinkContext,
-        _: &Options,
+        _: &SqlSinkOptions,
     ) -> Result<(HranaSession, Vec<InspectionFinding>), Unavailable> {
         let mut session = self.session(true).await?;
         let hint = "use a token with write access, and check that the database is not blocked or over its quota";

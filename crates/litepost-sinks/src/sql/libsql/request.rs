@@ -13,7 +13,7 @@ const STORED_BYTES_MAX: usize = 5_000;
 
 /// The part of a transaction that one request holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum TransactionPart {
     /// All of it.
     Whole,
     /// BEGIN and the statements. The transaction stays open if they succeed.
@@ -22,7 +22,7 @@ pub(super) enum Part {
     Commit,
 }
 
-impl Part {
+impl TransactionPart {
     /// The steps before and after the statements. A query stands in for the missing one, so every part has the same shape.
     fn ends(self) -> [&'static str; 2] {
         match self {
@@ -33,8 +33,7 @@ impl Part {
     }
 }
 
-/// A statement of a batch.
-pub(super) struct Item<'a> {
+pub(super) struct BatchStatement<'a> {
     pub(super) sql: &'a str,
     pub(super) args: Vec<HranaValue>,
     /// Its text comes again with each batch.
@@ -42,7 +41,7 @@ pub(super) struct Item<'a> {
 }
 
 /// The texts that are worth storing and that one stream can store, in the order in which they occur first.
-pub(super) fn returning<'a>(items: &[Item<'a>]) -> Vec<&'a str> {
+pub(super) fn returning<'a>(items: &[BatchStatement<'a>]) -> Vec<&'a str> {
     let mut times: HashMap<&str, usize> = HashMap::new();
     for item in items.iter().filter(|item| item.sql.len() <= STORED_BYTES_MAX) {
         *times.entry(item.sql).or_default() += 1 + usize::from(item.returns);
@@ -63,7 +62,7 @@ pub(super) fn unstored<'a>(texts: &[&'a str], stored: &HashMap<String, i32>) -> 
 }
 
 /// Whether an event among `items` may return rows.
-pub(super) fn may_return_rows(items: &[Item<'_>]) -> bool {
+pub(super) fn may_return_rows(items: &[BatchStatement<'_>]) -> bool {
     let writes = ["INSERT", "REPLACE", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP"];
     let mut texts = items.iter().filter(|item| !item.returns).map(|item| item.sql.trim_start().to_ascii_uppercase());
     texts.any(|sql| sql.contains("RETURNING") || !writes.iter().any(|verb| sql.starts_with(verb)))
@@ -84,8 +83,8 @@ pub(super) fn parse_only(sql: &str) -> StreamRequest<'_> {
 
 /// The requests for `part` of a transaction.
 pub(super) fn pipeline<'a>(
-    part: Part,
-    items: &[Item<'a>],
+    part: TransactionPart,
+    items: &[BatchStatement<'a>],
     returning: &[&'a str],
     stored: &HashMap<String, i32>,
 ) -> Vec<StreamRequest<'a>> {
@@ -114,8 +113,8 @@ pub(super) fn pipeline<'a>(
 mod tests {
     use super::*;
 
-    fn item(sql: &str) -> Item<'_> {
-        Item { sql, args: Vec::new(), returns: false }
+    fn item(sql: &str) -> BatchStatement<'_> {
+        BatchStatement { sql, args: Vec::new(), returns: false }
     }
 
     #[test]
@@ -124,17 +123,18 @@ mod tests {
         let texts = returning(&items);
         assert_eq!(texts, ["a"]);
         let stored: HashMap<String, i32> = [("z".to_owned(), 1)].into();
-        let json = serde_json::to_string(&pipeline(Part::Whole, &items, &texts, &stored)).unwrap();
+        let json = serde_json::to_string(&pipeline(TransactionPart::Whole, &items, &texts, &stored)).unwrap();
         assert!(json.starts_with(r#"[{"type":"store_sql","sql_id":2,"sql":"a"},"#), "{json}");
         assert_eq!(json.matches(r#""sql_id":2,"args""#).count(), 2, "{json}");
         let stored: HashMap<String, i32> = [("a".to_owned(), 1)].into();
-        let json = serde_json::to_string(&pipeline(Part::Whole, &items, &texts, &stored)).unwrap();
+        let json = serde_json::to_string(&pipeline(TransactionPart::Whole, &items, &texts, &stored)).unwrap();
         assert!(!json.contains("store_sql") && json.contains(r#""sql":"b""#), "{json}");
     }
 
     #[test]
     fn commit_depends_on_everything_and_rollback_on_a_begin_that_was_not_committed() {
-        let json = serde_json::to_string(&pipeline(Part::Whole, &[item("a")], &[], &HashMap::new())).unwrap();
+        let json =
+            serde_json::to_string(&pipeline(TransactionPart::Whole, &[item("a")], &[], &HashMap::new())).unwrap();
         let parsed: serde_json::Value = serde_json::from_str(&json).unwrap();
         let steps = parsed[0]["batch"]["steps"].as_array().unwrap();
         let sql: Vec<&str> = steps.iter().map(|s| s["stmt"]["sql"].as_str().unwrap()).collect();

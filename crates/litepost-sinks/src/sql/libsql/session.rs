@@ -16,10 +16,10 @@ use litepost_sql::libsql::wire::{
 };
 use litepost_sql::libsql::{errors, proxied};
 
-use super::request::{self, Item, Part, pipeline, returning, unstored};
+use super::request::{self, BatchStatement, TransactionPart, pipeline, returning, unstored};
 use super::time_limit;
-use crate::sql::shared::affinity::{self, Affinities};
-use crate::sql::shared::{Failure, Session, Work};
+use crate::sql::shared::affinity::{self, AffinityChecks};
+use crate::sql::shared::{SqlSession, TransactionFailure, TransactionPlan};
 
 /// Changes no row, but needs the permission to write.
 const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
@@ -41,23 +41,27 @@ pub(crate) struct HranaSession {
 }
 
 /// Why a transaction did not commit, by the batch's own items.
-enum Stop {
+enum BatchFailure {
     /// This item failed.
     Item(usize, Rejection),
     /// No single item is known to be at fault.
-    Other(Failure),
+    Other(TransactionFailure),
 }
 
-impl Stop {
+impl BatchFailure {
     /// Asks for a batch of fewer `events`, or rejects the only one.
     fn fewer(rejection: Rejection, events: usize) -> Self {
-        Self::Other(if events == 1 { Failure::Step(0, rejection) } else { Failure::Whole(rejection) })
+        Self::Other(if events == 1 {
+            TransactionFailure::Step(0, rejection)
+        } else {
+            TransactionFailure::Whole(rejection)
+        })
     }
 }
 
-impl From<Unavailable> for Stop {
+impl From<Unavailable> for BatchFailure {
     fn from(why: Unavailable) -> Self {
-        Self::Other(Failure::Unavailable(why))
+        Self::Other(TransactionFailure::Unavailable(why))
     }
 }
 
@@ -119,14 +123,14 @@ impl HranaSession {
         }
         match outcomes.next() {
             Some(StreamResult::Ok { response: StreamResponse::Execute { result } }) => Ok(result),
-            Some(StreamResult::Error { error }) => Err(self.blame(&error, sql).await),
+            Some(StreamResult::Error { error }) => Err(self.classify_failure(&error, sql).await),
             _ => Err(SqlFault::Unavailable(unfitting())),
         }
     }
 
     /// Whose fault a failed statement is. Where the code does not say, the server is asked whether the statement
     /// compiles: if it does, it failed at its own values; if not, it is no SQL, or something is missing in the database.
-    async fn blame(&mut self, error: &HranaError, sql: &str) -> SqlFault {
+    async fn classify_failure(&mut self, error: &HranaError, sql: &str) -> SqlFault {
         let error = self.clean(error);
         match errors::by_code(&error) {
             Some(fault) => fault,
@@ -189,16 +193,21 @@ impl HranaSession {
     ///
     /// sqld returns rows even if they are not wanted, and a result can fail on its way after the primary has run the whole
     /// request. So if there may be rows, COMMIT is sent only once they have arrived.
-    async fn transaction(&mut self, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+    async fn transaction(&mut self, items: &[BatchStatement<'_>], events: usize) -> Result<(), BatchFailure> {
         if events > 0 && self.client.is_whole() && request::may_return_rows(items) {
-            self.batch(Part::Statements, items, events).await?;
-            return self.batch(Part::Commit, &[], 0).await;
+            self.batch(TransactionPart::Statements, items, events).await?;
+            return self.batch(TransactionPart::Commit, &[], 0).await;
         }
-        self.batch(Part::Whole, items, events).await
+        self.batch(TransactionPart::Whole, items, events).await
     }
 
     /// Sends one part of a transaction: each step on the success of the one before, and ROLLBACK after a failure.
-    async fn batch(&mut self, part: Part, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+    async fn batch(
+        &mut self,
+        part: TransactionPart,
+        items: &[BatchStatement<'_>],
+        events: usize,
+    ) -> Result<(), BatchFailure> {
         let texts = if self.stores { returning(items) } else { Vec::new() };
         if !request::has_room(&texts, &self.stream.stored) {
             self.end_stream().await;
@@ -212,9 +221,12 @@ impl HranaSession {
             }
             // Fewer statements may fit; one alone that does not never will.
             Err(refusal) if refusal.status == Some(413) => {
-                return Err(Stop::Other(Failure::Whole(Rejection::never("413", refusal.why.message))));
+                return Err(BatchFailure::Other(TransactionFailure::Whole(Rejection::never(
+                    "413",
+                    refusal.why.message,
+                ))));
             }
-            Err(refusal) if part == Part::Statements && refusal.may_be_due_to_result() => {
+            Err(refusal) if part == TransactionPart::Statements && refusal.may_be_due_to_result() => {
                 return Err(self.without_result(refusal, events).await);
             }
             Err(refusal) => return Err(refusal.why.into()),
@@ -235,7 +247,7 @@ impl HranaSession {
             StreamResult::Ok { response: StreamResponse::Batch { result } }
                 if result.step_results.len() == steps && result.step_errors.len() == steps =>
             {
-                self.judge(&result, part, items, events).await
+                self.check_batch_result(&result, part, items, events).await
             }
             StreamResult::Ok { .. } => Err(unfitting().into()),
             StreamResult::Error { error } => {
@@ -247,20 +259,28 @@ impl HranaSession {
     }
 
     /// Decides whether the results of uncommitted statements, or the server, caused `refusal`.
-    async fn without_result(&mut self, refusal: HranaHttpError, events: usize) -> Stop {
+    async fn without_result(&mut self, refusal: HranaHttpError, events: usize) -> BatchFailure {
         let (code, message) = (refusal.status.unwrap_or_default().to_string(), refusal.why.message);
         if message.contains("utf-8") {
-            return Stop::fewer(Rejection::new(code, message), events);
+            return BatchFailure::fewer(Rejection::new(code, message), events);
         }
         // A replica reports a result that it cannot pass on like the loss of its primary. Neither costs an attempt.
-        self.refuses_writes().await.map_or_else(|| Stop::fewer(Rejection::hold(code, message), events), Stop::from)
+        self.refuses_writes()
+            .await
+            .map_or_else(|| BatchFailure::fewer(Rejection::hold(code, message), events), BatchFailure::from)
     }
 
     /// Explains an error that the server reports for the whole batch.
-    async fn refused_whole(&mut self, error: &HranaError, part: Part, items: &[Item<'_>], events: usize) -> Stop {
+    async fn refused_whole(
+        &mut self,
+        error: &HranaError,
+        part: TransactionPart,
+        items: &[BatchStatement<'_>],
+        events: usize,
+    ) -> BatchFailure {
         let error = &self.clean(error);
-        if let Some(rejection) = errors::too_much(error, events, part == Part::Statements) {
-            return Stop::fewer(rejection, events);
+        if let Some(rejection) = errors::too_much(error, events, part == TransactionPart::Statements) {
+            return BatchFailure::fewer(rejection, events);
         }
         match errors::by_code(error) {
             Some(SqlFault::Rejected(_)) => {
@@ -272,13 +292,13 @@ impl HranaSession {
 
     /// sqld parses every statement before it runs any, and does not say which one it refuses. This has each distinct
     /// text parsed by itself, in one pipeline.
-    async fn find_unparsed(&mut self, items: &[Item<'_>]) -> Option<Stop> {
+    async fn find_unparsed(&mut self, items: &[BatchStatement<'_>]) -> Option<BatchFailure> {
         let mut seen = HashSet::new();
         let distinct: Vec<usize> = (0..items.len()).filter(|&at| seen.insert(items[at].sql)).collect();
         let sent = self.send(|_| distinct.iter().map(|&at| request::parse_only(items[at].sql)).collect()).await;
         sent.ok()?.iter().zip(distinct).find_map(|(outcome, at)| match outcome {
             StreamResult::Error { error } => match errors::by_code(&self.clean(error)) {
-                Some(SqlFault::Rejected(rejection)) => Some(Stop::Item(at, rejection)),
+                Some(SqlFault::Rejected(rejection)) => Some(BatchFailure::Item(at, rejection)),
                 _ => None,
             },
             StreamResult::Ok { .. } => None,
@@ -289,7 +309,13 @@ impl HranaSession {
         HranaError { message: self.client.clean_text(&error.message), code: error.code.clone() }
     }
 
-    async fn judge(&mut self, result: &BatchResult, part: Part, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+    async fn check_batch_result(
+        &mut self,
+        result: &BatchResult,
+        part: TransactionPart,
+        items: &[BatchStatement<'_>],
+        events: usize,
+    ) -> Result<(), BatchFailure> {
         let failed = |at: usize| result.step_errors.get(at).and_then(Option::as_ref);
         let ran = |at: usize| result.step_results.get(at).is_some_and(Option::is_some);
         let (commit, rollback) = (items.len() + 1, items.len() + 2);
@@ -306,20 +332,22 @@ impl HranaSession {
         if at == 0 {
             return Err(errors::unavailable(&error).into());
         }
-        if let Some(rejection) = errors::too_much(&error, events, part == Part::Statements) {
-            return Err(Stop::fewer(rejection, events));
+        if let Some(rejection) = errors::too_much(&error, events, part == TransactionPart::Statements) {
+            return Err(BatchFailure::fewer(rejection, events));
         }
         if let Some(item) = items.get(at - 1) {
-            return Err(match self.blame(&error, item.sql).await {
+            return Err(match self.classify_failure(&error, item.sql).await {
                 SqlFault::Unavailable(u) => u.into(),
-                SqlFault::Rejected(r) => Stop::Item(at - 1, r),
+                SqlFault::Rejected(r) => BatchFailure::Item(at - 1, r),
             });
         }
         Err(match errors::by_code(&error) {
             // Deferred constraints speak here.
-            Some(SqlFault::Rejected(r)) => Stop::Other(Failure::Whole(r)),
+            Some(SqlFault::Rejected(r)) => BatchFailure::Other(TransactionFailure::Whole(r)),
             // A server without SQLite's codes: as with its statements, the events are taken to be wrong.
-            None if !self.client.is_whole() => Stop::Other(Failure::Whole(errors::rejection(&error))),
+            None if !self.client.is_whole() => {
+                BatchFailure::Other(TransactionFailure::Whole(errors::rejection(&error)))
+            }
             _ => errors::unavailable(&error).into(),
         })
     }
@@ -329,7 +357,7 @@ fn unfitting() -> Unavailable {
     Unavailable::new(UnavailableKind::Server, "the server's response does not match the request")
 }
 
-impl Session for HranaSession {
+impl SqlSession for HranaSession {
     fn dialect(&self) -> Dialect {
         Dialect::Sqlite
     }
@@ -348,11 +376,15 @@ impl Session for HranaSession {
         Box::pin(async move {
             // In one transaction: half a ledger would be taken for a whole one.
             let statements = ddl.split(';').map(str::trim).filter(|sql| !sql.is_empty());
-            let items: Vec<Item<'_>> = statements.map(|sql| Item { sql, args: Vec::new(), returns: false }).collect();
+            let items: Vec<BatchStatement<'_>> =
+                statements.map(|sql| BatchStatement { sql, args: Vec::new(), returns: false }).collect();
             self.transaction(&items, 0).await.map_err(|stop| match stop {
-                Stop::Item(_, r) | Stop::Other(Failure::Step(_, r) | Failure::Whole(r)) => SqlFault::Rejected(r),
-                Stop::Other(Failure::Unavailable(u)) => SqlFault::Unavailable(u),
-                Stop::Other(Failure::Guard) => SqlFault::Unavailable(unfitting()),
+                BatchFailure::Item(_, r)
+                | BatchFailure::Other(TransactionFailure::Step(_, r) | TransactionFailure::Whole(r)) => {
+                    SqlFault::Rejected(r)
+                }
+                BatchFailure::Other(TransactionFailure::Unavailable(u)) => SqlFault::Unavailable(u),
+                BatchFailure::Other(TransactionFailure::Guard) => SqlFault::Unavailable(unfitting()),
             })
         })
     }
@@ -372,40 +404,47 @@ impl Session for HranaSession {
         Box::pin(async move { Ok(self.run(sql, values, false).await?.affected_row_count) })
     }
 
-    fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
+    fn apply<'a>(&'a mut self, work: &'a TransactionPlan<'a>) -> BoxFuture<'a, Result<(), TransactionFailure>> {
         Box::pin(async move {
             let mut items = Vec::with_capacity(work.steps.len() + work.guards.len());
             // For each item before the ledger's: its step, and the step's error if the item is a check of a value.
             let mut owners: Vec<(usize, Option<Rejection>)> = Vec::with_capacity(work.steps.len());
-            let mut affinities = Affinities::default();
+            let mut affinities = AffinityChecks::default();
             for (at, step) in work.steps.iter().enumerate() {
-                let encode = |values: &[BindValue]| wire::encode_all(values).map_err(|r| Failure::Step(at, r));
+                let encode =
+                    |values: &[BindValue]| wire::encode_all(values).map_err(|r| TransactionFailure::Step(at, r));
                 for check in if self.allows_affinity { Vec::new() } else { affinities.checks(step) } {
-                    items.push(Item { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
+                    items.push(BatchStatement { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
                     owners.push((at, Some(check.rejection)));
                 }
                 affinities.note(&step.text.sql);
-                items.push(Item { sql: &step.text.sql, args: encode(&step.values)?, returns: false });
+                items.push(BatchStatement { sql: &step.text.sql, args: encode(&step.values)?, returns: false });
                 owners.push((at, None));
             }
             for guard in work.guards {
-                let args = wire::encode_all(&guard.values).map_err(Failure::Whole)?;
-                items.push(Item { sql: &guard.sql, args, returns: true });
+                let args = wire::encode_all(&guard.values).map_err(TransactionFailure::Whole)?;
+                items.push(BatchStatement { sql: &guard.sql, args, returns: true });
             }
             self.transaction(&items, work.steps.len()).await.map_err(|stop| match stop {
-                Stop::Item(item, error) => match owners.into_iter().nth(item) {
-                    Some((at, None)) => Failure::Step(at, error),
-                    Some((at, Some(verdict))) if affinity::is_verdict(&error.message) => Failure::Step(at, verdict),
+                BatchFailure::Item(item, error) => match owners.into_iter().nth(item) {
+                    Some((at, None)) => TransactionFailure::Step(at, error),
+                    Some((at, Some(verdict))) if affinity::is_verdict(&error.message) => {
+                        TransactionFailure::Step(at, verdict)
+                    }
                     // The column's type cannot be read: the value is not written, and the event is not at fault.
-                    Some((at, Some(_))) => Failure::Step(at, Rejection { retry: RetryHint::Hold, ..error }),
-                    None => Failure::Guard,
+                    Some((at, Some(_))) => TransactionFailure::Step(at, Rejection { retry: RetryHint::Hold, ..error }),
+                    None => TransactionFailure::Guard,
                 },
-                Stop::Other(failure) => failure,
+                BatchFailure::Other(failure) => failure,
             })
         })
     }
 
-    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+    fn apply_within<'a>(
+        &'a mut self,
+        work: &'a TransactionPlan<'a>,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<(), TransactionFailure>> {
         Box::pin(async move {
             // Without streams, the write lock cannot be taken before the statement is sent.
             if let ([step], true) = (work.steps, self.client.is_whole()) {

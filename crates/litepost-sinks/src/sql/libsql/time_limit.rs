@@ -14,16 +14,20 @@ use litepost_sql::libsql::wire::{
 use tokio::time::timeout;
 
 use crate::clock;
-use crate::sql::shared::{Failure, Planned, timeouts};
+use crate::sql::shared::{PlannedStatement, TransactionFailure, timeouts};
 
 /// Runs `step` and rolls it back. `Ok` if there is enough time left to apply it.
-pub(super) async fn dry_run(client: &HranaClient, step: &Planned, limit: Duration) -> Result<(), Failure> {
-    let args = wire::encode_all(&step.values).map_err(|rejection| Failure::Step(0, rejection))?;
-    let busy = |why: &str| Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, why));
+pub(super) async fn dry_run(
+    client: &HranaClient,
+    step: &PlannedStatement,
+    limit: Duration,
+) -> Result<(), TransactionFailure> {
+    let args = wire::encode_all(&step.values).map_err(|rejection| TransactionFailure::Step(0, rejection))?;
+    let busy = |why: &str| TransactionFailure::Unavailable(Unavailable::new(UnavailableKind::Busy, why));
     let (began, mut stream) = (clock::instant(), HranaStream::default());
     let elapsed = || clock::instant().duration_since(began);
     let locked = timeout(limit / 4, lock(client, &mut stream)).await;
-    locked.map_err(|_| busy("the write lock was not granted in time"))?.map_err(Failure::Unavailable)?;
+    locked.map_err(|_| busy("the write lock was not granted in time"))?.map_err(TransactionFailure::Unavailable)?;
     let steps = vec![
         // Starts a transaction if the server has ended the first one.
         BatchStep { condition: None, stmt: Stmt::plain("SAVEPOINT litepost_trial") },
@@ -36,13 +40,16 @@ pub(super) async fn dry_run(client: &HranaClient, step: &Planned, limit: Duratio
     let requests = [StreamRequest::Batch { batch: StmtBatch { steps } }, StreamRequest::Close];
     // sqld interrupts a statement when its request is dropped.
     let Ok(answer) = timeout(limit.saturating_sub(elapsed()), client.pipeline(&mut stream, &requests)).await else {
-        return Err(Failure::Step(0, timeouts::stopped(limit, "the server did not answer")));
+        return Err(TransactionFailure::Step(0, timeouts::stopped(limit, "the server did not answer")));
     };
     // A failure that may be the result's is classified when the statement is applied.
     let answer =
         answer.or_else(|refusal| if refusal.may_be_due_to_result() { Ok(Vec::new()) } else { Err(refusal.why) });
-    if answer.map_err(Failure::Unavailable)?.first().is_some_and(has_timed_out) {
-        return Err(Failure::Step(0, timeouts::stopped(elapsed(), "the server's transaction timeout was reached")));
+    if answer.map_err(TransactionFailure::Unavailable)?.first().is_some_and(has_timed_out) {
+        return Err(TransactionFailure::Step(
+            0,
+            timeouts::stopped(elapsed(), "the server's transaction timeout was reached"),
+        ));
     }
     if elapsed() > limit / 2 { Err(busy("a slow statement finished its trial and will be sent again")) } else { Ok(()) }
 }

@@ -14,7 +14,7 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Value as My};
 
 use super::{ignore, types};
-use crate::sql::shared::{Named, Planned};
+use crate::sql::shared::{PlannedStatement, StatementNames};
 
 /// Statements of one message.
 const STATEMENTS_MAX: usize = 512;
@@ -23,21 +23,20 @@ const TEXT_BYTES_MAX: usize = 4 * 1_024;
 /// What stands around the values of a statement, and around a message, at the most.
 const WORDS_BYTES: usize = 96;
 
-/// Writes compound statements for one session.
 #[derive(Debug)]
-pub(super) struct Compound {
-    named: Named,
+pub(super) struct CompoundStatementWriter {
+    named: StatementNames,
     no_backslash_escapes: bool,
 }
 
-impl Compound {
+impl CompoundStatementWriter {
     /// `None` when the server with this version has no such statements.
     pub(super) fn of(version: &str, no_backslash_escapes: bool) -> Option<Self> {
-        version.contains("MariaDB").then(|| Self { named: Named::new(), no_backslash_escapes })
+        version.contains("MariaDB").then(|| Self { named: StatementNames::new(), no_backslash_escapes })
     }
 
     /// Has the texts prepared that the steps have often.
-    pub(super) async fn prepare(&mut self, conn: &mut Conn, steps: &[&Planned]) -> Result<(), SqlFault> {
+    pub(super) async fn prepare(&mut self, conn: &mut Conn, steps: &[&PlannedStatement]) -> Result<(), SqlFault> {
         let (wanted, no_room) = self.named.wanted(steps.iter().map(|step| step.text.sql.as_str()));
         if no_room {
             self.forget(conn).await?;
@@ -73,7 +72,7 @@ impl Compound {
     /// than two.
     pub(super) fn write<'s>(
         &self,
-        steps: impl Iterator<Item = &'s Planned>,
+        steps: impl Iterator<Item = &'s PlannedStatement>,
         bytes_max: usize,
     ) -> Option<(String, usize)> {
         let (mut sql, mut count) = ("BEGIN NOT ATOMIC\n".to_owned(), 0);
@@ -126,9 +125,9 @@ mod tests {
     use super::*;
     use litepost_sql::dialect::{ArgumentShape, Dialect, MySqlModes, translate};
 
-    fn planned(sql: &str, values: Vec<BindValue>) -> Planned {
+    fn planned(sql: &str, values: Vec<BindValue>) -> PlannedStatement {
         let text = translate(sql, &ArgumentShape::Positional(values.len()), Dialect::MySql(MySqlModes::default()));
-        Planned { text: Arc::new(text.unwrap()), writes: Arc::default(), values }
+        PlannedStatement { text: Arc::new(text.unwrap()), writes: Arc::default(), values }
     }
 
     #[test]
@@ -138,8 +137,8 @@ mod tests {
         let odd = planned("UPDATE t SET a = ? WHERE b = ? AND c = ? AND d <=> ?", values);
         let (plain, rare) = (planned("DELETE FROM t", vec![]), planned("DELETE FROM u", vec![]));
         let blob = planned("DELETE FROM t WHERE a = ?", vec![BindValue::Blob(vec![65])]);
-        assert!(Compound::of("8.4.0", false).is_none(), "MySQL has no such statements");
-        let mut compound = Compound::of("10.11.19-MariaDB-0+deb12u1", false).unwrap();
+        assert!(CompoundStatementWriter::of("8.4.0", false).is_none(), "MySQL has no such statements");
+        let mut compound = CompoundStatementWriter::of("10.11.19-MariaDB-0+deb12u1", false).unwrap();
         for (step, name) in [(&odd, "odd"), (&plain, "plain"), (&blob, "blob")] {
             compound.named.keep(&step.text.sql, Some(name.into()));
         }

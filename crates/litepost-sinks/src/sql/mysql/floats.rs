@@ -6,12 +6,12 @@
 use litepost_core::{BindValue, Rejection};
 use litepost_sql::dialect::{Operand, StoredParameter, TypeClass};
 
-use crate::sql::shared::{Columns, FromFloat, Holds, Planned};
+use crate::sql::shared::{ColumnCache, ColumnPrecision, FloatConversion, PlannedStatement};
 
 /// Refuses a value of `step` that a float would change. `is_float` tells whether the parameter of a store becomes one.
 pub(super) fn check(
-    columns: &Columns,
-    step: &Planned,
+    columns: &ColumnCache,
+    step: &PlannedStatement,
     is_float: impl Fn(&StoredParameter) -> bool,
 ) -> Result<(), Rejection> {
     for store in step.writes.stores.iter().filter(|store| !store.value.operands.is_empty()) {
@@ -20,9 +20,9 @@ pub(super) fn check(
             continue;
         };
         let conversion = match column.holds {
-            Holds::Whole => FromFloat::Whole,
-            Holds::Scaled(_) => FromFloat::Shortest,
-            _ if column.is_text => FromFloat::Text,
+            ColumnPrecision::Whole => FloatConversion::Whole,
+            ColumnPrecision::Scaled(_) => FloatConversion::Shortest,
+            _ if column.is_text => FloatConversion::Text,
             _ => continue,
         };
         let checked = match step.values.get(at) {
@@ -40,7 +40,12 @@ pub(super) fn check(
 }
 
 /// Whether the operands next to the parameter of `store` make it a float.
-pub(super) fn is_converted(columns: &Columns, step: &Planned, store: &StoredParameter, is_mariadb: bool) -> bool {
+pub(super) fn is_converted(
+    columns: &ColumnCache,
+    step: &PlannedStatement,
+    store: &StoredParameter,
+    is_mariadb: bool,
+) -> bool {
     let bound = |at: usize| match step.values.get(at)? {
         BindValue::Null => None,
         BindValue::Real(_) => Some(TypeClass::Double),
@@ -53,7 +58,7 @@ pub(super) fn is_converted(columns: &Columns, step: &Planned, store: &StoredPara
             Operand::Parameter(at) => bound(*at) == Some(class),
             Operand::Column(name) => columns.named(&step.writes, name).any(|column| match column.holds {
                 _ if column.is_float => class == TypeClass::Double,
-                Holds::Whole | Holds::Scaled(_) => class == TypeClass::Exact,
+                ColumnPrecision::Whole | ColumnPrecision::Scaled(_) => class == TypeClass::Exact,
                 _ => column.is_text && class == TypeClass::Text,
             }),
         })

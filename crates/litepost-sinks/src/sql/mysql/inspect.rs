@@ -11,7 +11,7 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
 
 use crate::inspect::InspectionFinding;
-use crate::sql::shared::Options;
+use crate::sql::shared::SqlSinkOptions;
 
 const DIALECT: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
 
@@ -22,7 +22,7 @@ const DENIED: [u16; 3] = [1044, 1142, 1143];
 const NO_SUCH_TABLE: u16 = 1146;
 
 /// What would keep a relay from writing.
-pub(super) async fn writes(conn: &mut Conn, options: &Options) -> Result<Vec<InspectionFinding>, Unavailable> {
+pub(super) async fn writes(conn: &mut Conn, options: &SqlSinkOptions) -> Result<Vec<InspectionFinding>, Unavailable> {
     let grant = "grant the privilege to the user in connection.url";
     let nothing = conn.query_drop("UPDATE litepost_ledger SET token = token WHERE 1 = 0").await;
     let mut statements = Vec::new();

@@ -4,7 +4,6 @@
 //! of one statement are treated one after the other, triggers included, so no table can tell the difference. Tables
 //! that cannot be rolled back (MyISAM, Aria) are refused with a ledger, since they would apply a failed batch.
 
-mod brackets;
 mod compound;
 mod floats;
 mod ignore;
@@ -13,6 +12,7 @@ mod prepared;
 mod session;
 mod tables;
 mod time_limit;
+mod transaction_commands;
 mod types;
 
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use litepost_sql::mysql::{Connection, Database};
 use litepost_sql::{TimeLimits, ledger};
 
 use self::session::MySqlSession;
-use super::shared::{self, Options, Server, within};
+use super::shared::{self, ServerBackend, SqlSinkOptions, within};
 use crate::inspect::InspectionFinding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -44,7 +44,7 @@ struct MySql {
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let server = MySql { database: Database::new(settings)?, tables: settings.tables.keys().cloned().collect() };
-    Ok(shared::factory(server, Options::read(settings)?))
+    Ok(shared::factory(server, SqlSinkOptions::read(settings)?))
 }
 
 impl MySql {
@@ -67,7 +67,7 @@ impl MySql {
     }
 }
 
-impl Server for MySql {
+impl ServerBackend for MySql {
     type Session = MySqlSession;
 
     fn limits(&self) -> TimeLimits {
@@ -80,7 +80,7 @@ impl Server for MySql {
         within(limits.connect, late, MySqlSession::connect(url, limits.batch, *combines)).await
     }
 
-    async fn lane_session(&self, _: &SinkContext, options: &Options) -> Result<MySqlSession, Unavailable> {
+    async fn lane_session(&self, _: &SinkContext, options: &SqlSinkOptions) -> Result<MySqlSession, Unavailable> {
         let mut session = self.session(false).await?;
         if options.keeps_ledger() {
             let late = "information_schema did not answer in time";
@@ -92,7 +92,7 @@ impl Server for MySql {
     async fn inspect(
         &self,
         _: &SinkContext,
-        options: &Options,
+        options: &SqlSinkOptions,
     ) -> Result<(MySqlSession, Vec<InspectionFinding>), Unavailable> {
         let mut session = self.session(true).await?;
         let unsafe_table = self.refuse_unsafe_tables(&mut session).await;

@@ -17,14 +17,14 @@ use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Statement, Value as My};
 
-use crate::sql::shared::Planned;
+use crate::sql::shared::PlannedStatement;
 
 /// The statements by their text.
 #[derive(Debug, Default)]
-pub(super) struct Prepared(HashMap<String, Entry>);
+pub(super) struct PreparedStatementCache(HashMap<String, CachedStatement>);
 
 #[derive(Debug)]
-struct Entry {
+struct CachedStatement {
     /// As it was first prepared, if its parameters must be compared at the end.
     first: Option<Statement>,
     open: Statement,
@@ -32,13 +32,13 @@ struct Entry {
     types: Option<Vec<Discriminant<My>>>,
 }
 
-impl Prepared {
+impl PreparedStatementCache {
     /// Prepares `sql`, which is the text of `step` or several rows of it, for one execution with `values`.
     pub(super) async fn add(
         &mut self,
         conn: &mut Conn,
         sql: &str,
-        step: &Planned,
+        step: &PlannedStatement,
         values: &[My],
     ) -> Result<Statement, SqlFault> {
         if let Some(known) = self.0.get(sql)
@@ -54,7 +54,7 @@ impl Prepared {
         } else {
             // The types of a plain INSERT follow from its table's definition, which is compared anyway.
             let first = (!step.values.is_empty() && step.text.insert.is_none()).then(|| open.clone());
-            self.0.insert(sql.to_owned(), Entry { first, open: open.clone(), types });
+            self.0.insert(sql.to_owned(), CachedStatement { first, open: open.clone(), types });
         }
         Ok(open)
     }

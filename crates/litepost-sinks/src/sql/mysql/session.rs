@@ -14,13 +14,13 @@ use litepost_sql::mysql::{MySqlUrl, errors};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Params, Value as My};
 
-use super::brackets::{Brackets, Server};
-use super::compound::Compound;
-use super::prepared::Prepared;
-use super::tables::{self, Tables};
-use super::time_limit::{Ended, Limit};
+use super::compound::CompoundStatementWriter;
+use super::prepared::PreparedStatementCache;
+use super::tables::{self, TableCache};
+use super::time_limit::{TimedResult, TransactionTimeLimit};
+use super::transaction_commands::{ServerInfo, TransactionCommands};
 use super::{ignore, types};
-use crate::sql::shared::{Failure, Planned, Session, Work, timeouts};
+use crate::sql::shared::{PlannedStatement, SqlSession, TransactionFailure, TransactionPlan, timeouts};
 
 /// Rows of a joined statement, largest first; the driver keeps each prepared.
 const ROWS: [usize; 4] = [128, 32, 8, 2];
@@ -35,16 +35,16 @@ pub(super) struct MySqlSession {
     conn: Option<Conn>,
     url: MySqlUrl,
     batch_timeout: Duration,
-    brackets: Brackets,
+    brackets: TransactionCommands,
     modes: MySqlModes,
     /// `max_allowed_packet`: what one statement with its values may take.
     packet_bytes_max: usize,
     /// `combine_statements`.
     combines: bool,
     /// Sends many statements at once, where the server can.
-    compound: Option<Compound>,
-    tables: Tables,
-    prepared: Prepared,
+    compound: Option<CompoundStatementWriter>,
+    tables: TableCache,
+    prepared: PreparedStatementCache,
 }
 
 /// How often a transaction is begun again because a table's definition is new.
@@ -60,7 +60,7 @@ impl MySqlSession {
             SqlFault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
         };
         let mut conn = url.connect().await.map_err(|e| refused(&e))?;
-        let server = Server::ask(&mut conn, batch_timeout.as_secs().max(1)).await.map_err(|e| refused(&e))?;
+        let server = ServerInfo::ask(&mut conn, batch_timeout.as_secs().max(1)).await.map_err(|e| refused(&e))?;
         let packet = usize::try_from(server.max_allowed_packet).unwrap_or(usize::MAX);
         Ok(Self {
             conn: Some(conn),
@@ -71,9 +71,10 @@ impl MySqlSession {
             packet_bytes_max: packet.saturating_sub(PACKET_OVERHEAD_BYTES),
             combines,
             // Its statements are prepared by name, and stay in the server's session.
-            compound: Compound::of(&server.version, server.modes.no_backslash_escapes).filter(|_| server.is_direct),
-            tables: Tables::default(),
-            prepared: Prepared::default(),
+            compound: CompoundStatementWriter::of(&server.version, server.modes.no_backslash_escapes)
+                .filter(|_| server.is_direct),
+            tables: TableCache::default(),
+            prepared: PreparedStatementCache::default(),
         })
     }
 
@@ -93,7 +94,7 @@ impl MySqlSession {
     }
 
     /// What the server would not even receive is refused here: there it would cost the connection, again and again.
-    fn must_fit(&self, step: &Planned) -> Result<(), Rejection> {
+    fn must_fit(&self, step: &PlannedStatement) -> Result<(), Rejection> {
         let bytes = step.text.sql.len() + step.values.iter().map(weight).sum::<usize>();
         if bytes <= self.packet_bytes_max {
             return Ok(());
@@ -106,7 +107,7 @@ impl MySqlSession {
     }
 
     /// Refuses what the server would not take, or would change without a word.
-    fn check(&mut self, step: &Planned) -> Result<(), Rejection> {
+    fn check(&mut self, step: &PlannedStatement) -> Result<(), Rejection> {
         self.must_fit(step)?;
         self.tables.check(step, self.brackets.is_mariadb)
     }
@@ -117,18 +118,22 @@ impl MySqlSession {
 
     /// Executes steps from `at` on with one message; how many they were, if it was worth it. Which of them it was that failed
     /// is not known, and the first is named.
-    async fn send_together(&mut self, steps: &[&Planned], at: usize) -> Result<Option<usize>, Failure> {
+    async fn send_together(
+        &mut self,
+        steps: &[&PlannedStatement],
+        at: usize,
+    ) -> Result<Option<usize>, TransactionFailure> {
         let few = (at..steps.len()).take_while(|&next| next == at || run_length(steps, next) < ROWS_OF_THEIR_OWN);
         let bytes_max = self.packet_bytes_max.min(JOINED_BYTES_MAX);
         let message = self.compound.as_ref().and_then(|c| c.write(few.map(|next| steps[next]), bytes_max));
         let Some((sql, count)) = message else { return Ok(None) };
         for (index, step) in steps[at..at + count].iter().enumerate() {
-            self.check(step).map_err(|r| Failure::Step(at + index, r))?;
+            self.check(step).map_err(|r| TransactionFailure::Step(at + index, r))?;
         }
         if let Err(error) = self.conn().map_err(whole)?.query_drop(sql).await {
-            if Compound::is_not_taken(&error) {
+            if CompoundStatementWriter::is_not_taken(&error) {
                 self.compound = None;
-                return Err(Failure::Step(at, Rejection::hold("compound", error.to_string())));
+                return Err(TransactionFailure::Step(at, Rejection::hold("compound", error.to_string())));
             }
             return Err(of_step(errors::of_statement(&error), at));
         }
@@ -137,7 +142,7 @@ impl MySqlSession {
 
     /// All steps and guards, without begin and commit. With `join`, runs of equal INSERTs are joined, and others sent
     /// together.
-    async fn run(&mut self, work: &Work<'_>, join: bool) -> Result<(), Failure> {
+    async fn run(&mut self, work: &TransactionPlan<'_>, join: bool) -> Result<(), TransactionFailure> {
         let steps = work.steps;
         let join = join && !steps.iter().any(|s| s.text.reads_last_id);
         let mut at = 0;
@@ -152,8 +157,8 @@ impl MySqlSession {
             }
             let mut values = Vec::with_capacity(rows * first.values.len());
             for (row, step) in steps.iter().skip(at).take(rows).enumerate() {
-                self.check(step).map_err(|r| Failure::Step(at + row, r))?;
-                values.extend(encode_all(&step.values).map_err(|r| Failure::Step(at + row, r))?);
+                self.check(step).map_err(|r| TransactionFailure::Step(at + row, r))?;
+                values.extend(encode_all(&step.values).map_err(|r| TransactionFailure::Step(at + row, r))?);
             }
             let joined =
                 first.text.insert.as_ref().filter(|_| rows > 1).map(|s| s.with_rows(rows, |out, _| out.push('?')));
@@ -167,17 +172,17 @@ impl MySqlSession {
             at += rows;
         }
         for guard in work.guards {
-            let values = encode_all(&guard.values).map_err(Failure::Whole)?;
+            let values = encode_all(&guard.values).map_err(TransactionFailure::Whole)?;
             let changed = self.exec(&guard.sql, values).await.map_err(whole)?;
             if guard.rows.is_some_and(|rows| rows != changed) {
-                return Err(Failure::Guard);
+                return Err(TransactionFailure::Guard);
             }
         }
         Ok(())
     }
 
     /// Only a direct MariaDB keeps statements across transactions.
-    async fn prepare(&mut self, sql: &str, step: &Planned, values: &[My]) -> Result<(), SqlFault> {
+    async fn prepare(&mut self, sql: &str, step: &PlannedStatement, values: &[My]) -> Result<(), SqlFault> {
         let Some(conn) = &mut self.conn else { return Err(closed()) };
         if self.compound.is_none() {
             let statement = self.prepared.add(conn, sql, step, values).await?;
@@ -194,13 +199,20 @@ impl MySqlSession {
     }
 
     /// One transaction, begun again for as long as a table turns out to have changed.
-    async fn transaction(&mut self, work: &Work<'_>, join: bool, limit: Option<Duration>) -> Result<(), Failure> {
+    async fn transaction(
+        &mut self,
+        work: &TransactionPlan<'_>,
+        join: bool,
+        limit: Option<Duration>,
+    ) -> Result<(), TransactionFailure> {
         let written = tables::written(work.steps);
         // The record travels with the commit, so that it costs no round trip.
         let record = work.guards.last().filter(|last| last.is_record());
         let commit = record.and_then(|record| self.brackets.commit_after(record, self.modes));
-        let work =
-            &Work { steps: work.steps, guards: &work.guards[..work.guards.len() - usize::from(commit.is_some())] };
+        let work = &TransactionPlan {
+            steps: work.steps,
+            guards: &work.guards[..work.guards.len() - usize::from(commit.is_some())],
+        };
         for _ in 0..DEFINITIONS_MAX {
             self.begin().await.map_err(whole)?;
             let ran = match limit {
@@ -211,19 +223,27 @@ impl MySqlSession {
                 self.bracket(|b| &b.rollback).await.map_err(whole)?;
                 self.begin().await.map_err(whole)?;
                 let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
-                let learnt = self.tables.learn(conn, &written).await;
-                self.end(learnt.map_err(Failure::Unavailable), whole).await?;
+                let learnt = self.tables.read_missing_columns(conn, &written).await;
+                self.end(learnt.map_err(TransactionFailure::Unavailable), whole).await?;
                 continue;
             }
             let (Ok(_), Some(commit)) = (&ran, &commit) else { return self.end(ran.map(drop), whole).await };
             let Err(error) = self.conn().map_err(whole)?.query_drop(commit.as_str()).await else { return Ok(()) };
             return self.end(Err(whole(errors::sort(&error))), whole).await;
         }
-        Err(Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, "a table's definition keeps changing")))
+        Err(TransactionFailure::Unavailable(Unavailable::new(
+            UnavailableKind::Busy,
+            "a table's definition keeps changing",
+        )))
     }
 
     /// Everything between begin and commit; `false` if it must be undone because a table is not as it was known.
-    async fn run_checked(&mut self, work: &Work<'_>, written: &[&TableRef], join: bool) -> Result<bool, Failure> {
+    async fn run_checked(
+        &mut self,
+        work: &TransactionPlan<'_>,
+        written: &[&TableRef],
+        join: bool,
+    ) -> Result<bool, TransactionFailure> {
         if !self.are_current(written).await? {
             return Ok(false);
         }
@@ -238,43 +258,48 @@ impl MySqlSession {
     }
 
     /// The same under a time limit. What reaches it is undone even if it reports success, as an interrupted `SLEEP()` does.
-    async fn run_limited(&mut self, work: &Work<'_>, written: &[&TableRef], time: Duration) -> Result<bool, Failure> {
+    async fn run_limited(
+        &mut self,
+        work: &TransactionPlan<'_>,
+        written: &[&TableRef],
+        time: Duration,
+    ) -> Result<bool, TransactionFailure> {
         let (url, settings) = (self.url.clone(), self.brackets.limited(time));
         let conn = self.conn().map_err(whole)?;
         if let Some(settings) = &settings {
             conn.query_drop(settings.as_str()).await.map_err(|e| whole(errors::sort(&e)))?;
         }
-        let limit = Limit::new(conn, url, time).await;
-        let stopped = |cause: &str| Err(Failure::Step(0, timeouts::stopped(time, cause)));
+        let limit = TransactionTimeLimit::new(conn, url, time).await;
+        let stopped = |cause: &str| Err(TransactionFailure::Step(0, timeouts::stopped(time, cause)));
         let (answer, was_running) = match limit.enforce(self.run_checked(work, written, false)).await {
             // 3024 is MySQL's `max_execution_time`, which may be shorter.
-            Ended::InTime(Err(Failure::Unavailable(why))) if why.message.ends_with("(3024)") => {
+            TimedResult::InTime(Err(TransactionFailure::Unavailable(why))) if why.message.ends_with("(3024)") => {
                 return stopped(&why.message);
             }
-            Ended::InTime(ran) => return ran,
-            Ended::Late { answer, was_running } => (answer, was_running),
+            TimedResult::InTime(ran) => return ran,
+            TimedResult::Late { answer, was_running } => (answer, was_running),
         };
         if answer.is_none() {
             // COMMIT was not sent, so the server rolls back when the statement ends.
             self.conn = None;
         }
         match answer {
-            Some(Err(Failure::Unavailable(why))) if why.kind != UnavailableKind::Timeout => {
-                Err(Failure::Unavailable(why))
+            Some(Err(TransactionFailure::Unavailable(why))) if why.kind != UnavailableKind::Timeout => {
+                Err(TransactionFailure::Unavailable(why))
             }
             _ if settings.is_none() && !was_running => {
                 let message = "the statement timed out and may have been waiting for a lock";
-                Err(Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, message)))
+                Err(TransactionFailure::Unavailable(Unavailable::new(UnavailableKind::Busy, message)))
             }
-            Some(Err(Failure::Unavailable(why))) => stopped(&why.message),
+            Some(Err(TransactionFailure::Unavailable(why))) => stopped(&why.message),
             Some(_) => stopped("it was interrupted"),
             None => stopped("its connection was closed"),
         }
     }
 
-    async fn are_current(&mut self, written: &[&TableRef]) -> Result<bool, Failure> {
+    async fn are_current(&mut self, written: &[&TableRef]) -> Result<bool, TransactionFailure> {
         let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
-        self.tables.are_current(conn, written).await.map_err(Failure::Unavailable)
+        self.tables.are_current(conn, written).await.map_err(TransactionFailure::Unavailable)
     }
 
     /// Commits the open transaction if `done` is a success, and rolls it back otherwise, also after a refused COMMIT.
@@ -293,7 +318,7 @@ impl MySqlSession {
         ended
     }
 
-    async fn bracket(&mut self, which: impl Fn(&Brackets) -> &Vec<String> + Send) -> Result<(), SqlFault> {
+    async fn bracket(&mut self, which: impl Fn(&TransactionCommands) -> &Vec<String> + Send) -> Result<(), SqlFault> {
         let Some(conn) = &mut self.conn else { return Err(closed()) };
         for message in which(&self.brackets) {
             conn.query_drop(message.as_str()).await.map_err(|e| errors::sort(&e))?;
@@ -311,17 +336,17 @@ fn closed() -> SqlFault {
     SqlFault::Unavailable(Unavailable::new(UnavailableKind::Connect, "the connection is closed"))
 }
 
-fn of_step(fault: SqlFault, at: usize) -> Failure {
+fn of_step(fault: SqlFault, at: usize) -> TransactionFailure {
     match fault {
-        SqlFault::Rejected(r) => Failure::Step(at, r),
-        SqlFault::Unavailable(u) => Failure::Unavailable(u),
+        SqlFault::Rejected(r) => TransactionFailure::Step(at, r),
+        SqlFault::Unavailable(u) => TransactionFailure::Unavailable(u),
     }
 }
 
-fn whole(fault: SqlFault) -> Failure {
+fn whole(fault: SqlFault) -> TransactionFailure {
     match fault {
-        SqlFault::Rejected(r) => Failure::Whole(r),
-        SqlFault::Unavailable(u) => Failure::Unavailable(u),
+        SqlFault::Rejected(r) => TransactionFailure::Whole(r),
+        SqlFault::Unavailable(u) => TransactionFailure::Unavailable(u),
     }
 }
 
@@ -330,7 +355,7 @@ fn encode_all(values: &[BindValue]) -> Result<Vec<My>, Rejection> {
 }
 
 /// How many steps from `at` on are the same plain INSERT and fit one statement.
-fn run_length(steps: &[&Planned], at: usize) -> usize {
+fn run_length(steps: &[&PlannedStatement], at: usize) -> usize {
     let Some(first) = steps.get(at).filter(|s| s.text.insert.is_some()) else { return 1 };
     let params = first.values.len().max(1);
     let (mut run, mut bytes) = (0, 0);
@@ -356,7 +381,7 @@ fn weight(value: &BindValue) -> usize {
     }
 }
 
-impl Session for MySqlSession {
+impl SqlSession for MySqlSession {
     fn dialect(&self) -> Dialect {
         Dialect::MySql(self.modes)
     }
@@ -394,15 +419,18 @@ impl Session for MySqlSession {
         })
     }
 
-    fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
+    fn apply<'a>(&'a mut self, work: &'a TransactionPlan<'a>) -> BoxFuture<'a, Result<(), TransactionFailure>> {
         Box::pin(async move {
             let answer = match self.transaction(work, self.combines, None).await {
                 // Which statement it was, or which row of a joined one, is found by sending them one by one.
-                Err(Failure::Step(..)) if self.combines => self.transaction(work, false, None).await,
+                Err(TransactionFailure::Step(..)) if self.combines => self.transaction(work, false, None).await,
                 answer => answer,
             };
-            if let (Some(compound), Some(conn), Err(Failure::Step(..) | Failure::Whole(_) | Failure::Guard)) =
-                (&mut self.compound, &mut self.conn, &answer)
+            if let (
+                Some(compound),
+                Some(conn),
+                Err(TransactionFailure::Step(..) | TransactionFailure::Whole(_) | TransactionFailure::Guard),
+            ) = (&mut self.compound, &mut self.conn, &answer)
             {
                 // What cannot be told now is told by the next batch.
                 let _ = compound.forget(conn).await;
@@ -411,12 +439,16 @@ impl Session for MySqlSession {
         })
     }
 
-    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+    fn apply_within<'a>(
+        &'a mut self,
+        work: &'a TransactionPlan<'a>,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<(), TransactionFailure>> {
         Box::pin(async move {
             let answer = self.transaction(work, false, Some(limit)).await;
-            if self.conn.is_none() && matches!(answer, Err(Failure::Step(..))) {
+            if self.conn.is_none() && matches!(answer, Err(TransactionFailure::Step(..))) {
                 let reopened = Self::connect(&self.url, self.batch_timeout, self.combines).await;
-                *self = reopened.map_err(Failure::Unavailable)?;
+                *self = reopened.map_err(TransactionFailure::Unavailable)?;
             }
             answer
         })

@@ -15,19 +15,19 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Row};
 
 use super::{floats, types};
-use crate::sql::shared::{Columns, Failure, Planned, Work, must_keep_spelling};
+use crate::sql::shared::{ColumnCache, PlannedStatement, TransactionFailure, TransactionPlan, must_keep_spelling};
 
 /// The known tables, by their names as statements write them.
 #[derive(Debug, Default)]
-pub(super) struct Tables {
-    columns: Columns,
+pub(super) struct TableCache {
+    columns: ColumnCache,
     definitions: HashMap<String, String>,
     /// Those whose engine has no transactions.
     without_rollback: HashSet<String>,
 }
 
 /// The tables that `steps` store parameters in, each once.
-pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a TableRef> {
+pub(super) fn written<'a>(steps: &[&'a PlannedStatement]) -> Vec<&'a TableRef> {
     let mut tables: Vec<&TableRef> = Vec::new();
     for table in steps.iter().flat_map(|step| step.writes.targets()) {
         if !tables.iter().any(|known| known.written == table.written) {
@@ -37,7 +37,7 @@ pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a TableRef> {
     tables
 }
 
-impl Tables {
+impl TableCache {
     /// Whether the tables are defined as they were when their columns were read. If not, the columns are forgotten.
     /// Called inside a transaction, whose settings decide how the server prints a definition.
     pub(super) async fn are_current(&mut self, conn: &mut Conn, tables: &[&TableRef]) -> Result<bool, Unavailable> {
@@ -53,9 +53,13 @@ impl Tables {
         Ok(current)
     }
 
-    /// Reads the columns that are not known. Called after [`Tables::are_current`], in a new transaction: MySQL reads
+    /// Reads the columns that are not known. Called after [`TableCache::are_current`], in a new transaction: MySQL reads
     /// `information_schema` from the transaction's snapshot.
-    pub(super) async fn learn(&mut self, conn: &mut Conn, tables: &[&TableRef]) -> Result<(), Unavailable> {
+    pub(super) async fn read_missing_columns(
+        &mut self,
+        conn: &mut Conn,
+        tables: &[&TableRef],
+    ) -> Result<(), Unavailable> {
         for table in tables {
             if !self.columns.misses(table) {
                 continue;
@@ -71,7 +75,7 @@ impl Tables {
     }
 
     /// With a ledger, no statement may write where a failed batch would stay.
-    pub(super) fn must_undo(&self, work: &Work<'_>) -> Result<(), Failure> {
+    pub(super) fn must_undo(&self, work: &TransactionPlan<'_>) -> Result<(), TransactionFailure> {
         if work.guards.is_empty() || self.without_rollback.is_empty() {
             return Ok(());
         }
@@ -83,14 +87,14 @@ impl Tables {
                      exactly once; run ALTER TABLE {} ENGINE = InnoDB",
                     table.written, table.written
                 );
-                return Err(Failure::Step(at, Rejection::hold("engine", message)));
+                return Err(TransactionFailure::Step(at, Rejection::hold("engine", message)));
             }
         }
         Ok(())
     }
 
     /// Refuses a value that its column would change.
-    pub(super) fn check(&mut self, step: &Planned, is_mariadb: bool) -> Result<(), Rejection> {
+    pub(super) fn check(&mut self, step: &PlannedStatement, is_mariadb: bool) -> Result<(), Rejection> {
         if step.writes.stores.is_empty() {
             return Ok(());
         }
@@ -99,7 +103,7 @@ impl Tables {
     }
 
     /// Refuses text that MySQL would read as a number, or a number that it would read as a float, given the types of the prepared `parameters`.
-    pub(super) fn check_spelling(&self, step: &Planned, parameters: &[Column]) -> Result<(), Rejection> {
+    pub(super) fn check_spelling(&self, step: &PlannedStatement, parameters: &[Column]) -> Result<(), Rejection> {
         for store in step.writes.stores.iter().filter(|store| store.value.is_indirect) {
             let at = store.value.parameter;
             if let Some(BindValue::Text(text) | BindValue::Decimal(text) | BindValue::Json(text)) = step.values.get(at)

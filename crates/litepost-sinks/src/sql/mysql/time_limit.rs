@@ -13,16 +13,14 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
 use tokio::time::timeout;
 
-/// The time limit of one connection's open transaction.
-pub(super) struct Limit {
+pub(super) struct TransactionTimeLimit {
     time: Duration,
     url: MySqlUrl,
     /// The server's id of the connection, and a text that names the server and the client's address.
     thread: Option<(u64, String)>,
 }
 
-/// How statements ended.
-pub(super) enum Ended<T> {
+pub(super) enum TimedResult<T> {
     InTime(T),
     /// They reached the limit. Without an answer they are still running, and their connection must not be used again.
     Late {
@@ -32,16 +30,16 @@ pub(super) enum Ended<T> {
     },
 }
 
-impl Limit {
+impl TransactionTimeLimit {
     pub(super) async fn new(conn: &mut Conn, url: MySqlUrl, time: Duration) -> Self {
         Self { time, url, thread: identify(conn, "connection_id()").await.ok().flatten() }
     }
 
     /// Awaits `statements`, and interrupts them at the limit.
-    pub(super) async fn enforce<T>(&self, statements: impl Future<Output = T>) -> Ended<T> {
+    pub(super) async fn enforce<T>(&self, statements: impl Future<Output = T>) -> TimedResult<T> {
         let mut statements = pin!(statements);
         if let Ok(answer) = timeout(self.time, statements.as_mut()).await {
-            return Ended::InTime(answer);
+            return TimedResult::InTime(answer);
         }
         let (mut answer, mut was_running) = (None, false);
         let kill = async {
@@ -65,7 +63,7 @@ impl Limit {
         if answer.is_none() {
             answer = timeout(self.time / 10, statements).await.ok();
         }
-        Ended::Late { answer, was_running }
+        TimedResult::Late { answer, was_running }
     }
 }
 

@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use litepost_core::{BindValue, Rejection};
 use mysql_async::Value as My;
 
-use crate::sql::shared::{Held, Holds, moment};
+use crate::sql::shared::{ColumnPrecision, TargetColumn, moment};
 
 /// `value` as parameter `position` (from 1).
 pub(super) fn encode(value: &BindValue, position: usize) -> Result<My, Rejection> {
@@ -53,7 +53,7 @@ pub(super) fn cannot_undo(row: &[BindValue]) -> bool {
 }
 
 /// What a column keeps, by a row of [`COLUMNS`].
-pub(super) fn held(row: &[BindValue]) -> Held {
+pub(super) fn held(row: &[BindValue]) -> TargetColumn {
     let text = |at: usize| match row.get(at) {
         Some(BindValue::Text(text)) => text.clone(),
         _ => String::new(),
@@ -63,22 +63,22 @@ pub(super) fn held(row: &[BindValue]) -> Held {
         _ => 0,
     };
     let holds = match text(1).to_ascii_lowercase().as_str() {
-        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "bit" => Holds::Whole,
-        "year" => Holds::Year,
-        "double" | "float" if matches!(row.get(2), Some(BindValue::Integer(_))) => Holds::Scaled(number(2)),
-        "decimal" => Holds::Scaled(number(2)),
-        "double" => Holds::Double,
-        "float" => Holds::Single,
-        "datetime" | "timestamp" => Holds::Seconds(number(3)),
-        "date" => Holds::Date,
-        "time" => Holds::Time(number(3)),
-        "char" | "varchar" => Holds::Characters(usize::try_from(number(5)).unwrap_or(0)),
-        "binary" => Holds::Bytes(usize::try_from(number(5)).unwrap_or(0)),
-        _ => Holds::Anything,
+        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "bit" => ColumnPrecision::Whole,
+        "year" => ColumnPrecision::Year,
+        "double" | "float" if matches!(row.get(2), Some(BindValue::Integer(_))) => ColumnPrecision::Scaled(number(2)),
+        "decimal" => ColumnPrecision::Scaled(number(2)),
+        "double" => ColumnPrecision::Double,
+        "float" => ColumnPrecision::Single,
+        "datetime" | "timestamp" => ColumnPrecision::Seconds(number(3)),
+        "date" => ColumnPrecision::Date,
+        "time" => ColumnPrecision::Time(number(3)),
+        "char" | "varchar" => ColumnPrecision::Characters(usize::try_from(number(5)).unwrap_or(0)),
+        "binary" => ColumnPrecision::Bytes(usize::try_from(number(5)).unwrap_or(0)),
+        _ => ColumnPrecision::Anything,
     };
     let is_text = ["char", "text"].iter().any(|kind| text(1).to_ascii_lowercase().ends_with(kind));
     let is_float = matches!(&*text(1).to_ascii_lowercase(), "double" | "float");
-    Held { name: text(0), holds, is_text, is_float }
+    TargetColumn { name: text(0), holds, is_text, is_float }
 }
 
 fn timestamp(text: &str) -> Result<String, String> {

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use litepost_sql::dialect::StatementKind;
 
-use super::describe::Described;
-use super::transaction::{INPUT, Message, Purpose, literal};
-use super::types::Encoded;
+use super::describe::DescribedStatement;
+use super::transaction::{INPUT, QueryMessage, QueryPurpose, literal};
+use super::types::EncodedValue;
 
 /// A text is put into blocks when a batch has this many statements with it.
 const USES_MIN: usize = 4;
@@ -25,17 +25,17 @@ const STATEMENT_BYTES_MAX: usize = 32 * 1_024;
 const BLOCK_BYTES_MAX: usize = 1_024 * 1_024;
 
 /// A statement with its encoded values.
-pub(super) type Bound = (Arc<Described>, Vec<Encoded>);
+pub(super) type BoundStatement = (Arc<DescribedStatement>, Vec<EncodedValue>);
 
 /// The statements as messages, in the same order, with suitable neighbours combined.
-pub(super) fn combine(statements: Vec<Bound>) -> Vec<Message> {
+pub(super) fn combine(statements: Vec<BoundStatement>) -> Vec<QueryMessage> {
     let mut uses: HashMap<usize, usize> = HashMap::new();
     for (described, _) in &statements {
         *uses.entry(Arc::as_ptr(described).addr()).or_default() += 1;
     }
     let (mut messages, mut run, mut run_bytes) = (Vec::new(), Vec::new(), 0);
     for (at, (described, values)) in statements.into_iter().enumerate() {
-        let bytes: usize = values.iter().map(Encoded::len).sum();
+        let bytes: usize = values.iter().map(EncodedValue::len).sum();
         let suits =
             uses[&Arc::as_ptr(&described).addr()] >= USES_MIN && bytes <= STATEMENT_BYTES_MAX && suits(&described);
         if !suits || run_bytes > BLOCK_BYTES_MAX {
@@ -46,7 +46,7 @@ pub(super) fn combine(statements: Vec<Bound>) -> Vec<Message> {
             run_bytes += bytes;
             run.push((at, (described, values)));
         } else {
-            messages.push(Message::step(at, &described, values));
+            messages.push(QueryMessage::step(at, &described, values));
         }
     }
     flush(&mut run, &mut messages);
@@ -54,32 +54,32 @@ pub(super) fn combine(statements: Vec<Bound>) -> Vec<Message> {
 }
 
 /// Whether the statement means the same in PL/pgSQL.
-fn suits(described: &Described) -> bool {
+fn suits(described: &DescribedStatement) -> bool {
     matches!(described.outline.verb, StatementKind::Write | StatementKind::Query)
         && !described.outline.names_found
         && described.parameters.iter().all(|parameter| parameter.declaration.is_some())
 }
 
-fn flush(run: &mut Vec<(usize, Bound)>, messages: &mut Vec<Message>) {
+fn flush(run: &mut Vec<(usize, BoundStatement)>, messages: &mut Vec<QueryMessage>) {
     if run.len() < STATEMENTS_MIN {
-        messages.extend(run.drain(..).map(|(at, (described, values))| Message::step(at, &described, values)));
+        messages.extend(run.drain(..).map(|(at, (described, values))| QueryMessage::step(at, &described, values)));
         return;
     }
-    let (mut texts, mut input): (Vec<Arc<Described>>, _) = (Vec::new(), Vec::new());
+    let (mut texts, mut input): (Vec<Arc<DescribedStatement>>, _) = (Vec::new(), Vec::new());
     for (_, (described, values)) in run.drain(..) {
         let branch = texts.iter().position(|known| Arc::ptr_eq(known, &described)).unwrap_or_else(|| {
             texts.push(described);
             texts.len() - 1
         });
         input.push(Some(branch.to_string()));
-        input.extend(values.into_iter().map(Encoded::into_text));
+        input.extend(values.into_iter().map(EncodedValue::into_text));
     }
-    messages.extend(Message::block(source(&texts), input, Purpose::Block));
+    messages.extend(QueryMessage::block(source(&texts), input, QueryPurpose::Block));
 }
 
 /// The block. Its input is, for each statement, the index of its text and then its values. Variable names contain a space, and
 /// a column takes precedence over them.
-fn source(texts: &[Arc<Described>]) -> String {
+fn source(texts: &[Arc<DescribedStatement>]) -> String {
     const VALUES: &str = "\"litepost values\"";
     const AT: &str = "\"litepost at\"";
     let mut branches = String::new();

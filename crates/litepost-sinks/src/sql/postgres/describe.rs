@@ -16,42 +16,41 @@ use tokio_postgres::types::{Kind, Type};
 use tokio_postgres::{Client, Error, Row};
 
 use super::exact;
-use super::exact::Target;
-use super::transaction::{INPUT, Message, Purpose, quoted_array};
-use super::types::{Encoded, encode};
-use crate::sql::shared::{FromFloat, must_keep_spelling};
+use super::exact::ValueTarget;
+use super::transaction::{INPUT, QueryMessage, QueryPurpose, quoted_array};
+use super::types::{EncodedValue, encode};
+use crate::sql::shared::{FloatConversion, must_keep_spelling};
 
 /// A statement with the types that the server has inferred for it.
 #[derive(Debug)]
-pub(super) struct Described {
+pub(super) struct DescribedStatement {
     pub(super) sql: String,
     pub(super) outline: StatementOutline,
     /// Changes when DDL changes any of the types below.
     pub(super) fingerprint: String,
     /// The composite types that the fingerprint covers, by their relations.
     composites: Vec<u32>,
-    pub(super) parameters: Vec<Parameter>,
+    pub(super) parameters: Vec<DescribedParameter>,
 }
 
-/// A parameter of a statement.
 #[derive(Debug)]
-pub(super) struct Parameter {
+pub(super) struct DescribedParameter {
     /// Without any domain around it. `UNKNOWN` where the server cannot describe the statement.
     ty: Type,
     /// The type as PL/pgSQL declares it; `None` when assigning text to it differs from binding that text.
     pub(super) declaration: Option<String>,
     /// The columns that store it unchanged.
-    targets: Vec<(StoredParameter, Target)>,
+    targets: Vec<(StoredParameter, ValueTarget)>,
     /// The columns that get it as a float, and whether that has 32 bits.
-    floats: Vec<(StoredParameter, Target, bool)>,
+    floats: Vec<(StoredParameter, ValueTarget, bool)>,
 }
 
-impl Described {
+impl DescribedStatement {
     /// The values as they are sent, or why one would not be stored exactly.
-    pub(super) fn encode(&self, values: &[BindValue]) -> Result<Vec<Encoded>, Rejection> {
-        let one = |(at, (value, parameter)): (usize, (&BindValue, &Parameter))| {
+    pub(super) fn encode(&self, values: &[BindValue]) -> Result<Vec<EncodedValue>, Rejection> {
+        let one = |(at, (value, parameter)): (usize, (&BindValue, &DescribedParameter))| {
             let mut encoded = encode(value, &parameter.ty, at + 1)?;
-            if let Encoded::Text(text) = &mut encoded {
+            if let EncodedValue::Text(text) = &mut encoded {
                 for (_, target) in parameter.targets.iter().filter(|(store, _)| store.value.is_taken(values)) {
                     exact::fit(text, target, at + 1)?;
                     if [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC, Type::FLOAT4, Type::FLOAT8]
@@ -64,11 +63,11 @@ impl Described {
                 for (_, target, is_single) in parameter.floats.iter().filter(|(store, ..)| store.value.is_taken(values))
                 {
                     let conversion = match target.ty {
-                        Type::INT2 | Type::INT4 | Type::INT8 => FromFloat::Whole,
-                        Type::NUMERIC => FromFloat::Digits(if *is_single { 6 } else { 15 }),
-                        Type::FLOAT8 if *is_single => FromFloat::Shortest,
+                        Type::INT2 | Type::INT4 | Type::INT8 => FloatConversion::Whole,
+                        Type::NUMERIC => FloatConversion::Digits(if *is_single { 6 } else { 15 }),
+                        Type::FLOAT8 if *is_single => FloatConversion::Shortest,
                         Type::TEXT | Type::VARCHAR | Type::BPCHAR if !matches!(value, BindValue::Real(_)) => {
-                            FromFloat::Text
+                            FloatConversion::Text
                         }
                         _ => continue,
                     };
@@ -153,10 +152,10 @@ END $litepost$",
 });
 
 /// Messages that fail unless every description is still current. They go after the statements, whose locks they rely on.
-pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d Described>) -> Vec<Message> {
+pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d DescribedStatement>) -> Vec<QueryMessage> {
     let mut given = vec![Some(name.to_owned())];
     for described in statements.filter(|described| described.is_typed()) {
-        let Described { sql, outline, fingerprint, composites, .. } = described;
+        let DescribedStatement { sql, outline, fingerprint, composites, .. } = described;
         let sql = (outline.verb != StatementKind::Call).then(|| sql.clone());
         given.extend([sql, Some(quoted_array(&outline.tables)), outline.procedure.clone()]);
         given.extend([
@@ -164,21 +163,26 @@ pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d Descr
             Some(fingerprint.clone()),
         ]);
     }
-    if given.len() == 1 { Vec::new() } else { Message::block(RECHECK.clone(), given, Purpose::Block).into() }
+    if given.len() == 1 { Vec::new() } else { QueryMessage::block(RECHECK.clone(), given, QueryPurpose::Block).into() }
 }
 
 /// Describes `sql`, which has `count` parameters. `name` is unique to the session.
 ///
 /// After [`SqlFault::Unavailable`] the prepared statement may remain. The caller must then close the connection without ending the
 /// transaction, so that a pooler discards the server connection too.
-pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usize) -> Result<Described, SqlFault> {
+pub(super) async fn describe(
+    client: &Client,
+    name: &str,
+    sql: &str,
+    count: usize,
+) -> Result<DescribedStatement, SqlFault> {
     let outline = StatementOutline::of(sql);
-    let (mut rows, mut found, mut composites) = (Vec::new(), Vec::<Typed>::new(), Vec::new());
+    let (mut rows, mut found, mut composites) = (Vec::new(), Vec::<TypeRow>::new(), Vec::new());
     let mut is_complete = count == 0 || outline.verb == StatementKind::Utility;
     // Once more for each level of composite types, so that the last answer is consistent with its fingerprint.
     while !is_complete {
         rows = ask(client, name, sql, &outline, &composites).await?;
-        found = rows.iter().map(Typed::read).collect::<Result<_, _>>().map_err(|error| unreadable(&error))?;
+        found = rows.iter().map(TypeRow::read).collect::<Result<_, _>>().map_err(|error| unreadable(&error))?;
         is_complete = true;
         for relation in found.iter().filter_map(|row| row.relation) {
             if !composites.contains(&relation) {
@@ -191,7 +195,7 @@ pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usiz
     let parameters = (0..count).map(|at| parameter(at, &outline, &found)).collect();
     // A procedure that does not exist yet has no rows, and must be described again once it does.
     let missing = if count > 0 && outline.verb == StatementKind::Call { "missing" } else { "" };
-    Ok(Described {
+    Ok(DescribedStatement {
         sql: sql.to_owned(),
         outline,
         fingerprint: fingerprint.unwrap_or_else(|| missing.to_owned()),
@@ -242,22 +246,22 @@ fn unreadable(error: &Error) -> SqlFault {
 }
 
 /// A row of [`TYPES`].
-struct Typed {
+struct TypeRow {
     owner: i64,
     /// The relation of a composite type.
     relation: Option<u32>,
     /// From 0.
     place: usize,
     ty: Type,
-    target: Target,
+    target: ValueTarget,
     declaration: Option<String>,
 }
 
-impl Typed {
+impl TypeRow {
     /// Its target, with the fields that `found` has for it. No composite type can contain itself.
-    fn with_fields(&self, found: &[Self]) -> Target {
+    fn with_fields(&self, found: &[Self]) -> ValueTarget {
         let fields = found.iter().filter(|row| self.relation.is_some_and(|relation| row.owner == -i64::from(relation)));
-        Target { fields: fields.map(|field| field.with_fields(found)).collect(), ..self.target.clone() }
+        ValueTarget { fields: fields.map(|field| field.with_fields(found)).collect(), ..self.target.clone() }
     }
 
     fn read(row: &Row) -> Result<Self, Error> {
@@ -269,7 +273,7 @@ impl Typed {
             relation: row.try_get::<_, Option<u32>>(9)?.filter(|relation| *relation != 0),
             place: usize::try_from(row.try_get::<_, i64>(1)? - 1).unwrap_or(0),
             ty: if around.is_empty() { element.clone() } else { other() },
-            target: Target {
+            target: ValueTarget {
                 name: row.try_get(2)?,
                 ty: element,
                 modifier: row.try_get(6)?,
@@ -281,12 +285,12 @@ impl Typed {
     }
 }
 
-fn parameter(at: usize, outline: &StatementOutline, found: &[Typed]) -> Parameter {
+fn parameter(at: usize, outline: &StatementOutline, found: &[TypeRow]) -> DescribedParameter {
     let own = found.iter().find(|row| row.owner == -1 && row.place == at);
     let (mut ty, mut targets, mut floats) = (own.map(|row| row.ty.clone()), Vec::new(), Vec::new());
     for store in outline.stores.iter().filter(|store| store.value.parameter == at) {
         let owned = found.iter().filter(|row| usize::try_from(row.owner) == Ok(store.tables.end));
-        let matching: Vec<&Typed> = owned
+        let matching: Vec<&TypeRow> = owned
             .filter(|row| match &store.column {
                 ColumnRef::At(place) => row.place == *place,
                 ColumnRef::Named(name) => row.target.name == *name,
@@ -305,14 +309,14 @@ fn parameter(at: usize, outline: &StatementOutline, found: &[Typed]) -> Paramete
         }
         // The other branches of a CASE or COALESCE decide the type that reads the value first.
         if let Some(own) = own.filter(|own| own.target.ty != target.ty) {
-            targets.push((store.clone(), Target { name: target.name.clone(), ..own.target.clone() }));
+            targets.push((store.clone(), ValueTarget { name: target.name.clone(), ..own.target.clone() }));
             if own.target.ty == Type::TIMESTAMPTZ && target.ty == Type::TIMESTAMP {
                 target.ty = Type::TIMESTAMPTZ;
             }
         }
         targets.push((store.clone(), target));
     }
-    Parameter {
+    DescribedParameter {
         ty: ty.unwrap_or(Type::UNKNOWN),
         declaration: own.and_then(|row| row.declaration.clone()),
         targets,
@@ -321,7 +325,7 @@ fn parameter(at: usize, outline: &StatementOutline, found: &[Typed]) -> Paramete
 }
 
 /// The narrowest float that a parameter of the type `own` becomes before it is stored. Another use may have given it that type.
-fn float_type(own: &Type, store: &StoredParameter, found: &[Typed]) -> Option<TypeClass> {
+fn float_type(own: &Type, store: &StoredParameter, found: &[TypeRow]) -> Option<TypeClass> {
     let class = |ty: &Type| match *ty {
         Type::FLOAT4 => Some(TypeClass::Single),
         Type::FLOAT8 => Some(TypeClass::Double),

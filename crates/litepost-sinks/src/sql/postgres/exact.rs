@@ -8,7 +8,7 @@ use litepost_core::Rejection;
 use litepost_sql::dialect::ColumnRef;
 use tokio_postgres::types::Type;
 
-use crate::sql::shared::Number;
+use crate::sql::shared::DecimalNumber;
 
 /// Digits of a second that the server keeps at most.
 const SECOND_DIGITS: i32 = 6;
@@ -17,7 +17,7 @@ const NAME_BYTES: usize = 63;
 
 /// A column, a field of a composite value, or an argument of a procedure.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct ValueTarget {
     pub(super) name: String,
     /// Without any domain, array or range around it.
     pub(super) ty: Type,
@@ -26,10 +26,10 @@ pub(super) struct Target {
     /// What is around `ty`, outermost first: `a` for an array, `r` for a range.
     pub(super) around: String,
     /// The fields of a composite `ty`.
-    pub(super) fields: Vec<Target>,
+    pub(super) fields: Vec<ValueTarget>,
 }
 
-impl Target {
+impl ValueTarget {
     /// The field that `path` leads to, also in the elements of an array.
     pub(super) fn field(&self, path: &[ColumnRef]) -> Option<Self> {
         let Some((first, rest)) = path.split_first() else { return Some(self.clone()) };
@@ -43,7 +43,7 @@ impl Target {
 }
 
 /// Checks parameter `position` (from 1). An RFC 3339 text for a `timestamp` is converted to UTC, like a tagged timestamp.
-pub(super) fn fit(text: &mut String, target: &Target, position: usize) -> Result<(), Rejection> {
+pub(super) fn fit(text: &mut String, target: &ValueTarget, position: usize) -> Result<(), Rejection> {
     if target.ty == Type::TIMESTAMP
         && let Ok(instant) = text.trim().parse::<Timestamp>()
     {
@@ -61,7 +61,7 @@ pub(super) fn fit(text: &mut String, target: &Target, position: usize) -> Result
 }
 
 /// Checks a value and everything in it. For an array, the value may also be one element.
-fn check_all(text: &str, around: &str, target: &Target) -> Result<(), String> {
+fn check_all(text: &str, around: &str, target: &ValueTarget) -> Result<(), String> {
     let start = text.trim_start();
     let parts = match around.as_bytes().first() {
         Some(b'a') if start.starts_with('{') || start.starts_with('[') && start.contains("={") => elements(text),
@@ -76,7 +76,7 @@ fn check_all(text: &str, around: &str, target: &Target) -> Result<(), String> {
     parts.iter().try_for_each(|part| check_all(part, &around[1..], target))
 }
 
-fn check(text: &str, target: &Target) -> Result<(), String> {
+fn check(text: &str, target: &ValueTarget) -> Result<(), String> {
     let modifier = target.modifier;
     let length = || usize::try_from(modifier - 4).unwrap_or(usize::MAX);
     match target.ty {
@@ -103,7 +103,7 @@ fn check(text: &str, target: &Target) -> Result<(), String> {
 }
 
 fn scale(text: &str, kept: i32) -> Result<(), String> {
-    match Number::read(text) {
+    match DecimalNumber::read(text) {
         Some(number) if !number.digits.is_empty() && digits(&number).saturating_sub(number.point) > kept => {
             Err(format!("round {text} to {kept} digits after the decimal point"))
         }
@@ -111,7 +111,7 @@ fn scale(text: &str, kept: i32) -> Result<(), String> {
     }
 }
 
-fn digits(number: &Number) -> i32 {
+fn digits(number: &DecimalNumber) -> i32 {
     i32::try_from(number.digits.len()).unwrap_or(i32::MAX)
 }
 
@@ -119,9 +119,9 @@ fn digits(number: &Number) -> i32 {
 fn float(text: &str, stored: Option<f64>) -> Result<(), String> {
     /// A float's exact decimal expansion is never longer.
     const DIGITS_MAX: usize = 800;
-    let (Some(number), Some(stored)) = (Number::read(text), stored) else { return Ok(()) };
+    let (Some(number), Some(stored)) = (DecimalNumber::read(text), stored) else { return Ok(()) };
     let precision = number.digits.len().clamp(1, DIGITS_MAX) - 1;
-    let is = |printed: String| Number::read(&printed).as_ref() == Some(&number);
+    let is = |printed: String| DecimalNumber::read(&printed).as_ref() == Some(&number);
     if is(format!("{stored:e}")) || is(format!("{stored:.precision$e}")) {
         Ok(())
     } else {
@@ -200,8 +200,9 @@ fn interval(text: &str, modifier: i32) -> Result<(), String> {
             scale(&pair[0], precision)?;
         }
     }
-    let is_lost =
-        |(field, amount): &(usize, &str)| *field > last && Number::read(amount).is_some_and(|n| !n.digits.is_empty());
+    let is_lost = |(field, amount): &(usize, &str)| {
+        *field > last && DecimalNumber::read(amount).is_some_and(|n| !n.digits.is_empty())
+    };
     if amounts.iter().any(is_lost) { Err(format!("drop the smaller fields of {text}")) } else { Ok(()) }
 }
 
@@ -247,7 +248,7 @@ mod tests {
     fn fitted(text: &str, ty: Type, modifier: i32) -> Option<String> {
         let mut text = text.to_owned();
         let around = if text.starts_with('[') { "r" } else { "a" };
-        let target = Target { name: "c".into(), ty, modifier, around: around.into(), fields: Vec::new() };
+        let target = ValueTarget { name: "c".into(), ty, modifier, around: around.into(), fields: Vec::new() };
         fit(&mut text, &target, 1).ok().map(|()| text)
     }
 

@@ -8,7 +8,7 @@ use litepost_sql::{SqlFault, ledger};
 
 use super::session::PostgresSession;
 use crate::inspect::InspectionFinding;
-use crate::sql::shared::{Options, Session as _, unavailable};
+use crate::sql::shared::{SqlSession as _, SqlSinkOptions, unavailable};
 
 const READ_ONLY: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN 'the server is a read-only standby'
   WHEN current_setting('default_transaction_read_only') = 'on' THEN 'default_transaction_read_only is on' END";
@@ -31,7 +31,7 @@ const WRITES: &str = "INSERT, UPDATE, DELETE";
 pub(super) async fn obstacles(
     session: &mut PostgresSession,
     destination: &str,
-    options: &Options,
+    options: &SqlSinkOptions,
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
     if let Some(why) = text(session, READ_ONLY, &[]).await? {
         let hint = "connect to a writable primary; with several hosts, add target_session_attrs=read-write";
@@ -80,7 +80,7 @@ pub(super) async fn obstacles(
 /// The privilege that storing events lacks, if any.
 async fn events_table(
     session: &mut PostgresSession,
-    options: &Options,
+    options: &SqlSinkOptions,
 ) -> Result<Option<InspectionFinding>, Unavailable> {
     let Some(table) = &options.events_table else { return Ok(None) };
     let quoted = Dialect::Postgres.quote_path(table).unwrap_or_default();

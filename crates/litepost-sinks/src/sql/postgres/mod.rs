@@ -20,7 +20,7 @@ use litepost_sql::TimeLimits;
 use litepost_sql::postgres::{Connection, Database, OpenConnection, errors, vanished};
 
 use self::session::PostgresSession;
-use super::shared::{self, Options, Server, within};
+use super::shared::{self, ServerBackend, SqlSinkOptions, within};
 use crate::inspect::InspectionFinding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -38,7 +38,7 @@ pub(crate) const TYPE: SinkType = SinkType {
 };
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    Ok(shared::factory(Database::new(settings)?, Options::read_with_outbox_seq(settings)?))
+    Ok(shared::factory(Database::new(settings)?, SqlSinkOptions::read_with_outbox_seq(settings)?))
 }
 
 /// `terminate` is [`vanished::terminate`], which shares the first round trip.
@@ -62,7 +62,7 @@ async fn start(
     Ok(PostgresSession::new(client, begin, direct, database.combines))
 }
 
-impl Server for Database {
+impl ServerBackend for Database {
     type Session = PostgresSession;
 
     /// Enough to keep the server busy while the next batches are read and its answer travels.
@@ -77,7 +77,11 @@ impl Server for Database {
         start(self, connected, read_only, None).await
     }
 
-    async fn lane_session(&self, context: &SinkContext, options: &Options) -> Result<PostgresSession, Unavailable> {
+    async fn lane_session(
+        &self,
+        context: &SinkContext,
+        options: &SqlSinkOptions,
+    ) -> Result<PostgresSession, Unavailable> {
         let terminate =
             || vanished::terminate(&context.origin, &context.destination, context.lane.index, context.token);
         start(self, self.connect().await?, false, options.keeps_ledger().then(terminate)).await
@@ -86,7 +90,7 @@ impl Server for Database {
     async fn inspect(
         &self,
         context: &SinkContext,
-        options: &Options,
+        options: &SqlSinkOptions,
     ) -> Result<(PostgresSession, Vec<InspectionFinding>), Unavailable> {
         let connected = self.address.open(self.limits.connect).await?;
         let tls = connected.tls_finding();

@@ -21,10 +21,12 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Row};
 
 use super::block;
-use super::describe::{self, Described};
-use super::transaction::{self, Ended, InTurn, Message, Purpose, whole};
-use super::types::{Encoded, encode, typed};
-use crate::sql::shared::{Failure, Planned, Request, Rows, Session, Work, timeouts};
+use super::describe::{self, DescribedStatement};
+use super::transaction::{self, PipelinedTransactions, QueryMessage, QueryPurpose, TransactionAbort, whole};
+use super::types::{EncodedValue, encode, typed};
+use crate::sql::shared::{
+    InternalStatement, PlannedStatement, QueryRows, SqlSession, TransactionFailure, TransactionPlan, timeouts,
+};
 use crate::{clock, rng};
 
 /// Descriptions kept before all are forgotten.
@@ -43,7 +45,7 @@ pub(crate) struct PostgresSession {
     combines: bool,
     /// The name of the statement that is prepared to describe a text.
     name: String,
-    described: HashMap<String, Arc<Described>>,
+    described: HashMap<String, Arc<DescribedStatement>>,
     block_failures: u32,
     suspended: u32,
 }
@@ -63,15 +65,15 @@ impl PostgresSession {
     }
 
     /// Begins a transaction that [`Self::end`] ends.
-    async fn start(&self) -> Result<(), Ended> {
+    async fn start(&self) -> Result<(), TransactionAbort> {
         self.client.batch_execute(&self.begin).await.map_err(|error| whole(&errors::sort(&error)).into())
     }
 
     /// Commits after success and rolls back after a rejection. An unavailable session is closed with its transaction open.
-    async fn end<T>(&self, result: Result<T, Ended>) -> Result<T, Ended> {
+    async fn end<T>(&self, result: Result<T, TransactionAbort>) -> Result<T, TransactionAbort> {
         let end = match &result {
             Ok(_) => "COMMIT",
-            Err(Ended::Failed(Failure::Unavailable(_))) => return result,
+            Err(TransactionAbort::Failed(TransactionFailure::Unavailable(_))) => return result,
             Err(_) => "ROLLBACK",
         };
         self.client.batch_execute(end).await.map_err(|error| whole(&errors::sort(&error)))?;
@@ -79,7 +81,10 @@ impl PostgresSession {
     }
 
     /// Describes the distinct texts of `steps` in the open transaction, in one round trip. Steps come with their index.
-    async fn describe(&self, mut steps: Vec<(usize, &Planned)>) -> Result<Vec<Described>, Ended> {
+    async fn describe(
+        &self,
+        mut steps: Vec<(usize, &PlannedStatement)>,
+    ) -> Result<Vec<DescribedStatement>, TransactionAbort> {
         let mut seen = HashSet::new();
         steps.retain(|(_, step)| seen.insert(step.text.sql.clone()));
         let mut requests = Vec::with_capacity(steps.len());
@@ -88,47 +93,57 @@ impl PostgresSession {
         }
         let answers = transaction::in_order(requests).await;
         let verdict = |at: usize, fault: SqlFault| match fault {
-            SqlFault::Rejected(rejection) => Ended::Failed(Failure::Step(at, rejection)),
-            SqlFault::Unavailable(unavailable) => Ended::Failed(Failure::Unavailable(unavailable)),
+            SqlFault::Rejected(rejection) => TransactionAbort::Failed(TransactionFailure::Step(at, rejection)),
+            SqlFault::Unavailable(unavailable) => {
+                TransactionAbort::Failed(TransactionFailure::Unavailable(unavailable))
+            }
         };
         steps.iter().zip(answers).map(|((at, _), answer)| answer.map_err(|fault| verdict(*at, fault))).collect()
     }
 
-    fn remember(&mut self, described: Vec<Described>) {
+    fn remember(&mut self, described: Vec<DescribedStatement>) {
         self.described.extend(described.into_iter().map(|described| (described.sql.clone(), Arc::new(described))));
     }
 
-    fn bind(&self, at: usize, step: &Planned) -> Result<block::Bound, Ended> {
-        let described = self.described.get(&step.text.sql).ok_or(Ended::Retry)?;
-        let values = described.encode(&step.values).map_err(|rejection| Failure::Step(at, rejection))?;
+    fn bind(&self, at: usize, step: &PlannedStatement) -> Result<block::BoundStatement, TransactionAbort> {
+        let described = self.described.get(&step.text.sql).ok_or(TransactionAbort::Retry)?;
+        let values = described.encode(&step.values).map_err(|rejection| TransactionFailure::Step(at, rejection))?;
         Ok((Arc::clone(described), values))
     }
 
     /// The first messages of a transaction. The ledger's row is locked before anything else is tried.
-    fn preamble(&self, work: &Work<'_>, reads_sequence: bool) -> Result<Vec<Message>, Failure> {
+    fn preamble(
+        &self,
+        work: &TransactionPlan<'_>,
+        reads_sequence: bool,
+    ) -> Result<Vec<QueryMessage>, TransactionFailure> {
         let mut messages = Vec::new();
         for guard in work.guards {
             let sql =
                 guard.rows.map_or_else(|| guard.sql.to_string(), |rows| transaction::must_change(&guard.sql, rows));
-            messages.push(Message {
+            messages.push(QueryMessage {
                 sql,
-                values: own(&guard.values).map_err(Failure::Whole)?,
-                purpose: Purpose::Guard,
+                values: own(&guard.values).map_err(TransactionFailure::Whole)?,
+                purpose: QueryPurpose::Guard,
             });
         }
         if reads_sequence && !self.direct {
             // Otherwise `lastval()` could return a value that another client of the pool has drawn.
-            messages.push(Message { sql: "DISCARD SEQUENCES".to_owned(), values: Vec::new(), purpose: Purpose::Setup });
+            messages.push(QueryMessage {
+                sql: "DISCARD SEQUENCES".to_owned(),
+                values: Vec::new(),
+                purpose: QueryPurpose::Setup,
+            });
         }
         Ok(messages)
     }
 
     /// The whole transaction, ready to be sent without waiting for an answer.
-    async fn whole_batch(&mut self, work: &Work<'_>) -> Result<Vec<Message>, Ended> {
+    async fn whole_batch(&mut self, work: &TransactionPlan<'_>) -> Result<Vec<QueryMessage>, TransactionAbort> {
         if self.described.len() > DESCRIBED_MAX {
             self.described.clear();
         }
-        let mut unknown: Vec<(usize, &Planned)> = work.steps.iter().copied().enumerate().collect();
+        let mut unknown: Vec<(usize, &PlannedStatement)> = work.steps.iter().copied().enumerate().collect();
         unknown.retain(|(_, step)| !self.described.contains_key(&step.text.sql));
         if unknown.iter().any(|(_, step)| !step.values.is_empty()) {
             let (begun, described) = join(self.start(), self.describe(unknown)).await;
@@ -147,15 +162,15 @@ impl PostgresSession {
             self.remember(described);
         }
         let bound = work.steps.iter().enumerate().map(|(at, step)| self.bind(at, step));
-        let bound: Vec<block::Bound> = bound.collect::<Result<_, _>>()?;
+        let bound: Vec<block::BoundStatement> = bound.collect::<Result<_, _>>()?;
         let mut seen = HashSet::new();
-        let texts: Vec<&Described> = bound
+        let texts: Vec<&DescribedStatement> = bound
             .iter()
             .map(|(described, _)| &**described)
             .filter(|text| seen.insert(std::ptr::from_ref(*text)))
             .collect();
         if texts.iter().any(|text| text.outline.verb == StatementKind::Utility) {
-            return Err(Ended::Retry);
+            return Err(TransactionAbort::Retry);
         }
         let mut messages = self.preamble(work, texts.iter().any(|text| text.outline.reads_sequence))?;
         let recheck = describe::recheck(&self.name, texts.into_iter());
@@ -163,14 +178,14 @@ impl PostgresSession {
             messages.extend(block::combine(bound));
         } else {
             let steps = bound.into_iter().enumerate();
-            messages.extend(steps.map(|(at, (described, values))| Message::step(at, &described, values)));
+            messages.extend(steps.map(|(at, (described, values))| QueryMessage::step(at, &described, values)));
         }
         messages.extend(recheck);
         Ok(messages)
     }
 
     /// Sends the batch whole. `None` when it has to be sent in segments.
-    async fn apply_whole(&mut self, work: &Work<'_>) -> Option<Result<(), Failure>> {
+    async fn apply_whole(&mut self, work: &TransactionPlan<'_>) -> Option<Result<(), TransactionFailure>> {
         if self.suspended > 0 {
             self.suspended -= 1;
             return None;
@@ -178,7 +193,8 @@ impl PostgresSession {
         let ended = match self.whole_batch(work).await {
             Ok(messages) => {
                 let ended = transaction::commit(Arc::clone(&self.client), self.begin.clone(), messages).await;
-                self.block_failures = if matches!(ended, Err(Ended::Retry)) { self.block_failures + 1 } else { 0 };
+                self.block_failures =
+                    if matches!(ended, Err(TransactionAbort::Retry)) { self.block_failures + 1 } else { 0 };
                 ended
             }
             Err(ended) => Err(ended),
@@ -186,13 +202,13 @@ impl PostgresSession {
         match ended {
             Ok(()) => Some(Ok(())),
             // The rejection may be due to outdated types.
-            Err(Ended::Retry | Ended::Failed(Failure::Step(..))) => None,
-            Err(Ended::Failed(failure)) => Some(Err(failure)),
+            Err(TransactionAbort::Retry | TransactionAbort::Failed(TransactionFailure::Step(..))) => None,
+            Err(TransactionAbort::Failed(failure)) => Some(Err(failure)),
         }
     }
 
     /// One transaction in segments. With `singly`, each statement is a segment.
-    async fn apply_segments(&mut self, work: &Work<'_>, singly: bool) -> Result<(), Ended> {
+    async fn apply_segments(&mut self, work: &TransactionPlan<'_>, singly: bool) -> Result<(), TransactionAbort> {
         let outlines: Vec<StatementOutline> =
             work.steps.iter().map(|step| StatementOutline::of(&step.text.sql)).collect();
         let preamble = self.preamble(work, outlines.iter().any(|outline| outline.reads_sequence))?;
@@ -207,8 +223,8 @@ impl PostgresSession {
     }
 
     /// One transaction of a single statement, which the server stops after `limit`.
-    async fn apply_limited(&mut self, work: &Work<'_>, limit: Duration) -> Result<(), Ended> {
-        let setup = |sql: String| Message { sql, values: Vec::new(), purpose: Purpose::Setup };
+    async fn apply_limited(&mut self, work: &TransactionPlan<'_>, limit: Duration) -> Result<(), TransactionAbort> {
+        let setup = |sql: String| QueryMessage { sql, values: Vec::new(), purpose: QueryPurpose::Setup };
         // Zero would switch a timeout off.
         let (ms, lock_ms) = (limit.as_millis().max(1), (limit / 4).as_millis().clamp(1, 1_000));
         let mut preamble = self.preamble(work, true)?;
@@ -225,50 +241,55 @@ impl PostgresSession {
             result = transaction::run(&self.client, &[setup("SET CONSTRAINTS ALL IMMEDIATE".to_owned())]).await;
         }
         // A cancel request has the same code, and comes earlier.
-        if let Err(Ended::Failed(Failure::Unavailable(why))) = &result
+        if let Err(TransactionAbort::Failed(TransactionFailure::Unavailable(why))) = &result
             && why.kind == UnavailableKind::Timeout
             && clock::instant().duration_since(began).as_millis() >= ms
         {
-            result = Err(Failure::Step(0, timeouts::stopped(limit, &why.message)).into());
+            result = Err(TransactionFailure::Step(0, timeouts::stopped(limit, &why.message)).into());
         }
         self.end(result).await
     }
 
-    async fn run_segment(&mut self, steps: &[&Planned], segment: Range<usize>) -> Result<(), Ended> {
-        let steps: Vec<(usize, &Planned)> = segment.map(|at| (at, steps[at])).collect();
+    async fn run_segment(
+        &mut self,
+        steps: &[&PlannedStatement],
+        segment: Range<usize>,
+    ) -> Result<(), TransactionAbort> {
+        let steps: Vec<(usize, &PlannedStatement)> = segment.map(|at| (at, steps[at])).collect();
         let described = self.describe(steps.clone()).await?;
         self.remember(described);
         let mut messages = Vec::with_capacity(steps.len());
         for (at, step) in &steps {
             let (described, values) = self.bind(*at, step)?;
-            messages.push(Message::step(*at, &described, values));
+            messages.push(QueryMessage::step(*at, &described, values));
         }
         transaction::run(&self.client, &messages).await?;
         if steps.len() == 1 {
             return Ok(());
         }
         // A trigger or function may have run DDL.
-        let is_same =
-            |now: &Described| self.described.get(&now.sql).is_some_and(|was| was.fingerprint == now.fingerprint);
+        let is_same = |now: &DescribedStatement| {
+            self.described.get(&now.sql).is_some_and(|was| was.fingerprint == now.fingerprint)
+        };
         match self.describe(steps).await {
             Ok(described) if described.iter().all(is_same) => Ok(()),
-            Ok(_) | Err(Ended::Failed(Failure::Step(..))) => Err(Ended::Retry),
+            Ok(_) | Err(TransactionAbort::Failed(TransactionFailure::Step(..))) => Err(TransactionAbort::Retry),
             Err(ended) => Err(ended),
         }
     }
 }
 
 /// Why statements that were sent singly did not commit.
-fn failure(ended: Ended) -> Failure {
+fn failure(ended: TransactionAbort) -> TransactionFailure {
     match ended {
-        Ended::Failed(failure) => failure,
+        TransactionAbort::Failed(failure) => failure,
         // A single statement is never retried.
-        Ended::Retry => Failure::Guard,
+        TransactionAbort::Retry => TransactionFailure::Guard,
     }
 }
 
 /// Cuts a batch where DDL is likely: around each utility statement, and around the first use of each query or call.
-fn segments(steps: &[&Planned], outlines: &[StatementOutline], singly: bool) -> Vec<Range<usize>> {
+fn segments(steps: &[&PlannedStatement], outlines: &[StatementOutline], singly: bool) -> Vec<Range<usize>> {
     let (mut segments, mut seen, mut start) = (Vec::new(), HashSet::new(), 0);
     for (at, (step, outline)) in steps.iter().zip(outlines).enumerate() {
         let alone = match outline.verb {
@@ -287,12 +308,12 @@ fn segments(steps: &[&Planned], outlines: &[StatementOutline], singly: bool) -> 
 }
 
 /// Values of the sink's own statements, which are integers and texts.
-fn own(values: &[BindValue]) -> Result<Vec<Encoded>, Rejection> {
+fn own(values: &[BindValue]) -> Result<Vec<EncodedValue>, Rejection> {
     values.iter().enumerate().map(|(at, value)| encode(value, &Type::UNKNOWN, at + 1)).collect()
 }
 
 /// Integers as integers, and everything else as text.
-fn decode(rows: &[Row]) -> Rows {
+fn decode(rows: &[Row]) -> QueryRows {
     let value = |row: &Row, at: usize| match row.try_get::<_, Option<i64>>(at) {
         Ok(number) => number.map_or(BindValue::Null, BindValue::Integer),
         Err(_) => row.try_get::<_, Option<String>>(at).ok().flatten().map_or(BindValue::Null, BindValue::Text),
@@ -300,7 +321,7 @@ fn decode(rows: &[Row]) -> Rows {
     rows.iter().map(|row| (0..row.len()).map(|at| value(row, at)).collect()).collect()
 }
 
-impl Session for PostgresSession {
+impl SqlSession for PostgresSession {
     fn dialect(&self) -> Dialect {
         Dialect::Postgres
     }
@@ -320,10 +341,13 @@ impl Session for PostgresSession {
         })
     }
 
-    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
+    fn run_all<'a>(
+        &'a mut self,
+        requests: &'a [InternalStatement<'a>],
+    ) -> BoxFuture<'a, Result<Vec<QueryRows>, SqlFault>> {
         Box::pin(async move {
             let (client, mut sent) = (&*self.client, Vec::with_capacity(requests.len()));
-            for Request::Query((sql, values)) | Request::Execute((sql, values)) in requests {
+            for InternalStatement::Query((sql, values)) | InternalStatement::Execute((sql, values)) in requests {
                 let encoded = own(values).map_err(SqlFault::Rejected)?;
                 sent.push(async move { client.query_typed(sql, &typed(&encoded)).await.map(|rows| decode(&rows)) });
             }
@@ -338,14 +362,14 @@ impl Session for PostgresSession {
         })
     }
 
-    fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
+    fn apply<'a>(&'a mut self, work: &'a TransactionPlan<'a>) -> BoxFuture<'a, Result<(), TransactionFailure>> {
         Box::pin(async move {
             if let Some(answer) = self.apply_whole(work).await {
                 return answer;
             }
             self.described.clear();
             let mut ended = self.apply_segments(work, false).await;
-            if matches!(ended, Err(Ended::Retry)) {
+            if matches!(ended, Err(TransactionAbort::Retry)) {
                 ended = self.apply_segments(work, true).await;
             }
             if ended.is_err() {
@@ -357,20 +381,26 @@ impl Session for PostgresSession {
         })
     }
 
-    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+    fn apply_within<'a>(
+        &'a mut self,
+        work: &'a TransactionPlan<'a>,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<(), TransactionFailure>> {
         Box::pin(async move { self.apply_limited(work, limit).await.map_err(failure) })
     }
 
-    fn apply_in_turn<'a>(&'a mut self, works: &'a [Work<'a>]) -> BoxFuture<'a, Result<usize, Unavailable>> {
+    fn apply_in_turn<'a>(&'a mut self, works: &'a [TransactionPlan<'a>]) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async move {
             if self.suspended > 0 {
                 return Ok(0);
             }
-            let mut in_turn = InTurn::default();
+            let mut in_turn = PipelinedTransactions::default();
             for (at, work) in works.iter().enumerate() {
                 let messages = match in_turn.during(self.whole_batch(work)).await {
                     Ok(messages) => messages,
-                    Err(Ended::Failed(Failure::Unavailable(unavailable))) => return Err(unavailable),
+                    Err(TransactionAbort::Failed(TransactionFailure::Unavailable(unavailable))) => {
+                        return Err(unavailable);
+                    }
                     // What is wrong with it is found, and answered for, when it is tried by itself.
                     Err(_) => break,
                 };
@@ -380,7 +410,7 @@ impl Session for PostgresSession {
             }
             let answers = in_turn.answers().await;
             for answer in &answers {
-                if let Err(Ended::Failed(Failure::Unavailable(unavailable))) = answer {
+                if let Err(TransactionAbort::Failed(TransactionFailure::Unavailable(unavailable))) = answer {
                     return Err(unavailable.clone());
                 }
             }

@@ -23,36 +23,38 @@ pub(super) use litepost_store::quote::postgres_literal as literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
-use super::describe::Described;
-use super::types::{Encoded, typed};
-use crate::sql::shared::Failure;
+use super::describe::DescribedStatement;
+use super::types::{EncodedValue, typed};
+use crate::sql::shared::TransactionFailure;
 
 /// The cursor from which a `DO` block reads its values.
 pub(super) const INPUT: &str = "litepost input";
 
-/// A text to execute as the unnamed statement, with its values, and what it is for.
-pub(super) struct Message {
+/// SQL to execute as the unnamed statement.
+pub(super) struct QueryMessage {
     pub(super) sql: String,
-    pub(super) values: Vec<Encoded>,
-    pub(super) purpose: Purpose,
+    pub(super) values: Vec<EncodedValue>,
+    pub(super) purpose: QueryPurpose,
 }
 
-impl Message {
+impl QueryMessage {
     /// The statement of step `at`.
-    pub(super) fn step(at: usize, described: &Described, values: Vec<Encoded>) -> Self {
-        Self { sql: described.sql.clone(), values, purpose: Purpose::Step(at) }
+    pub(super) fn step(at: usize, described: &DescribedStatement, values: Vec<EncodedValue>) -> Self {
+        Self { sql: described.sql.clone(), values, purpose: QueryPurpose::Step(at) }
     }
 
     /// A `DO` block takes no parameters, so it fetches `input` from a cursor.
-    pub(super) fn block(sql: String, input: Vec<Option<String>>, purpose: Purpose) -> [Self; 2] {
+    pub(super) fn block(sql: String, input: Vec<Option<String>>, purpose: QueryPurpose) -> [Self; 2] {
         let declare = format!("DECLARE \"{INPUT}\" NO SCROLL CURSOR FOR SELECT $1");
-        [Self { sql: declare, values: vec![Encoded::Array(input)], purpose }, Self { sql, values: Vec::new(), purpose }]
+        [
+            Self { sql: declare, values: vec![EncodedValue::Array(input)], purpose },
+            Self { sql, values: Vec::new(), purpose },
+        ]
     }
 }
 
-/// What a message is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum QueryPurpose {
     /// This step.
     Step(usize),
     /// A PL/pgSQL block: many steps, or the check of their types.
@@ -64,14 +66,14 @@ pub(super) enum Purpose {
 }
 
 /// Why a transaction did not commit.
-pub(super) enum Ended {
-    Failed(Failure),
+pub(super) enum TransactionAbort {
+    Failed(TransactionFailure),
     /// The statements must be described again and sent in smaller pieces.
     Retry,
 }
 
-impl From<Failure> for Ended {
-    fn from(failure: Failure) -> Self {
+impl From<TransactionFailure> for TransactionAbort {
+    fn from(failure: TransactionFailure) -> Self {
         Self::Failed(failure)
     }
 }
@@ -115,7 +117,11 @@ pub(super) fn begin(settings: &[(String, String)], timeout: Duration, read_only:
 }
 
 /// Runs the messages in one transaction and commits it. After an error nothing of it stands.
-pub(super) async fn commit(client: Arc<Client>, begin: String, messages: Vec<Message>) -> Result<(), Ended> {
+pub(super) async fn commit(
+    client: Arc<Client>,
+    begin: String,
+    messages: Vec<QueryMessage>,
+) -> Result<(), TransactionAbort> {
     let begin = client.batch_execute(&begin).map(|begun| begun.map(|()| 0)).boxed();
     let sent = messages.iter().map(|message| send(&client, message).boxed());
     let mut parts: Vec<MaybeDone<_>> = std::iter::once(begin).chain(sent).map(maybe_done).collect();
@@ -127,7 +133,7 @@ pub(super) async fn commit(client: Arc<Client>, begin: String, messages: Vec<Mes
         Poll::Ready(())
     })
     .await;
-    if !messages.iter().any(|message| message.purpose == Purpose::Guard) {
+    if !messages.iter().any(|message| message.purpose == QueryPurpose::Guard) {
         // Given up in the middle, it must not commit behind our back and then be repeated.
         join_all(parts.iter_mut()).await;
     }
@@ -148,7 +154,7 @@ pub(super) async fn commit(client: Arc<Client>, begin: String, messages: Vec<Mes
 }
 
 /// Pipelines the messages in the open transaction and waits for all answers.
-pub(super) async fn run(client: &Client, messages: &[Message]) -> Result<(), Ended> {
+pub(super) async fn run(client: &Client, messages: &[QueryMessage]) -> Result<(), TransactionAbort> {
     let answers = in_order(messages.iter().map(|message| send(client, message)).collect()).await;
     messages.iter().zip(answers).try_for_each(|(message, answer)| answer.map(drop).map_err(|e| verdict(message, &e)))
 }
@@ -167,37 +173,39 @@ pub(super) async fn in_order<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
     parts.iter_mut().filter_map(|part| part.as_mut().take_output()).collect()
 }
 
-async fn send(client: &Client, message: &Message) -> Result<u64, Error> {
+async fn send(client: &Client, message: &QueryMessage) -> Result<u64, Error> {
     client.execute_typed(&message.sql, &typed(&message.values)).await
 }
 
 /// What an error means for the transaction.
-fn verdict(message: &Message, error: &Error) -> Ended {
+fn verdict(message: &QueryMessage, error: &Error) -> TransactionAbort {
     match (message.purpose, errors::sort(error)) {
-        (Purpose::Block, SqlFault::Rejected(_)) => Ended::Retry,
-        (Purpose::Step(step), SqlFault::Rejected(rejection)) => Failure::Step(step, rejection).into(),
-        (Purpose::Guard, _) if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => Failure::Guard.into(),
+        (QueryPurpose::Block, SqlFault::Rejected(_)) => TransactionAbort::Retry,
+        (QueryPurpose::Step(step), SqlFault::Rejected(rejection)) => TransactionFailure::Step(step, rejection).into(),
+        (QueryPurpose::Guard, _) if error.code() == Some(&SqlState::DIVISION_BY_ZERO) => {
+            TransactionFailure::Guard.into()
+        }
         (_, fault) => whole(&fault).into(),
     }
 }
 
-pub(super) fn whole(fault: &SqlFault) -> Failure {
+pub(super) fn whole(fault: &SqlFault) -> TransactionFailure {
     match fault {
-        SqlFault::Rejected(r) => Failure::Whole(r.clone()),
-        SqlFault::Unavailable(u) => Failure::Unavailable(u.clone()),
+        SqlFault::Rejected(r) => TransactionFailure::Whole(r.clone()),
+        SqlFault::Unavailable(u) => TransactionFailure::Unavailable(u.clone()),
     }
 }
 
 /// Transactions that were sent and are not all answered.
 #[derive(Default)]
-pub(super) struct InTurn {
-    answering: FuturesOrdered<BoxFuture<'static, Result<(), Ended>>>,
-    answers: Vec<Result<(), Ended>>,
+pub(super) struct PipelinedTransactions {
+    answering: FuturesOrdered<BoxFuture<'static, Result<(), TransactionAbort>>>,
+    answers: Vec<Result<(), TransactionAbort>>,
 }
 
-impl InTurn {
+impl PipelinedTransactions {
     /// Sends one more.
-    pub(super) async fn send(&mut self, client: &Arc<Client>, begin: String, messages: Vec<Message>) {
+    pub(super) async fn send(&mut self, client: &Arc<Client>, begin: String, messages: Vec<QueryMessage>) {
         let mut transaction = commit(Arc::clone(client), begin, messages).boxed();
         // It has to be sent now, before anything else is.
         let answer = poll_fn(|context| Poll::Ready(transaction.as_mut().poll(context))).await;
@@ -223,7 +231,7 @@ impl InTurn {
     }
 
     /// All answers, in turn.
-    pub(super) async fn answers(mut self) -> Vec<Result<(), Ended>> {
+    pub(super) async fn answers(mut self) -> Vec<Result<(), TransactionAbort>> {
         while let Some(answer) = self.answering.next().await {
             self.answers.push(answer);
         }

@@ -11,9 +11,8 @@ use tokio_postgres::types::{Format, IsNull, ToSql, Type};
 
 use crate::sql::shared::moment;
 
-/// A value as it is sent.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Encoded {
+pub(super) enum EncodedValue {
     Null,
     Text(String),
     Bytes(Vec<u8>),
@@ -21,7 +20,7 @@ pub(super) enum Encoded {
     Array(Vec<Option<String>>),
 }
 
-impl Encoded {
+impl EncodedValue {
     /// Bytes of the value itself, about.
     pub(super) fn len(&self) -> usize {
         match self {
@@ -42,11 +41,11 @@ impl Encoded {
 }
 
 /// The values as the driver takes them. The server infers the type of each text and NULL.
-pub(super) fn typed(values: &[Encoded]) -> Vec<(&(dyn ToSql + Sync), Type)> {
-    let ty = |value: &Encoded| match value {
-        Encoded::Null | Encoded::Text(_) => Type::UNKNOWN,
-        Encoded::Bytes(_) => Type::BYTEA,
-        Encoded::Array(_) => Type::TEXT_ARRAY,
+pub(super) fn typed(values: &[EncodedValue]) -> Vec<(&(dyn ToSql + Sync), Type)> {
+    let ty = |value: &EncodedValue| match value {
+        EncodedValue::Null | EncodedValue::Text(_) => Type::UNKNOWN,
+        EncodedValue::Bytes(_) => Type::BYTEA,
+        EncodedValue::Array(_) => Type::TEXT_ARRAY,
     };
     values.iter().map(|value| (value as &(dyn ToSql + Sync), ty(value))).collect()
 }
@@ -55,7 +54,7 @@ fn hex(prefix: &str, bytes: &[u8]) -> String {
     prefix.to_owned() + &hex::encode(bytes)
 }
 
-impl ToSql for Encoded {
+impl ToSql for EncodedValue {
     fn to_sql(&self, ty: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
         match self {
             Self::Null => return Ok(IsNull::Yes),
@@ -87,10 +86,10 @@ impl ToSql for Encoded {
 const EXACT: i64 = 1 << 53;
 
 /// `value` as parameter `position` (from 1), which the server wants as `ty`.
-pub(super) fn encode(value: &BindValue, ty: &Type, position: usize) -> Result<Encoded, Rejection> {
+pub(super) fn encode(value: &BindValue, ty: &Type, position: usize) -> Result<EncodedValue, Rejection> {
     let wrong = |what: String| Rejection::new("22023", format!("parameter {position}: {what}"));
     match value {
-        BindValue::Null => Ok(Encoded::Null),
+        BindValue::Null => Ok(EncodedValue::Null),
         BindValue::Bool(b) => Ok(match *ty {
             Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC | Type::FLOAT4 | Type::FLOAT8 | Type::UNKNOWN => {
                 text(&u8::from(*b))
@@ -101,14 +100,14 @@ pub(super) fn encode(value: &BindValue, ty: &Type, position: usize) -> Result<En
         BindValue::Integer(i) => integer(*i, ty).map_err(wrong),
         BindValue::Real(r) => real(*r, ty).map_err(wrong),
         BindValue::Blob(bytes) => match *ty {
-            Type::BYTEA | Type::UNKNOWN => Ok(Encoded::Bytes(bytes.clone())),
-            Type::UUID if bytes.len() == 16 => Ok(Encoded::Text(hex("", bytes))),
+            Type::BYTEA | Type::UNKNOWN => Ok(EncodedValue::Bytes(bytes.clone())),
+            Type::UUID if bytes.len() == 16 => Ok(EncodedValue::Text(hex("", bytes))),
             _ => Err(wrong(format!("a BLOB does not fit the type {ty}"))),
         },
         BindValue::Timestamp(t) if [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::UNKNOWN].contains(ty) => {
             let at = moment("PostgreSQL", t).map_err(wrong)?;
             let form = if *ty == Type::TIMESTAMP { "%Y-%m-%d %H:%M:%S%.6f" } else { "%Y-%m-%d %H:%M:%S%.6f+00" };
-            Ok(Encoded::Text(at.to_zoned(TimeZone::UTC).strftime(form).to_string()))
+            Ok(EncodedValue::Text(at.to_zoned(TimeZone::UTC).strftime(form).to_string()))
         }
         BindValue::Timestamp(t) if [Type::DATE, Type::TIME, Type::TIMETZ].contains(ty) => {
             Err(wrong(format!("the type {ty} would store only part of {t}; send that part as text")))
@@ -127,12 +126,12 @@ pub(super) fn encode(value: &BindValue, ty: &Type, position: usize) -> Result<En
             if *ty == Type::BYTEA {
                 return Err(wrong("text does not fit the type bytea; send {\"$blob\": …}".into()));
             }
-            Ok(Encoded::Text(t.clone()))
+            Ok(EncodedValue::Text(t.clone()))
         }
     }
 }
 
-fn integer(i: i64, ty: &Type) -> Result<Encoded, String> {
+fn integer(i: i64, ty: &Type) -> Result<EncodedValue, String> {
     let range = || format!("the integer {i} does not fit the type {ty}");
     match *ty {
         Type::INT4 if i32::try_from(i).is_err() => Err(range()),
@@ -151,7 +150,7 @@ fn integer(i: i64, ty: &Type) -> Result<Encoded, String> {
 
 #[allow(clippy::cast_possible_truncation, reason = "the range is checked before the cast")]
 #[allow(clippy::cast_precision_loss, reason = "EXACT is a power of two")]
-fn real(r: f64, ty: &Type) -> Result<Encoded, String> {
+fn real(r: f64, ty: &Type) -> Result<EncodedValue, String> {
     let misfit = || format!("the float {r:?} does not fit the type {ty} without loss");
     match *ty {
         Type::FLOAT4 if r.is_finite() && (r as f32).is_infinite() => Err(misfit()),
@@ -168,12 +167,12 @@ fn real(r: f64, ty: &Type) -> Result<Encoded, String> {
         | Type::TIMESTAMPTZ => Err(misfit()),
         _ if r.is_nan() => Ok(text(&"NaN")),
         _ if r.is_infinite() => Ok(text(&if r > 0.0 { "Infinity" } else { "-Infinity" })),
-        _ => Ok(Encoded::Text(format!("{r:?}"))),
+        _ => Ok(EncodedValue::Text(format!("{r:?}"))),
     }
 }
 
-fn text(value: &impl ToString) -> Encoded {
-    Encoded::Text(value.to_string())
+fn text(value: &impl ToString) -> EncodedValue {
+    EncodedValue::Text(value.to_string())
 }
 
 #[cfg(test)]

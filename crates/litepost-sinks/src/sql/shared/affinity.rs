@@ -10,7 +10,7 @@ use litepost_core::{BindValue, Rejection};
 use litepost_sql::dialect::{ColumnRef, StoredParameter};
 
 use super::exact::fits_double;
-use super::plan::Planned;
+use super::plan::PlannedStatement;
 
 /// Fails with an integer overflow if column `?2` (or the one at place `?3`) of table `?1` has an affinity listed in
 /// `?4`. The CASE is section 3.1 of SQLite's "Datatypes" page, except that `ANY` converts nothing in a STRICT table.
@@ -26,7 +26,7 @@ pub(crate) const CHECK: &str = "SELECT abs(-9223372036854775807 - count(*)) FROM
 
 /// One execution of [`CHECK`].
 #[derive(Debug)]
-pub(crate) struct Check {
+pub(crate) struct AffinityCheck {
     /// Its parameters.
     pub(crate) values: [BindValue; 4],
     /// The event's error if it fails.
@@ -35,14 +35,14 @@ pub(crate) struct Check {
 
 /// The checks of one transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Affinities {
+pub(crate) struct AffinityChecks {
     /// Whether the target writes a float into a TEXT column with all its digits. SQLite before 3.52 writes 15.
     exact_floats: bool,
     /// Table, column name, column place and affinities of the checks that were made since the last DDL.
     made: HashSet<(String, String, i64, &'static str)>,
 }
 
-impl Affinities {
+impl AffinityChecks {
     /// For the SQLite library of this process. The default is for a server of unknown version.
     pub(crate) fn local() -> Self {
         Self { exact_floats: rusqlite::version_number() >= 3_052_000, ..Self::default() }
@@ -67,7 +67,7 @@ impl Affinities {
     }
 
     /// The checks that must pass before `planned` is executed, without those that were returned before.
-    pub(crate) fn checks(&mut self, planned: &Planned) -> Vec<Check> {
+    pub(crate) fn checks(&mut self, planned: &PlannedStatement) -> Vec<AffinityCheck> {
         let mut checks = Vec::new();
         for StoredParameter { value: passed, tables, column } in &planned.writes.stores {
             let at = passed.parameter;
@@ -86,7 +86,7 @@ impl Affinities {
                  the column's type, or write CAST(? AS ...) if the conversion is intended",
                 at + 1
             );
-            checks.push(Check {
+            checks.push(AffinityCheck {
                 values: [
                     BindValue::Text(table),
                     BindValue::Text(name),

@@ -8,16 +8,16 @@ use litepost_sql::SqlFault;
 use litepost_sql::ledger::records::{RecordBounds, probes};
 use litepost_sql::ledger::{self, LedgerClaim, LedgerStatement, LedgerStatements};
 
-use super::session::{Request, Rows};
-use super::{Options, Speak, records, unavailable};
+use super::session::{InternalStatement, QueryRows};
+use super::{SchemaConnection, SqlSinkOptions, records, unavailable};
 use crate::clock;
 use crate::sink::{LedgerSelector, SinkContext};
 
 /// Afterwards no older lease can commit.
 pub(crate) async fn claim(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
 ) -> Result<LedgerClaim, Unavailable> {
     let (statements, outbox, now) =
         (LedgerStatements::new(context, target.dialect()), OutboxEvidence::of_lane(context), clock::wall().0);
@@ -63,7 +63,7 @@ pub(crate) async fn claim(
 
 /// Runs the result of [`ledger::LedgerState::take_cleanup`].
 pub(crate) async fn clean_up(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
     writes: &[LedgerStatement],
 ) -> Result<(), Unavailable> {
@@ -81,7 +81,7 @@ pub(crate) async fn clean_up(
 
 /// See [`crate::sink::SinkFactory::whole_ledger`]. It is empty if a table is missing.
 pub(crate) async fn read_ledger(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     owner: &LedgerSelector,
     with_events: bool,
 ) -> Result<Ledger, Unavailable> {
@@ -94,9 +94,9 @@ pub(crate) async fn read_ledger(
 
 /// Reads the ledger in one round trip, if all three tables are usable.
 async fn read_with_records(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
 ) -> Result<Option<Ledger>, Unavailable> {
     if options.retain_ledger_ms == 0 {
         return Ok(None);
@@ -107,9 +107,9 @@ async fn read_with_records(
 
 /// Reads the ledger, and creates it if a table is missing.
 async fn find_or_create(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
 ) -> Result<Ledger, Unavailable> {
     let query = ledger::whole(&context.ledger_of(), false, target.dialect())?;
     let rows = match target.ask(&query.sql, &query.values).await {
@@ -130,7 +130,7 @@ async fn find_or_create(
 }
 
 async fn write_and_read(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     writes: &[LedgerStatement],
     query: LedgerStatement,
 ) -> Result<Ledger, Unavailable> {
@@ -139,21 +139,22 @@ async fn write_and_read(
 
 /// The last answer of [`run_all`].
 pub(super) async fn run(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     writes: &[LedgerStatement],
     queries: &[LedgerStatement],
-) -> Result<Rows, SqlFault> {
+) -> Result<QueryRows, SqlFault> {
     Ok(run_all(target, writes, queries).await?.pop().unwrap_or_default())
 }
 
 /// Runs `writes` and then `queries`, in one round trip where the target allows.
 async fn run_all(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     writes: &[LedgerStatement],
     queries: &[LedgerStatement],
-) -> Result<Vec<Rows>, SqlFault> {
-    let writes = writes.iter().map(|write| Request::Execute((&write.sql, write.values.clone())));
-    let requests: Vec<_> =
-        writes.chain(queries.iter().map(|query| Request::Query((&query.sql, query.values.clone())))).collect();
+) -> Result<Vec<QueryRows>, SqlFault> {
+    let writes = writes.iter().map(|write| InternalStatement::Execute((&write.sql, write.values.clone())));
+    let requests: Vec<_> = writes
+        .chain(queries.iter().map(|query| InternalStatement::Query((&query.sql, query.values.clone()))))
+        .collect();
     target.ask_all(&requests).await
 }

@@ -22,16 +22,16 @@ use litepost_engine::recovery::LedgerMark;
 use litepost_sql::SqlFault;
 use litepost_store::failpoint::{self, Failpoint};
 
-use self::answer::{Answer, give_up};
-use super::beginning::{Beginnings, GROWN_MAX};
+use self::answer::{EventOutcomes, give_up};
 use super::claim::{claim, clean_up};
 use super::events_table::EventsTable;
 use super::ledger::{LedgerState, records};
-use super::options::Options;
-use super::outbox_seq::Numbers;
-use super::plan::{Planned, Planner};
-use super::session::{Failure, Session, Work};
-use super::timeouts::{LaneTimeouts, Timeouts};
+use super::options::SqlSinkOptions;
+use super::outbox_seq::OutboxSeqNumbering;
+use super::plan::{PlannedStatement, StatementPlanner};
+use super::prefix_search::{GROWN_MAX, PrefixSearch};
+use super::session::{SqlSession, TransactionFailure, TransactionPlan};
+use super::timeouts::{LaneTimeouts, TimeoutTracker};
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext};
 
@@ -43,9 +43,9 @@ const CAUTIOUS_EVENTS: usize = 16;
 struct SqlSink<S> {
     session: S,
     context: SinkContext,
-    planner: Planner,
-    options: Options,
-    numbers: Numbers,
+    planner: StatementPlanner,
+    options: SqlSinkOptions,
+    numbers: OutboxSeqNumbering,
     rows: Option<EventsTable>,
     ledger: Option<LedgerState>,
     deadline: Duration,
@@ -57,14 +57,14 @@ struct SqlSink<S> {
 }
 
 /// Makes a sink of a connected session: creates the ledger if asked to, claims the lane, compares it with the log.
-pub(crate) async fn open<S: Session + 'static>(
+pub(crate) async fn open<S: SqlSession + 'static>(
     session: S,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
     deadline: Duration,
-    timeouts: &Timeouts,
+    timeouts: &TimeoutTracker,
 ) -> Result<Box<dyn Sink>, Unavailable> {
-    let mut planner = Planner::new(session.dialect());
+    let mut planner = StatementPlanner::new(session.dialect());
     planner.targets_partial_indexes = session.targets_partial_indexes();
     let mut sink = SqlSink {
         rows: options.rows(session.dialect(), context)?,
@@ -72,7 +72,7 @@ pub(crate) async fn open<S: Session + 'static>(
         context: context.clone(),
         planner,
         options: options.clone(),
-        numbers: Numbers::new(context),
+        numbers: OutboxSeqNumbering::new(context),
         ledger: None,
         deadline,
         timeouts: timeouts.of(context),
@@ -108,7 +108,7 @@ pub(crate) fn unavailable(fault: SqlFault) -> Unavailable {
     }
 }
 
-impl<S: Session> SqlSink<S> {
+impl<S: SqlSession> SqlSink<S> {
     /// See [`LedgerState::needs_stamp`].
     async fn stamp_if_needed(&mut self) -> Result<(), Unavailable> {
         if !self.ledger.as_ref().is_some_and(LedgerState::needs_stamp) {
@@ -121,11 +121,13 @@ impl<S: Session> SqlSink<S> {
     }
 
     /// For a transaction that writes only to the ledger.
-    async fn explain_ledger_failure(&mut self, failure: Failure) -> Unavailable {
+    async fn explain_ledger_failure(&mut self, failure: TransactionFailure) -> Unavailable {
         match failure {
-            Failure::Unavailable(unavailable) => unavailable,
-            Failure::Guard => self.explain_guard().await,
-            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(SqlFault::Rejected(refused)),
+            TransactionFailure::Unavailable(unavailable) => unavailable,
+            TransactionFailure::Guard => self.explain_guard().await,
+            TransactionFailure::Step(_, refused) | TransactionFailure::Whole(refused) => {
+                unavailable(SqlFault::Rejected(refused))
+            }
         }
     }
 
@@ -134,7 +136,12 @@ impl<S: Session> SqlSink<S> {
     }
 
     /// One transaction with the ledger's part, under the deadline.
-    async fn commit(&mut self, steps: &[&Planned], events: &[&EventRef], order: DeliveryOrder) -> Result<(), Failure> {
+    async fn commit(
+        &mut self,
+        steps: &[&PlannedStatement],
+        events: &[&EventRef],
+        order: DeliveryOrder,
+    ) -> Result<(), TransactionFailure> {
         let (mut guards, mut change) = (Vec::new(), None);
         if let Some(state) = &self.ledger {
             let (writes, after) = state.after(events, order);
@@ -144,15 +151,15 @@ impl<S: Session> SqlSink<S> {
             guards.extend(writes);
             change = Some(after);
         }
-        let work = Work { steps, guards: &guards };
+        let work = TransactionPlan { steps, guards: &guards };
         if failpoint::hit(Failpoint::RemoteBeforeApply) {
-            return Err(Failure::Unavailable(late(self.deadline)));
+            return Err(TransactionFailure::Unavailable(late(self.deadline)));
         }
         let began = clock::instant();
         self.apply(&work, events).await.map_err(|failure| match failure {
             // No event is at fault. The next connection finds out whether it can keep records.
-            Failure::Whole(refused) if refused.message.contains(records::TABLE) => {
-                Failure::Unavailable(unavailable(SqlFault::Rejected(refused)))
+            TransactionFailure::Whole(refused) if refused.message.contains(records::TABLE) => {
+                TransactionFailure::Unavailable(unavailable(SqlFault::Rejected(refused)))
             }
             other => other,
         })?;
@@ -161,7 +168,7 @@ impl<S: Session> SqlSink<S> {
         }
         // An answer that was lost after its effect.
         if failpoint::hit(Failpoint::RemoteAfterApply) {
-            return Err(Failure::Unavailable(late(self.deadline)));
+            return Err(TransactionFailure::Unavailable(late(self.deadline)));
         }
         if let (Some(state), Some(change)) = (&mut self.ledger, change) {
             state.committed(change);
@@ -190,14 +197,14 @@ impl<S: Session> SqlSink<S> {
     }
 
     /// What is missing may be the column or the index of a table: the next attempt looks again.
-    fn look_again(&mut self, event: &EventRef, rejection: &Rejection) {
+    fn forget_prepared_table(&mut self, event: &EventRef, rejection: &Rejection) {
         if rejection.retry == RetryHint::Hold {
             self.numbers.forget(&event.topic);
         }
     }
 
     async fn in_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
-        let mut answer = Answer::new(events.len());
+        let mut answer = EventOutcomes::new(events.len());
         let mut fresh = Vec::new();
         for (at, event) in events.iter().enumerate() {
             match self.applied(event, DeliveryOrder::InOrder) {
@@ -223,7 +230,7 @@ impl<S: Session> SqlSink<S> {
                 Err(SqlFault::Unavailable(u)) => return give_up(answer, &u),
             }
         }
-        let steps: Vec<&Planned> = planned.iter().collect();
+        let steps: Vec<&PlannedStatement> = planned.iter().collect();
         let committing: Vec<&EventRef> = fresh.iter().take(steps.len()).map(|&at| &events[at]).collect();
         let done = match self.in_turn(&steps, &committing).await {
             Ok(done) => done,
@@ -244,7 +251,7 @@ impl<S: Session> SqlSink<S> {
             _ => None,
         };
         if let Some((at, rejection)) = stop {
-            self.look_again(&events[at], &rejection);
+            self.forget_prepared_table(&events[at], &rejection);
             answer.set(at, Outcome::Rejected(rejection));
         }
         answer.finish()
@@ -254,24 +261,24 @@ impl<S: Session> SqlSink<S> {
     /// refused. With `alone` only the first, unless a deferred constraint needs the others.
     async fn beginning(
         &mut self,
-        steps: &[&Planned],
+        steps: &[&PlannedStatement],
         events: &[&EventRef],
         mut alone: bool,
     ) -> Result<(usize, Option<(usize, Rejection)>), Unavailable> {
         let whole = steps.len().min(self.context.batch_events.max(1));
         let mut len = if alone { whole.min(1) } else { whole };
         let mut refused = None;
-        let mut beginnings = Beginnings::default();
+        let mut beginnings = PrefixSearch::default();
         while len > 0 {
             match self.commit(&steps[..len], &events[..len], DeliveryOrder::InOrder).await {
                 Ok(()) => break,
-                Err(Failure::Step(index, rejection)) => {
+                Err(TransactionFailure::Step(index, rejection)) => {
                     len = index.min(len - 1);
                     refused = Some((len, rejection));
-                    beginnings = Beginnings::default();
+                    beginnings = PrefixSearch::default();
                 }
-                Err(Failure::Whole(_)) if alone && whole > 1 => (len, alone) = (whole, false),
-                Err(Failure::Whole(rejection)) => match beginnings.after(len) {
+                Err(TransactionFailure::Whole(_)) if alone && whole > 1 => (len, alone) = (whole, false),
+                Err(TransactionFailure::Whole(rejection)) => match beginnings.after(len) {
                     // What is refused for good (too large) is not healed by more events.
                     Some(other) if len > 1 || rejection.retry != RetryHint::Never => {
                         len = other;
@@ -282,22 +289,22 @@ impl<S: Session> SqlSink<S> {
                         refused = Some((0, rejection));
                     }
                 },
-                Err(Failure::Guard) => return Err(self.explain_guard().await),
-                Err(Failure::Unavailable(u)) => return Err(u),
+                Err(TransactionFailure::Guard) => return Err(self.explain_guard().await),
+                Err(TransactionFailure::Unavailable(u)) => return Err(u),
             }
         }
         Ok((len, refused))
     }
 
     async fn out_of_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
-        let mut answer = Answer::new(events.len());
+        let mut answer = EventOutcomes::new(events.len());
         // These are retries, perhaps because the table was dropped or altered.
         if let Err(why) = self.prepare_events_table().await {
             return give_up(answer, &why);
         }
         // The others are for the next delivery: a line must not go on behind an event that is not settled.
         let events = &events[..events.len().min(self.context.batch_events.max(1))];
-        let mut planned: Vec<(usize, Planned)> = Vec::with_capacity(events.len());
+        let mut planned: Vec<(usize, PlannedStatement)> = Vec::with_capacity(events.len());
         let mut stopped: HashSet<OrderingGroup> = HashSet::new();
         let only = self.timeouts.only(events);
         for (at, event) in events.iter().enumerate() {
@@ -317,29 +324,32 @@ impl<S: Session> SqlSink<S> {
             }
         }
         // All at once; when something fails, one after the other, and a line ends with its first failure.
-        let mut groups: Vec<&[(usize, Planned)]> = if planned.is_empty() { vec![] } else { vec![&planned[..]] };
+        let mut groups: Vec<&[(usize, PlannedStatement)]> =
+            if planned.is_empty() { vec![] } else { vec![&planned[..]] };
         let mut next = 0;
         while next < groups.len() {
             let group = groups[next];
             next += 1;
-            let steps: Vec<&Planned> = group.iter().map(|(_, p)| p).collect();
+            let steps: Vec<&PlannedStatement> = group.iter().map(|(_, p)| p).collect();
             let committing: Vec<&EventRef> = group.iter().map(|(at, _)| &events[*at]).collect();
             if group.len() == 1 && stopped.contains(&self.line(committing[0])) {
                 continue;
             }
             match self.commit(&steps, &committing, DeliveryOrder::OutOfOrder).await {
                 Ok(()) => group.iter().for_each(|(at, _)| answer.set(*at, Outcome::Delivered)),
-                Err(Failure::Step(_, rejection) | Failure::Whole(rejection)) if group.len() == 1 => {
-                    self.look_again(committing[0], &rejection);
+                Err(TransactionFailure::Step(_, rejection) | TransactionFailure::Whole(rejection))
+                    if group.len() == 1 =>
+                {
+                    self.forget_prepared_table(committing[0], &rejection);
                     answer.set(group[0].0, Outcome::Rejected(rejection));
                     stopped.insert(self.line(committing[0]));
                 }
-                Err(Failure::Step(..) | Failure::Whole(_)) => groups.extend(group.chunks(1)),
-                Err(Failure::Guard) => {
+                Err(TransactionFailure::Step(..) | TransactionFailure::Whole(_)) => groups.extend(group.chunks(1)),
+                Err(TransactionFailure::Guard) => {
                     let why = self.explain_guard().await;
                     return give_up(answer, &why);
                 }
-                Err(Failure::Unavailable(u)) => return give_up(answer, &u),
+                Err(TransactionFailure::Unavailable(u)) => return give_up(answer, &u),
             }
         }
         answer.finish()
@@ -350,13 +360,13 @@ impl<S: Session> SqlSink<S> {
     }
 }
 
-impl<S: Session> Sink for SqlSink<S> {
+impl<S: SqlSession> Sink for SqlSink<S> {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             if self.used_up {
                 let why =
                     Unavailable::new(UnavailableKind::Connect, "the connection was abandoned and must be reopened");
-                return give_up(Answer::new(batch.events.len()), &why);
+                return give_up(EventOutcomes::new(batch.events.len()), &why);
             }
             // Dropped in the middle, the session is in an unknown state: only a full answer makes it usable again.
             self.used_up = true;

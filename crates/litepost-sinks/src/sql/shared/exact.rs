@@ -14,9 +14,9 @@ use litepost_sql::dialect::{ColumnRef, StatementWrites, StoredParameter, TableRe
 /// Statement texts remembered before the memory is emptied.
 const TEXTS_MAX: usize = 1_024;
 
-/// What a column keeps.
+/// The values that a column stores exactly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Holds {
+pub(crate) enum ColumnPrecision {
     /// Not judged here: the database itself refuses what does not fit.
     Anything,
     /// Whole numbers.
@@ -41,26 +41,25 @@ pub(crate) enum Holds {
     Bytes(usize),
 }
 
-/// A column of a table.
 #[derive(Clone, Debug)]
-pub(crate) struct Held {
+pub(crate) struct TargetColumn {
     pub(crate) name: String,
-    pub(crate) holds: Holds,
+    pub(crate) holds: ColumnPrecision,
     /// Whether it stores characters, so that the spelling of a number matters.
     pub(crate) is_text: bool,
     /// Whether it stores floats, with or without a scale.
     pub(crate) is_float: bool,
 }
 
-/// What is known of tables, and of the parameters of statements.
+/// The known columns of tables, and of statements' parameters.
 #[derive(Debug, Default)]
-pub(crate) struct Columns {
-    tables: HashMap<String, Arc<[Held]>>,
+pub(crate) struct ColumnCache {
+    tables: HashMap<String, Arc<[TargetColumn]>>,
     /// For each text, the column of each of its stores.
-    texts: HashMap<String, Arc<[Option<Held>]>>,
+    texts: HashMap<String, Arc<[Option<TargetColumn>]>>,
 }
 
-impl Columns {
+impl ColumnCache {
     /// The tables may have changed: they are asked for again.
     pub(crate) fn clear(&mut self) {
         self.tables.clear();
@@ -73,7 +72,7 @@ impl Columns {
     }
 
     /// Tells the columns of a table, in their order.
-    pub(crate) fn tell(&mut self, table: &TableRef, columns: Vec<Held>) {
+    pub(crate) fn tell(&mut self, table: &TableRef, columns: Vec<TargetColumn>) {
         self.tables.insert(table.written.clone(), columns.into());
     }
 
@@ -82,7 +81,7 @@ impl Columns {
         &self,
         writes: &'w StatementWrites,
         store: &StoredParameter,
-    ) -> Option<(&'w TableRef, &Held)> {
+    ) -> Option<(&'w TableRef, &TargetColumn)> {
         writes.tables[store.tables.clone()].iter().find_map(|table| {
             let columns = self.tables.get(&table.written)?;
             let column = match &store.column {
@@ -94,7 +93,11 @@ impl Columns {
     }
 
     /// The columns called `name`, which is in lower case, in all tables of a statement.
-    pub(crate) fn named<'a>(&'a self, writes: &'a StatementWrites, name: &'a str) -> impl Iterator<Item = &'a Held> {
+    pub(crate) fn named<'a>(
+        &'a self,
+        writes: &'a StatementWrites,
+        name: &'a str,
+    ) -> impl Iterator<Item = &'a TargetColumn> {
         let tables = writes.tables.iter().filter_map(|table| self.tables.get(&table.written));
         tables.flat_map(|columns| columns.iter()).filter(move |column| column.name.to_lowercase() == name)
     }
@@ -103,7 +106,7 @@ impl Columns {
     pub(crate) fn check(&mut self, sql: &str, writes: &StatementWrites, values: &[BindValue]) -> Result<(), Rejection> {
         let judged = match self.texts.get(sql) {
             Some(judged) => Arc::clone(judged),
-            None => self.judged(sql, writes),
+            None => self.cache_target_columns(sql, writes),
         };
         for (store, column) in writes.stores.iter().zip(judged.iter()) {
             let at = store.value.parameter;
@@ -123,10 +126,10 @@ impl Columns {
         Ok(())
     }
 
-    fn judged(&mut self, sql: &str, writes: &StatementWrites) -> Arc<[Option<Held>]> {
+    fn cache_target_columns(&mut self, sql: &str, writes: &StatementWrites) -> Arc<[Option<TargetColumn>]> {
         let columns = writes.stores.iter().map(|store| self.find(writes, store).map(|(_, column)| column));
-        let judged: Arc<[Option<Held>]> =
-            columns.map(|column| column.filter(|c| c.holds != Holds::Anything).cloned()).collect();
+        let judged: Arc<[Option<TargetColumn>]> =
+            columns.map(|column| column.filter(|c| c.holds != ColumnPrecision::Anything).cloned()).collect();
         if self.texts.len() >= TEXTS_MAX {
             self.texts.clear();
         }
@@ -135,14 +138,14 @@ impl Columns {
     }
 }
 
-impl Holds {
+impl ColumnPrecision {
     #[allow(
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
         reason = "whether something is lost is asked"
     )]
     fn check(self, value: &BindValue) -> Result<(), String> {
-        let digits = |text: &str, kept: i32| match Number::read(text) {
+        let digits = |text: &str, kept: i32| match DecimalNumber::read(text) {
             Some(number) if number.fraction() > kept => {
                 Err(format!("would round {text} to {kept} digits after the decimal point"))
             }
@@ -211,7 +214,7 @@ pub(crate) fn must_keep_spelling(text: &str, column: &str, position: usize) -> R
     let whole = text.strip_prefix('-').unwrap_or(text).split('.').next().unwrap_or("");
     let is_plain = text.bytes().all(|b| b.is_ascii_digit() || b"-.".contains(&b))
         && (whole == "0" || whole.starts_with(|c: char| c != '0'));
-    if is_plain || Number::read(text).is_none() {
+    if is_plain || DecimalNumber::read(text).is_none() {
         return Ok(());
     }
     let message = format!(
@@ -227,9 +230,10 @@ pub(super) fn fits_double(text: &str) -> bool {
 }
 
 fn fits<F: std::str::FromStr + std::fmt::Debug>(text: &str) -> bool {
-    // `Number` reads neither an infinite result nor a huge exponent.
-    let nearest = text.trim().parse::<F>().ok().map(|float| Number::read(&format!("{float:?}")));
-    !text.contains(|c: char| c.is_ascii_digit()) || nearest.is_none_or(|n| n.is_some() && n == Number::read(text))
+    // `DecimalNumber` reads neither an infinite result nor a huge exponent.
+    let nearest = text.trim().parse::<F>().ok().map(|float| DecimalNumber::read(&format!("{float:?}")));
+    !text.contains(|c: char| c.is_ascii_digit())
+        || nearest.is_none_or(|n| n.is_some() && n == DecimalNumber::read(text))
 }
 
 /// The runs of digits in a date or a time. MySQL accepts any punctuation between them, or none.
@@ -278,15 +282,15 @@ fn second_digits(text: &str) -> i32 {
     i32::try_from(digits.trim_end_matches('0').len()).unwrap_or(i32::MAX)
 }
 
-/// A decimal number: the digits that mean something, and the place of the point before (positive: behind) them.
+/// The significant digits, and the position of the decimal point relative to their start.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Number {
+pub(crate) struct DecimalNumber {
     negative: bool,
     pub(crate) digits: String,
     pub(crate) point: i32,
 }
 
-impl Number {
+impl DecimalNumber {
     pub(crate) fn read(text: &str) -> Option<Self> {
         let text = text.trim();
         let (mantissa, exponent) = match text.split_once(['e', 'E']) {
@@ -326,12 +330,12 @@ mod tests {
         for (text, fraction) in
             [("12.30", 1), ("-0.00", 0), ("1e-3", 3), ("1.5e1", 0), ("12300", 0), ("0.000123", 6), ("1.25E1", 1)]
         {
-            assert_eq!(Number::read(text).unwrap().fraction(), fraction, "{text}");
+            assert_eq!(DecimalNumber::read(text).unwrap().fraction(), fraction, "{text}");
         }
-        assert_eq!(Number::read("1.50"), Number::read("15e-1"));
-        assert_ne!(Number::read("1.5"), Number::read("-1.5"));
+        assert_eq!(DecimalNumber::read("1.50"), DecimalNumber::read("15e-1"));
+        assert_ne!(DecimalNumber::read("1.5"), DecimalNumber::read("-1.5"));
         for text in ["", "x", "1.2.3", "NaN", "0x12", "1e", "e5"] {
-            assert_eq!(Number::read(text), None, "{text}");
+            assert_eq!(DecimalNumber::read(text), None, "{text}");
         }
     }
 
@@ -341,41 +345,49 @@ mod tests {
         let moment = |t: &str| BindValue::Timestamp(t.into());
         for (holds, kept, changed) in [
             (
-                Holds::Whole,
+                ColumnPrecision::Whole,
                 vec![BindValue::Real(2.0), decimal("3.0"), BindValue::Null],
                 vec![BindValue::Real(1.5), decimal("3.1")],
             ),
             (
-                Holds::Scaled(2),
+                ColumnPrecision::Scaled(2),
                 vec![BindValue::Real(0.1), decimal("1.20")],
                 vec![BindValue::Real(0.125), decimal("1.239")],
             ),
             (
-                Holds::Double,
+                ColumnPrecision::Double,
                 vec![BindValue::Integer(1 << 60), decimal("0.1"), BindValue::Real(0.1)],
                 vec![BindValue::Integer((1 << 53) + 1), decimal("12345678901234567890.5")],
             ),
             (
-                Holds::Single,
+                ColumnPrecision::Single,
                 vec![BindValue::Integer(1 << 24), BindValue::Real(0.1)],
                 vec![BindValue::Integer((1 << 24) + 1), BindValue::Real(1_234_567.891)],
             ),
             (
-                Holds::Seconds(3),
+                ColumnPrecision::Seconds(3),
                 vec![moment("2026-11-30T04:05:06.789Z"), moment("2026-11-30T04:05:06.700000+02:00")],
                 vec![moment("2026-11-30T04:05:06.7891Z"), BindValue::Text("2026-11-30 04:05:06.7891".into())],
             ),
-            (Holds::Date, vec![BindValue::Text("2026-11-30".into())], vec![moment("2026-11-30T04:05:06Z")]),
-            (Holds::Double, texts(&["0.1", "-1e300", "NaN", "x1"]), texts(&["9007199254740993", "1e999", "1e-999"])),
-            (Holds::Single, texts(&["0.1", "16777216"]), texts(&["0.1234567891", "16777217"])),
+            (ColumnPrecision::Date, vec![BindValue::Text("2026-11-30".into())], vec![moment("2026-11-30T04:05:06Z")]),
             (
-                Holds::Date,
+                ColumnPrecision::Double,
+                texts(&["0.1", "-1e300", "NaN", "x1"]),
+                texts(&["9007199254740993", "1e999", "1e-999"]),
+            ),
+            (ColumnPrecision::Single, texts(&["0.1", "16777216"]), texts(&["0.1234567891", "16777217"])),
+            (
+                ColumnPrecision::Date,
                 texts(&["2026-11-30", "20261130", "261130", "2026/11/30 00:00:00.000", "20261130000000"]),
                 texts(&["2026-11-30 04:05", "2026-11-30T00:00:00.5", "20261130040506", "261130040506", "10:11:12"]),
             ),
-            (Holds::Seconds(0), texts(&["2026-11-30 10:11:12", "2026:11:30"]), texts(&["10:11:12", " 9:10:11"])),
             (
-                Holds::Time(1),
+                ColumnPrecision::Seconds(0),
+                texts(&["2026-11-30 10:11:12", "2026:11:30"]),
+                texts(&["10:11:12", " 9:10:11"]),
+            ),
+            (
+                ColumnPrecision::Time(1),
                 texts(&["04:05:06.7", "-838:59:59", "1 04:05:06", "040506"]),
                 texts(&["04:05:06.78", "2026-11-30 04:05:06", "20261130040506"]),
             ),

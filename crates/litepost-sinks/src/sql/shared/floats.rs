@@ -5,11 +5,11 @@
 
 use litepost_core::Rejection;
 
-use super::Number;
+use super::DecimalNumber;
 
 /// How a column converts a float.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum FromFloat {
+pub(crate) enum FloatConversion {
     /// To the nearest integer.
     Whole,
     /// To so many significant digits.
@@ -20,16 +20,16 @@ pub(crate) enum FromFloat {
     Text,
 }
 
-impl FromFloat {
+impl FloatConversion {
     /// Checks `text`, the value of parameter `position` (from 1), which becomes a float of 32 bits if `is_single`, or else of 64.
     pub(crate) fn check(self, text: &str, is_single: bool, column: &str, position: usize) -> Result<(), Rejection> {
         let (Some(number), Ok(double), Ok(single)) =
-            (Number::read(text), text.trim().parse::<f64>(), text.trim().parse::<f32>())
+            (DecimalNumber::read(text), text.trim().parse::<f64>(), text.trim().parse::<f32>())
         else {
             return Ok(());
         };
         let float = if is_single { f64::from(single) } else { double };
-        let is = |stored: String| Number::read(&stored).as_ref() == Some(&number);
+        let is = |stored: String| DecimalNumber::read(&stored).as_ref() == Some(&number);
         let is_kept = match self {
             Self::Whole => is(format!("{float:.0}")),
             Self::Digits(digits) => is(format!("{float:.*e}", digits - 1)),

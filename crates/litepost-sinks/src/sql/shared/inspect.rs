@@ -11,18 +11,18 @@ use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
 
 use super::engine::late;
 use super::ledger;
-use super::options::Options;
-use super::outbox_seq::{self, Speak};
-use super::session::Session;
+use super::options::SqlSinkOptions;
+use super::outbox_seq::{self, SchemaConnection};
+use super::session::SqlSession;
 use super::unavailable;
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
 /// Looks through a session that is used for nothing else, within the deadline, and closes it.
-pub(crate) async fn inspect<S: Session>(
+pub(crate) async fn inspect<S: SqlSession>(
     mut session: S,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
     deadline: Duration,
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
     let looked = tokio::time::timeout(deadline, findings(&mut session, context, options)).await;
@@ -32,9 +32,9 @@ pub(crate) async fn inspect<S: Session>(
 
 /// What is found.
 pub(crate) async fn findings(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
 ) -> Result<Vec<InspectionFinding>, Unavailable> {
     let mut found = Vec::new();
     if options.keeps_ledger() {
@@ -56,9 +56,9 @@ pub(crate) async fn findings(
 }
 
 async fn ledger_of(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
-    options: &Options,
+    options: &SqlSinkOptions,
     found: &mut Vec<InspectionFinding>,
 ) -> Result<(), Unavailable> {
     let mut missing = Vec::new();
@@ -109,7 +109,7 @@ async fn ledger_of(
 }
 
 /// A server that forgets what it has confirmed.
-async fn durability(target: &mut impl Speak, found: &mut Vec<InspectionFinding>) -> Result<(), Unavailable> {
+async fn durability(target: &mut impl SchemaConnection, found: &mut Vec<InspectionFinding>) -> Result<(), Unavailable> {
     let (sql, weak, what, hint): (_, &[&str], _, _) = match target.dialect() {
         Dialect::Postgres => (
             "SELECT current_setting('fsync')",
@@ -140,9 +140,9 @@ async fn durability(target: &mut impl Speak, found: &mut Vec<InspectionFinding>)
 }
 
 async fn table_of(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     table: &str,
-    options: &Options,
+    options: &SqlSinkOptions,
     found: &mut Vec<InspectionFinding>,
 ) -> Result<(), Unavailable> {
     if !exists(target, table).await? {
@@ -175,7 +175,7 @@ async fn table_of(
 }
 
 /// Whether statements that name `table` find one.
-async fn exists(target: &mut impl Speak, table: &str) -> Result<bool, Unavailable> {
+async fn exists(target: &mut impl SchemaConnection, table: &str) -> Result<bool, Unavailable> {
     let dialect = target.dialect();
     if dialect == Dialect::Sqlite {
         let sql = "SELECT 1 FROM sqlite_master WHERE type IN ('table', 'view') AND name = ?1 COLLATE NOCASE";

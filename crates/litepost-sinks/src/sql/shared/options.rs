@@ -13,7 +13,7 @@ use crate::sink::{SinkConfigError, SinkContext, SinkSettings};
 /// Keys beside `connection`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Options {
+pub(crate) struct SqlSinkOptions {
     /// How a statement that is sent twice is recognised.
     #[serde(default)]
     pub(crate) dedupe: Dedupe,
@@ -45,10 +45,9 @@ struct TableOptions {
     auto_schema: bool,
 }
 
-/// What a table's entry says.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Said {
+struct TableOverrides {
     dedupe: Option<Dedupe>,
     auto_schema: Option<bool>,
 }
@@ -66,7 +65,7 @@ pub(crate) enum Dedupe {
     None,
 }
 
-impl Options {
+impl SqlSinkOptions {
     /// Reads and checks them, for a type of destination that has no `outbox_seq`.
     #[allow(dead_code, reason = "which types are built is a matter of features")]
     pub(crate) fn read(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
@@ -85,7 +84,7 @@ impl Options {
     pub(crate) fn read_with_outbox_seq(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let mut options: Self = settings::options(settings)?;
         for (name, table) in &settings.tables {
-            let said: Said = toml::Value::Table(table.clone())
+            let said: TableOverrides = toml::Value::Table(table.clone())
                 .try_into()
                 .map_err(|e: toml::de::Error| SinkConfigError::new("tables", format!("{name}: {}", e.message())))?;
             let table = TableOptions {

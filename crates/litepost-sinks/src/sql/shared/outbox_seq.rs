@@ -12,12 +12,12 @@ use litepost_core::{BindValue, Rejection, Unavailable, UnavailableKind};
 use litepost_sql::SqlFault;
 use litepost_sql::dialect::{ArgumentShape, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 
-use super::session::{Request, Rows, Session};
-use super::takeover::Takeover;
+use super::session::{InternalStatement, QueryRows, SqlSession};
+use super::takeover::SqloutboxTakeover;
 use crate::sink::{LogPeek, SinkContext};
 
-/// What preparing a table needs of a connection. (SQLite's is used on its own thread and need not be [`Send`].)
-pub(crate) trait Speak {
+/// The operations needed to prepare a table. SQLite's connection stays on its own thread and need not be [`Send`].
+pub(crate) trait SchemaConnection {
     /// How the target reads SQL.
     fn dialect(&self) -> Dialect;
     /// Runs a query; integers come back as integers, everything else as text.
@@ -28,15 +28,18 @@ pub(crate) trait Speak {
     ) -> BoxFuture<'a, Result<Vec<Vec<BindValue>>, SqlFault>>;
     /// Runs a statement.
     fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [BindValue]) -> BoxFuture<'a, Result<(), SqlFault>>;
-    /// See [`Session::run_all`].
-    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>>;
-    /// See [`Session::create`].
+    /// See [`SqlSession::run_all`].
+    fn ask_all<'a>(
+        &'a mut self,
+        requests: &'a [InternalStatement<'a>],
+    ) -> BoxFuture<'a, Result<Vec<QueryRows>, SqlFault>>;
+    /// See [`SqlSession::create`].
     fn define(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), SqlFault>>;
 }
 
-impl<S: Session> Speak for S {
+impl<S: SqlSession> SchemaConnection for S {
     fn dialect(&self) -> Dialect {
-        Session::dialect(self)
+        SqlSession::dialect(self)
     }
 
     fn ask<'a>(
@@ -51,7 +54,10 @@ impl<S: Session> Speak for S {
         Box::pin(async move { self.execute(sql, values).await.map(|_| ()) })
     }
 
-    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
+    fn ask_all<'a>(
+        &'a mut self,
+        requests: &'a [InternalStatement<'a>],
+    ) -> BoxFuture<'a, Result<Vec<QueryRows>, SqlFault>> {
         self.run_all(requests)
     }
 
@@ -62,22 +68,22 @@ impl<S: Session> Speak for S {
 
 /// The tables that are ready, and the numbers of their events.
 #[derive(Clone, Debug)]
-pub(crate) struct Numbers {
+pub(crate) struct OutboxSeqNumbering {
     /// Whose numbers they are: the outbox file and its incarnation.
     origin: String,
     bases: HashMap<String, i64>,
     log: LogPeek,
     /// The numbers that sqloutbox has written.
-    pub(crate) takeover: Takeover,
+    pub(crate) takeover: SqloutboxTakeover,
 }
 
-impl Numbers {
+impl OutboxSeqNumbering {
     pub(crate) fn new(context: &SinkContext) -> Self {
         Self {
             origin: format!("{}:{}", context.origin, context.epoch),
             bases: HashMap::new(),
             log: context.log.clone(),
-            takeover: Takeover::default(),
+            takeover: SqloutboxTakeover::default(),
         }
     }
 
@@ -104,11 +110,11 @@ impl Numbers {
     /// Sees to column, index and base of `table`. [`SqlFault::Rejected`] holds: something must be added to the target.
     pub(crate) async fn prepare(
         &mut self,
-        target: &mut impl Speak,
+        target: &mut impl SchemaConnection,
         table: &str,
         auto_schema: bool,
     ) -> Result<(), SqlFault> {
-        let names = Names::of(target.dialect(), table)?;
+        let names = QuotedTableNames::of(target.dialect(), table)?;
         let (names, columns) = find_columns(target, names).await?;
         complete(target, &names, columns, auto_schema).await?;
         self.sole_owner(target, &names).await?;
@@ -119,7 +125,7 @@ impl Numbers {
     }
 
     /// sqloutbox's own index knows one outbox only: with two, the numbers of one are in the way of the other's.
-    async fn sole_owner(&self, target: &mut impl Speak, names: &Names) -> Result<(), SqlFault> {
+    async fn sole_owner(&self, target: &mut impl SchemaConnection, names: &QuotedTableNames) -> Result<(), SqlFault> {
         let index = format!("idx_{}_outbox_seq", names.table);
         let there = target.ask(names.find_index(), &[BindValue::Text(index.clone())]).await?;
         if there.is_empty() {
@@ -138,7 +144,12 @@ impl Numbers {
         )))
     }
 
-    async fn base(&self, target: &mut impl Speak, names: &Names, auto_schema: bool) -> Result<i64, SqlFault> {
+    async fn base(
+        &self,
+        target: &mut impl SchemaConnection,
+        names: &QuotedTableNames,
+        auto_schema: bool,
+    ) -> Result<i64, SqlFault> {
         let (read, seed) = (names.read_base()?, names.seed()?);
         let who = [BindValue::Text(self.origin.clone()), BindValue::Text(names.table.clone())];
         let mut rows = match target.ask(&read, &who).await {
@@ -172,18 +183,21 @@ impl Numbers {
 }
 
 /// The columns of `table`; an error when it does not exist.
-pub(super) async fn columns(target: &mut impl Speak, table: &str) -> Result<Vec<String>, SqlFault> {
-    let names = Names::of(target.dialect(), table)?;
+pub(super) async fn columns(target: &mut impl SchemaConnection, table: &str) -> Result<Vec<String>, SqlFault> {
+    let names = QuotedTableNames::of(target.dialect(), table)?;
     Ok(find_columns(target, names).await?.1)
 }
 
-async fn find_columns(target: &mut impl Speak, names: Names) -> Result<(Names, Vec<String>), SqlFault> {
+async fn find_columns(
+    target: &mut impl SchemaConnection,
+    names: QuotedTableNames,
+) -> Result<(QuotedTableNames, Vec<String>), SqlFault> {
     let found = read_columns(target, &names).await?;
     if !found.is_empty() {
         return Ok((names, found));
     }
     // Unquoted, PostgreSQL's names are lower case.
-    let folded = Names::of(names.dialect, &names.table.to_lowercase())?;
+    let folded = QuotedTableNames::of(names.dialect, &names.table.to_lowercase())?;
     if names.dialect == Dialect::Postgres && folded.table != names.table {
         let found = read_columns(target, &folded).await?;
         if !found.is_empty() {
@@ -195,8 +209,8 @@ async fn find_columns(target: &mut impl Speak, names: Names) -> Result<(Names, V
 
 /// Adds what is missing, with consent.
 async fn complete(
-    target: &mut impl Speak,
-    names: &Names,
+    target: &mut impl SchemaConnection,
+    names: &QuotedTableNames,
     mut columns: Vec<String>,
     auto_schema: bool,
 ) -> Result<(), SqlFault> {
@@ -230,7 +244,7 @@ async fn complete(
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS litepost_outbox_seq (origin TEXT NOT NULL, table_name TEXT NOT NULL, \
      base BIGINT NOT NULL, PRIMARY KEY (origin, table_name))";
 
-async fn read_columns(target: &mut impl Speak, names: &Names) -> Result<Vec<String>, SqlFault> {
+async fn read_columns(target: &mut impl SchemaConnection, names: &QuotedTableNames) -> Result<Vec<String>, SqlFault> {
     let (sql, value) = match names.dialect {
         Dialect::Postgres => (
             "SELECT lower(attname::text) FROM pg_attribute
@@ -261,13 +275,13 @@ fn holding(fault: SqlFault, what: &str) -> SqlFault {
 
 /// The names of one table, for one dialect.
 #[derive(Clone, Debug)]
-struct Names {
+struct QuotedTableNames {
     dialect: Dialect,
     table: String,
     quoted: String,
 }
 
-impl Names {
+impl QuotedTableNames {
     fn of(dialect: Dialect, table: &str) -> Result<Self, SqlFault> {
         let quoted =
             dialect.quote(table).map_err(|e| SqlFault::Rejected(Rejection::never("outbox_seq", e.to_string())))?;

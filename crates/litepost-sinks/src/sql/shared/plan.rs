@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = 16 * 1_024;
 
 /// A statement ready to be sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Planned {
+pub(crate) struct PlannedStatement {
     /// Its text; the same text is the same `Arc` as long as it is remembered.
     pub(crate) text: Arc<TranslatedStatement>,
     /// Where its parameters are stored.
@@ -30,26 +30,26 @@ pub(crate) struct Planned {
     pub(crate) values: Vec<BindValue>,
 }
 
-type Text = (Arc<TranslatedStatement>, Arc<StatementWrites>);
+type AnalysedSql = (Arc<TranslatedStatement>, Arc<StatementWrites>);
 
 /// Plans events for one dialect.
 #[derive(Debug)]
-pub(crate) struct Planner {
+pub(crate) struct StatementPlanner {
     dialect: Dialect,
-    /// See [`super::Session::targets_partial_indexes`].
+    /// See [`super::SqlSession::targets_partial_indexes`].
     pub(crate) targets_partial_indexes: bool,
-    texts: HashMap<String, Text>,
+    texts: HashMap<String, AnalysedSql>,
     /// Texts that carry a number, by the text without it; with the table, and `None` for what inserts nothing.
     numbered: HashMap<String, (String, Option<Arc<TranslatedStatement>>)>,
 }
 
-impl Planner {
+impl StatementPlanner {
     pub(crate) fn new(dialect: Dialect) -> Self {
         Self { dialect, targets_partial_indexes: true, texts: HashMap::new(), numbered: HashMap::new() }
     }
 
     /// The statement in the target's dialect, or why it can never be one.
-    pub(crate) fn plan(&mut self, statement: Statement) -> Result<Planned, Rejection> {
+    pub(crate) fn plan(&mut self, statement: Statement) -> Result<PlannedStatement, Rejection> {
         let Statement { sql, args } = statement;
         let ((text, writes), mut values) = match args {
             BindArgs::Positional(values) => (self.text(&sql, "", &ArgumentShape::Positional(values.len()))?, values),
@@ -64,14 +64,14 @@ impl Planner {
         if !text.order.iter().enumerate().all(|(at, &from)| at == from) || text.order.len() != values.len() {
             values = text.order.iter().filter_map(|&from| values.get(from).cloned()).collect();
         }
-        Ok(Planned { text, writes, values })
+        Ok(PlannedStatement { text, writes, values })
     }
 
     /// The text of `planned` with two more parameters, origin and number, when it inserts into `table`; `None` when it
     /// inserts nothing.
     pub(crate) fn numbered(
         &mut self,
-        planned: &Planned,
+        planned: &PlannedStatement,
         table: &str,
     ) -> Result<Option<Arc<TranslatedStatement>>, Rejection> {
         let sql = &planned.text.sql;
@@ -105,7 +105,7 @@ impl Planner {
         Ok(text)
     }
 
-    fn text(&mut self, sql: &str, shape: &str, arguments: &ArgumentShape<'_>) -> Result<Text, Rejection> {
+    fn text(&mut self, sql: &str, shape: &str, arguments: &ArgumentShape<'_>) -> Result<AnalysedSql, Rejection> {
         let named = matches!(arguments, ArgumentShape::Named(_));
         let long;
         let key = if named {

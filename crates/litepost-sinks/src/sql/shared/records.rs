@@ -9,7 +9,7 @@ use litepost_sql::ledger::records::{self, RecordBounds, RecordQueries};
 use litepost_sql::ledger::{integer, text};
 
 use super::claim::run;
-use super::{Options, Speak};
+use super::{SchemaConnection, SqlSinkOptions};
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
 
@@ -26,7 +26,7 @@ pub(super) fn unless_refused<T>(answer: Result<T, SqlFault>) -> Result<Option<T>
 }
 
 /// Whether the lane can keep records. Creates the table if necessary.
-pub(super) async fn prepare(target: &mut impl Speak, options: &Options) -> Result<bool, Unavailable> {
+pub(super) async fn prepare(target: &mut impl SchemaConnection, options: &SqlSinkOptions) -> Result<bool, Unavailable> {
     if options.retain_ledger_ms == 0 {
         return Ok(false);
     }
@@ -42,7 +42,7 @@ pub(super) async fn prepare(target: &mut impl Speak, options: &Options) -> Resul
 
 /// Deletes the records beyond `watermark`. `None` if that is refused, and the lane must keep none.
 pub(super) async fn continue_from(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
     kept: RecordBounds,
     watermark: i64,
@@ -55,7 +55,7 @@ pub(super) async fn continue_from(
 
 /// Adds the records that the lane needs to `ledger`.
 pub(super) async fn read(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     context: &SinkContext,
     ledger: &mut Ledger,
 ) -> Result<(), Unavailable> {
@@ -70,7 +70,10 @@ pub(super) async fn read(
     Ok(())
 }
 
-async fn read_row(target: &mut impl Speak, reading: &RecordQueries) -> Result<Option<LoadedRecords>, Unavailable> {
+async fn read_row(
+    target: &mut impl SchemaConnection,
+    reading: &RecordQueries,
+) -> Result<Option<LoadedRecords>, Unavailable> {
     let (mut records, mut after, mut limit) = (LoadedRecords::default(), 0, 16);
     let Some(extent) = unless_refused(run(target, &[], &[reading.extent()?]).await)? else { return Ok(None) };
     let Some([BindValue::Integer(first), BindValue::Integer(positions)]) = extent.first().map(Vec::as_slice) else {
@@ -96,8 +99,8 @@ async fn read_row(target: &mut impl Speak, reading: &RecordQueries) -> Result<Op
 
 /// What `check --connect` says about the table. It is no weakness that `--strict` refuses, because earlier releases had none.
 pub(super) async fn inspect(
-    target: &mut impl Speak,
-    options: &Options,
+    target: &mut impl SchemaConnection,
+    options: &SqlSinkOptions,
 ) -> Result<Option<InspectionFinding>, Unavailable> {
     let table = records::TABLE;
     if options.retain_ledger_ms == 0

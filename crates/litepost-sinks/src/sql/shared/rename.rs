@@ -12,12 +12,12 @@ use super::engine::late;
 use super::ledger::records;
 use super::ledger::rename::{pending, writes};
 use super::records::unless_refused;
-use super::session::{Failure, Session, Work};
+use super::session::{SqlSession, TransactionFailure, TransactionPlan};
 use super::unavailable;
 use crate::sink::LedgerSelector;
 
 /// Moves the rows within the deadline, and closes the session.
-pub(crate) async fn rename<S: Session>(
+pub(crate) async fn rename<S: SqlSession>(
     mut session: S,
     from: &LedgerSelector,
     to: &str,
@@ -36,10 +36,14 @@ pub(crate) async fn rename<S: Session>(
         let probes = records::probes(session.dialect())?;
         let with_records = unless_refused(run(&mut session, &probes, &[]).await)?.is_some();
         let guards = writes(from, to, with_records, session.dialect())?;
-        session.apply(&Work { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
-            Failure::Unavailable(why) => why,
-            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(SqlFault::Rejected(refused)),
-            Failure::Guard => Unavailable::new(UnavailableKind::Denied, "the destination refused to change the ledger"),
+        session.apply(&TransactionPlan { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
+            TransactionFailure::Unavailable(why) => why,
+            TransactionFailure::Step(_, refused) | TransactionFailure::Whole(refused) => {
+                unavailable(SqlFault::Rejected(refused))
+            }
+            TransactionFailure::Guard => {
+                Unavailable::new(UnavailableKind::Denied, "the destination refused to change the ledger")
+            }
         })
     };
     let moved = tokio::time::timeout(deadline, moved).await.unwrap_or_else(|_| Err(late(deadline)));

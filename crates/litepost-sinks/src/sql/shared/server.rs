@@ -9,13 +9,13 @@ use litepost_engine::extra::ExtraSettings;
 use litepost_engine::recovery::Ledger;
 use litepost_sql::TimeLimits;
 
-use super::{Options, Session, Timeouts, engine, inspect, read_ledger, rename};
+use super::{SqlSession, SqlSinkOptions, TimeoutTracker, engine, inspect, read_ledger, rename};
 use crate::inspect::InspectionFinding;
 use crate::sink::{LedgerRow, LedgerSelector, Sink, SinkContext, SinkFactory};
 
 /// What differs between database servers.
-pub(crate) trait Server: Send + Sync + 'static {
-    type Session: Session + 'static;
+pub(crate) trait ServerBackend: Send + Sync + 'static {
+    type Session: SqlSession + 'static;
 
     /// How many batches one delivery may have, if there is a ledger to keep a batch from committing after a failed one.
     const BATCHES_AT_ONCE: usize = 1;
@@ -28,7 +28,7 @@ pub(crate) trait Server: Send + Sync + 'static {
     fn lane_session(
         &self,
         _: &SinkContext,
-        _: &Options,
+        _: &SqlSinkOptions,
     ) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send {
         self.session(false)
     }
@@ -37,7 +37,7 @@ pub(crate) trait Server: Send + Sync + 'static {
     fn inspect(
         &self,
         context: &SinkContext,
-        options: &Options,
+        options: &SqlSinkOptions,
     ) -> impl Future<Output = Result<(Self::Session, Vec<InspectionFinding>), Unavailable>> + Send;
 }
 
@@ -50,18 +50,18 @@ pub(crate) async fn within<T>(
     tokio::time::timeout(limit, work).await.map_err(|_| Unavailable::new(UnavailableKind::Timeout, message))?
 }
 
-pub(crate) fn factory(server: impl Server, options: Options) -> Arc<dyn SinkFactory> {
-    Arc::new(Factory { timeout: server.limits().batch, server, options, timeouts: Timeouts::default() })
+pub(crate) fn factory(server: impl ServerBackend, options: SqlSinkOptions) -> Arc<dyn SinkFactory> {
+    Arc::new(Factory { timeout: server.limits().batch, server, options, timeouts: TimeoutTracker::default() })
 }
 
 struct Factory<S> {
     server: S,
-    options: Options,
+    options: SqlSinkOptions,
     timeout: Duration,
-    timeouts: Timeouts,
+    timeouts: TimeoutTracker,
 }
 
-impl<S: Server> SinkFactory for Factory<S> {
+impl<S: ServerBackend> SinkFactory for Factory<S> {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let session = self.server.lane_session(context, &self.options).await?;

@@ -8,10 +8,10 @@ use litepost_sql::SqlFault;
 use litepost_sql::dialect::Dialect;
 
 use super::LedgerStatement;
-use super::plan::Planned;
+use super::plan::PlannedStatement;
 
 /// One connection.
-pub(crate) trait Session: Send {
+pub(crate) trait SqlSession: Send {
     /// How the target reads SQL, as found at connect.
     fn dialect(&self) -> Dialect;
 
@@ -40,13 +40,16 @@ pub(crate) trait Session: Send {
 
     /// Runs `requests` in order up to the first that fails, and returns the rows of each. A session that can do so sends them in one
     /// round trip and one transaction.
-    fn run_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
+    fn run_all<'a>(
+        &'a mut self,
+        requests: &'a [InternalStatement<'a>],
+    ) -> BoxFuture<'a, Result<Vec<QueryRows>, SqlFault>> {
         Box::pin(async move {
             let mut answers = Vec::with_capacity(requests.len());
             for request in requests {
                 answers.push(match request {
-                    Request::Query((sql, values)) => self.query(sql, values).await?,
-                    Request::Execute((sql, values)) => self.execute(sql, values).await.map(|_| Vec::new())?,
+                    InternalStatement::Query((sql, values)) => self.query(sql, values).await?,
+                    InternalStatement::Execute((sql, values)) => self.execute(sql, values).await.map(|_| Vec::new())?,
                 });
             }
             Ok(answers)
@@ -54,17 +57,21 @@ pub(crate) trait Session: Send {
     }
 
     /// Runs all steps and all guards in one transaction, and commits it. On a failure other than
-    /// [`Failure::Unavailable`] everything is undone and the session is as before.
-    fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>>;
+    /// [`TransactionFailure::Unavailable`] everything is undone and the session is as before.
+    fn apply<'a>(&'a mut self, work: &'a TransactionPlan<'a>) -> BoxFuture<'a, Result<(), TransactionFailure>>;
 
     /// Does the same with one step, which is stopped or abandoned after `limit` and then rejected with
     /// [`super::timeouts::stopped`]. A lock wait must fail as `Busy` instead.
-    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>>;
+    fn apply_within<'a>(
+        &'a mut self,
+        work: &'a TransactionPlan<'a>,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<(), TransactionFailure>>;
 
     /// Does the same with several, and need not wait for one to send the next. Each has guards that fail unless the one before
     /// has committed. Returns how many have, from the first one on; what has not is undone, and is to be tried by itself. Unless
     /// it is all of them, a crash of the target may still undo them, until the next commit. The default leaves all to that.
-    fn apply_in_turn<'a>(&'a mut self, _works: &'a [Work<'a>]) -> BoxFuture<'a, Result<usize, Unavailable>> {
+    fn apply_in_turn<'a>(&'a mut self, _works: &'a [TransactionPlan<'a>]) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async { Ok(0) })
     }
 
@@ -72,28 +79,25 @@ pub(crate) trait Session: Send {
     fn close(&mut self) -> BoxFuture<'_, ()>;
 }
 
-/// The answer to a query.
-pub(crate) type Rows = Vec<Vec<BindValue>>;
+pub(crate) type QueryRows = Vec<Vec<BindValue>>;
 
 /// One of the sink's own statements, with its values.
 #[derive(Clone, Debug)]
-pub(crate) enum Request<'a> {
+pub(crate) enum InternalStatement<'a> {
     Query((&'a str, Vec<BindValue>)),
     Execute((&'a str, Vec<BindValue>)),
 }
 
-/// What one transaction does.
 #[derive(Debug)]
-pub(crate) struct Work<'a> {
+pub(crate) struct TransactionPlan<'a> {
     /// The events' statements, in order.
-    pub(crate) steps: &'a [&'a Planned],
+    pub(crate) steps: &'a [&'a PlannedStatement],
     /// The ledger's writes.
     pub(crate) guards: &'a [LedgerStatement],
 }
 
-/// Why a transaction did not commit.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum TransactionFailure {
     /// This step was refused; everything is undone.
     Step(usize, Rejection),
     /// Something was refused without saying which step did it (a deferred constraint at the commit); all undone.

@@ -14,8 +14,8 @@ use litepost_sql::dialect::{ArgumentShape, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, t
 use serde::Deserialize;
 
 use super::ledger::{integer, text};
-use super::outbox_seq::Speak;
-use super::plan::Planned;
+use super::outbox_seq::SchemaConnection;
+use super::plan::PlannedStatement;
 
 /// The columns of each unique key of a SQLite table. An expression has no name.
 const UNIQUE_KEYS: &str = "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk > 0 UNION ALL \
@@ -24,7 +24,7 @@ const UNIQUE_KEYS: &str = "SELECT group_concat(name) FROM pragma_table_info(?1) 
 
 /// The bridge's headers; [`UNCONFIRMED_HEADER`] describes the fields.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Unconfirmed {
+pub(crate) struct UnconfirmedHeader {
     #[serde(skip)]
     number: i64,
     last: i64,
@@ -38,7 +38,7 @@ pub(crate) struct Unconfirmed {
     replaced: HashMap<String, i64>,
 }
 
-impl Unconfirmed {
+impl UnconfirmedHeader {
     /// `None` for an event that sqloutbox cannot have applied, and for a replayed dead letter.
     pub(crate) fn of(event: &EventRef) -> Option<Self> {
         let headers = event.headers.as_deref().filter(|text| text.contains(UNCONFIRMED_HEADER))?;
@@ -48,9 +48,9 @@ impl Unconfirmed {
     }
 }
 
-/// What the destination shows of a statement.
+/// Whether the destination has already applied a statement.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum TakeoverVerdict {
     /// It still has to be executed.
     Pending,
     /// sqloutbox has applied it.
@@ -61,7 +61,7 @@ pub(crate) enum Verdict {
 
 /// The rows that sqloutbox has written, by table.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Takeover {
+pub(crate) struct SqloutboxTakeover {
     tables: HashMap<String, OldRows>,
 }
 
@@ -73,22 +73,22 @@ struct OldRows {
     highest: i64,
 }
 
-impl Takeover {
+impl SqloutboxTakeover {
     /// Looks for the row that `planned` writes.
     pub(crate) async fn check(
         &mut self,
-        target: &mut impl Speak,
-        event: &Unconfirmed,
-        planned: &Planned,
-    ) -> Result<Verdict, SqlFault> {
-        let Some(row) = written_row(&planned.text.sql, target.dialect()) else { return Ok(Verdict::Pending) };
+        target: &mut impl SchemaConnection,
+        event: &UnconfirmedHeader,
+        planned: &PlannedStatement,
+    ) -> Result<TakeoverVerdict, SqlFault> {
+        let Some(row) = written_row(&planned.text.sql, target.dialect()) else { return Ok(TakeoverVerdict::Pending) };
         if !self.tables.contains_key(&row.table) {
             let old = OldRows::read(target, &row.table).await?;
             self.tables.insert(row.table.clone(), old);
         }
         let number = event.number;
         let Some(old) = self.tables.get(&row.table).filter(|old| number <= old.highest) else {
-            return Ok(Verdict::Pending);
+            return Ok(TakeoverVerdict::Pending);
         };
         let value = |(name, at): &(String, usize)| Some((name.clone(), planned.values.get(*at)?.clone()));
         let written: Vec<(String, BindValue)> = row.columns.iter().filter_map(value).collect();
@@ -99,16 +99,16 @@ impl Takeover {
         // Numbers above the queue's last one come from another host or an earlier file.
         let shared = old.highest > event.last;
         if shared && (!event.active || columns.is_empty()) {
-            return Ok(Verdict::Pending);
+            return Ok(TakeoverVerdict::Pending);
         }
         // Such an UPDATE is harmless to repeat.
         if !event.active && row.is_update && !event.unverifiable {
-            return Ok(Verdict::Pending);
+            return Ok(TakeoverVerdict::Pending);
         }
         let table = &row.table;
         let applied = || {
             if event.active {
-                return Verdict::Applied;
+                return TakeoverVerdict::Applied;
             }
             ambiguous(&format!(
                 "{table} has a matching row for {SEQ_COLUMN} = {number}: either sqloutbox applied this statement in its \
@@ -141,15 +141,15 @@ impl Takeover {
                  statement, or another host used the number"
             )));
         }
-        Ok(Verdict::Pending)
+        Ok(TakeoverVerdict::Pending)
     }
 }
 
-fn ambiguous(finding: &str) -> Verdict {
+fn ambiguous(finding: &str) -> TakeoverVerdict {
     let message = format!(
         "{finding}; check the row, and replay this dead letter if the statement was not applied, otherwise discard it"
     );
-    Verdict::Ambiguous(Rejection::never("outbox_seq", message))
+    TakeoverVerdict::Ambiguous(Rejection::never("outbox_seq", message))
 }
 
 impl OldRows {
@@ -161,8 +161,8 @@ impl OldRows {
     /// Whether sqloutbox has since replaced the row that has one of the statement's unique keys.
     async fn was_replaced(
         &self,
-        target: &mut impl Speak,
-        event: &Unconfirmed,
+        target: &mut impl SchemaConnection,
+        event: &UnconfirmedHeader,
         table: &str,
         written: &[(String, BindValue)],
     ) -> Result<bool, SqlFault> {
@@ -191,7 +191,7 @@ impl OldRows {
     }
 
     /// Rows that litepost numbered have an origin. The table may lack that column, or both.
-    async fn read(target: &mut impl Speak, table: &str) -> Result<Self, SqlFault> {
+    async fn read(target: &mut impl SchemaConnection, table: &str) -> Result<Self, SqlFault> {
         let numbered = format!("FROM {table} WHERE {SEQ_COLUMN} != 0");
         for from in [format!("{numbered} AND {ORIGIN_COLUMN} = ''"), numbered] {
             // Adding a large literal makes PostgreSQL return a bigint whatever the column's width.
@@ -209,7 +209,11 @@ impl OldRows {
 }
 
 /// Whether one of the rows has these values.
-async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, BindValue)]) -> Result<bool, SqlFault> {
+async fn holds(
+    target: &mut impl SchemaConnection,
+    from: &str,
+    columns: &[(String, BindValue)],
+) -> Result<bool, SqlFault> {
     if let Some(found) = exists(target, from, columns).await? {
         return Ok(found);
     }
@@ -225,7 +229,7 @@ async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, BindValu
 
 /// `None` if the destination refuses the comparison.
 async fn exists(
-    target: &mut impl Speak,
+    target: &mut impl SchemaConnection,
     from: &str,
     columns: &[(String, BindValue)],
 ) -> Result<Option<bool>, SqlFault> {

@@ -37,12 +37,12 @@ pub(crate) fn was_stopped(rejection: &Rejection) -> bool {
 
 /// The timeouts of one destination.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Timeouts(Arc<Mutex<State>>);
+pub(crate) struct TimeoutTracker(Arc<Mutex<TimeoutState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct TimeoutState {
     /// Events that timed out, by outbox file and position.
-    marks: HashMap<(Arc<str>, Seq), Mark>,
+    marks: HashMap<(Arc<str>, Seq), EventTimeouts>,
     /// Transactions that applied events.
     commits: u64,
     /// Trials that ended at the limit.
@@ -50,20 +50,20 @@ struct State {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Mark {
+struct EventTimeouts {
     line: u64,
     /// Whether it timed out alone.
     suspect: bool,
-    /// [`State::commits`] when it timed out.
+    /// [`TimeoutState::commits`] when it timed out.
     commits: u64,
     trials: u32,
-    /// [`State::trials`] at its last trial.
+    /// [`TimeoutState::trials`] at its last trial.
     last_trial: u64,
     /// Whether a trial has cost it an attempt.
     charged: bool,
 }
 
-impl Timeouts {
+impl TimeoutTracker {
     /// The view of one lane.
     pub(crate) fn of(&self, context: &SinkContext) -> LaneTimeouts {
         LaneTimeouts { shared: self.clone(), origin: Arc::clone(&context.origin), ordering: context.ordering }
@@ -73,13 +73,13 @@ impl Timeouts {
 /// The timeouts of a destination, for the events of one outbox file.
 #[derive(Clone, Debug)]
 pub(crate) struct LaneTimeouts {
-    shared: Timeouts,
+    shared: TimeoutTracker,
     origin: Arc<str>,
     ordering: Ordering,
 }
 
 impl LaneTimeouts {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, TimeoutState> {
         self.shared.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -87,7 +87,7 @@ impl LaneTimeouts {
         (Arc::clone(&self.origin), event.seq)
     }
 
-    fn mark(&self, event: &EventRef) -> Option<Mark> {
+    fn mark(&self, event: &EventRef) -> Option<EventTimeouts> {
         self.state().marks.get(&self.key(event)).copied()
     }
 
@@ -112,15 +112,15 @@ impl LaneTimeouts {
     }
 
     /// Watches a transaction. It has timed out unless the watch is told otherwise: the relay drops a delivery at its deadline.
-    pub(crate) fn watch<'a>(&self, events: &'a [&'a EventRef]) -> Watch<'a> {
-        Watch { timeouts: self.clone(), events }
+    pub(crate) fn watch<'a>(&self, events: &'a [&'a EventRef]) -> TransactionWatch<'a> {
+        TransactionWatch { timeouts: self.clone(), events }
     }
 
     /// A single event has taken `took`. If sending the other events of its transaction alone would take longer than `deadline`, as on a
     /// slow link, they may share transactions again. The pipeline makes those smaller.
     pub(crate) fn regroup_if_slow(&self, took: Duration, deadline: Duration) {
         let marks = &mut self.state().marks;
-        let is_kept = |key: &(Arc<str>, Seq), mark: &Mark| mark.suspect || key.0 != self.origin;
+        let is_kept = |key: &(Arc<str>, Seq), mark: &EventTimeouts| mark.suspect || key.0 != self.origin;
         let alone = marks.iter().filter(|(key, mark)| !is_kept(key, mark)).count();
         if took.saturating_mul(u32::try_from(alone).unwrap_or(u32::MAX)) > deadline {
             marks.retain(|key, mark| is_kept(key, mark));
@@ -146,7 +146,7 @@ impl LaneTimeouts {
             .any(|other| other.line != own.line && other.commits == state.commits && !(was_overtaken && other.charged));
         let charged = !others_time_out && (was_overtaken || own.trials >= FREE_TRIALS);
         if let Some(mark) = state.marks.get_mut(&self.key(event)) {
-            *mark = Mark { trials: own.trials.saturating_add(1), last_trial: state.trials, charged, ..own };
+            *mark = EventTimeouts { trials: own.trials.saturating_add(1), last_trial: state.trials, charged, ..own };
         }
         if charged {
             rejection.retry = RetryHint::Policy;
@@ -158,12 +158,12 @@ impl LaneTimeouts {
 }
 
 /// A transaction in flight.
-pub(crate) struct Watch<'a> {
+pub(crate) struct TransactionWatch<'a> {
     timeouts: LaneTimeouts,
     events: &'a [&'a EventRef],
 }
 
-impl Watch<'_> {
+impl TransactionWatch<'_> {
     /// The events are applied.
     pub(crate) fn committed(self) {
         self.timeouts.state().commits += 1;
@@ -184,7 +184,7 @@ impl Watch<'_> {
     }
 }
 
-impl Drop for Watch<'_> {
+impl Drop for TransactionWatch<'_> {
     fn drop(&mut self) {
         if self.events.is_empty() {
             return;
@@ -197,7 +197,7 @@ impl Drop for Watch<'_> {
             let mark = state.marks.entry(self.timeouts.key(event)).or_default();
             if !mark.suspect {
                 let (line, suspect) = (line_hash(event, self.timeouts.ordering), self.events.len() == 1);
-                *mark = Mark { line, suspect, commits: state.commits, ..Mark::default() };
+                *mark = EventTimeouts { line, suspect, commits: state.commits, ..EventTimeouts::default() };
             }
         }
     }

@@ -18,13 +18,13 @@ use rusqlite::{Batch, Connection};
 /// Statement texts that are remembered as checked.
 const CHECKED_MAX: usize = 512;
 
-/// Knows which statement texts were checked, and whether an event or the sink itself is speaking.
-pub(super) struct Guard {
+/// Records which statements were checked, and whether the current one is an event's or the sink's own.
+pub(super) struct StatementAuthorizer {
     checked: HashSet<String>,
     on: Arc<AtomicBool>,
 }
 
-impl Guard {
+impl StatementAuthorizer {
     /// Installs the authorizer.
     pub(super) fn install(db: &mut Connection) -> rusqlite::Result<Self> {
         let on = Arc::new(AtomicBool::new(false));

@@ -10,7 +10,7 @@ use litepost_core::Unavailable;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::sqlite::errors;
 
-use super::numbers::{Direct, finish};
+use super::numbers::{BlockingConnection, finish};
 use super::{TargetSettings, session};
 use crate::inspect::InspectionFinding;
 use crate::sink::SinkContext;
@@ -38,7 +38,7 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
     let db = open_to_read(&settings.database.path, session::wait_for_lock).map_err(fail)?;
     let mode: String = db.pragma_query_value(None, "journal_mode", |row| row.get(0)).map_err(fail)?;
     // Nothing here waits: the connection answers at once.
-    let mut found = finish(shared::findings(&mut Direct(&db), context, &settings.options))??;
+    let mut found = finish(shared::findings(&mut BlockingConnection(&db), context, &settings.options))??;
     // The journal and the WAL are created in the file's directory.
     found.extend(unwritable(&settings.database.path).or_else(|| unwritable(directory(&settings.database.path))));
     if mode == "off" || mode == "memory" {

@@ -5,12 +5,12 @@
 //! before it commits. Works on threads that may block, with one connection per lane.
 
 mod bind;
+mod executor;
 mod guard;
 mod inspect;
 mod ledger;
 mod numbers;
 mod session;
-mod speaker;
 mod worker;
 
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use litepost_sql::ledger::records::LedgerGauge;
 use litepost_sql::sqlite::Database;
 use rusqlite::InterruptHandle;
 
-use self::session::Target;
-use self::worker::Worker;
+use self::session::SqliteSession;
+use self::worker::WorkerHandle;
 use super::shared::timeouts::{LaneTimeouts, trial_limit, was_stopped};
-use super::shared::{Options, Timeouts};
+use super::shared::{SqlSinkOptions, TimeoutTracker};
 use crate::inspect::InspectionFinding;
 use crate::sink::{
     Batch, LedgerRow, LedgerSelector, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
@@ -47,17 +47,17 @@ pub(crate) const TYPE: SinkType = SinkType {
 #[derive(Clone, Debug)]
 struct TargetSettings {
     database: Database,
-    options: Options,
+    options: SqlSinkOptions,
 }
 
 struct Factory {
     settings: TargetSettings,
-    timeouts: Timeouts,
+    timeouts: TimeoutTracker,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let (database, options) = (Database::new(settings)?, Options::read_with_outbox_seq(settings)?);
-    Ok(Arc::new(Factory { settings: TargetSettings { database, options }, timeouts: Timeouts::default() }))
+    let (database, options) = (Database::new(settings)?, SqlSinkOptions::read_with_outbox_seq(settings)?);
+    Ok(Arc::new(Factory { settings: TargetSettings { database, options }, timeouts: TimeoutTracker::default() }))
 }
 
 impl SinkFactory for Factory {
@@ -66,7 +66,7 @@ impl SinkFactory for Factory {
             let (settings, context) = (self.settings.clone(), context.clone());
             let opened = blocking({
                 let context = context.clone();
-                move || Target::open(&settings, context)
+                move || SqliteSession::open(&settings, context)
             });
             let mut target = opened.await?;
             target.check_against_log().await?;
@@ -75,7 +75,7 @@ impl SinkFactory for Factory {
                 litepost_engine::out_of_order::record_now(&context).await?;
             }
             let (interrupt, applied, gauge) = (target.interrupt_handle(), target.applied(), target.gauge());
-            let worker = Worker::begin(target)?;
+            let worker = WorkerHandle::begin(target)?;
             let (timeouts, limit) = (self.timeouts.of(&context), trial_limit(context.deadline));
             Ok(Box::new(SqliteSink { worker, interrupt: Arc::new(interrupt), applied, gauge, timeouts, limit })
                 as Box<dyn Sink>)
@@ -126,7 +126,7 @@ impl SinkFactory for Factory {
 }
 
 struct SqliteSink {
-    worker: Worker,
+    worker: WorkerHandle,
     interrupt: Arc<InterruptHandle>,
     applied: Option<AppliedEvents>,
     gauge: Option<Arc<LedgerGauge>>,

@@ -14,12 +14,15 @@ use litepost_sql::sqlite::errors::{self};
 use rusqlite::Connection;
 
 use super::{bind, ledger};
-use crate::sql::shared::{EventsTable, Numbers, Planned, Request, Rows, Speak, Unconfirmed, Verdict};
+use crate::sql::shared::{
+    EventsTable, InternalStatement, OutboxSeqNumbering, PlannedStatement, QueryRows, SchemaConnection, TakeoverVerdict,
+    UnconfirmedHeader,
+};
 
-/// A connection whose answers are there at once.
-pub(super) struct Direct<'a>(pub(super) &'a Connection);
+/// A connection whose futures are ready at once.
+pub(super) struct BlockingConnection<'a>(pub(super) &'a Connection);
 
-impl Direct<'_> {
+impl BlockingConnection<'_> {
     fn run(&self, sql: &str, values: &[BindValue]) -> Result<Vec<Vec<BindValue>>, SqlFault> {
         let mut statement = self.0.prepare(sql).map_err(|e| errors::compiling(&e, sql))?;
         for (at, value) in values.iter().enumerate() {
@@ -35,7 +38,7 @@ impl Direct<'_> {
     }
 }
 
-impl Speak for Direct<'_> {
+impl SchemaConnection for BlockingConnection<'_> {
     fn dialect(&self) -> Dialect {
         Dialect::Sqlite
     }
@@ -52,9 +55,12 @@ impl Speak for Direct<'_> {
         Box::pin(ready(self.run(sql, values).map(|_| ())))
     }
 
-    fn ask_all<'a>(&'a mut self, requests: &'a [Request<'a>]) -> BoxFuture<'a, Result<Vec<Rows>, SqlFault>> {
+    fn ask_all<'a>(
+        &'a mut self,
+        requests: &'a [InternalStatement<'a>],
+    ) -> BoxFuture<'a, Result<Vec<QueryRows>, SqlFault>> {
         let run =
-            |(Request::Query((sql, values)) | Request::Execute((sql, values))): &Request<'_>| self.run(sql, values);
+            |(InternalStatement::Query((sql, values)) | InternalStatement::Execute((sql, values))): &InternalStatement<'_>| self.run(sql, values);
         Box::pin(ready(requests.iter().map(run).collect()))
     }
 
@@ -64,34 +70,41 @@ impl Speak for Direct<'_> {
 }
 
 /// Makes `table` ready, unless it is.
-pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_schema: bool) -> Result<(), SqlFault> {
+pub(super) fn prepare(
+    db: &Connection,
+    numbers: &mut OutboxSeqNumbering,
+    table: &str,
+    auto_schema: bool,
+) -> Result<(), SqlFault> {
     if numbers.is_ready(table) {
         return Ok(());
     }
-    finish(numbers.prepare(&mut Direct(db), table, auto_schema)).map_err(SqlFault::Unavailable)?
+    finish(numbers.prepare(&mut BlockingConnection(db), table, auto_schema)).map_err(SqlFault::Unavailable)?
 }
 
 /// Creates or checks the events table, if there is one.
 pub(super) fn prepare_events_table(db: &Connection, table: Option<&EventsTable>) -> Result<(), Unavailable> {
     let Some(table) = table else { return Ok(()) };
-    finish(table.prepare(&mut Direct(db)))?
+    finish(table.prepare(&mut BlockingConnection(db)))?
 }
 
 /// Whether sqloutbox has already applied the statement.
 pub(super) fn was_applied(
     db: &Connection,
-    numbers: &mut Numbers,
-    event: &Unconfirmed,
-    planned: &Planned,
+    numbers: &mut OutboxSeqNumbering,
+    event: &UnconfirmedHeader,
+    planned: &PlannedStatement,
 ) -> Result<bool, SqlFault> {
-    match finish(numbers.takeover.check(&mut Direct(db), event, planned)).map_err(SqlFault::Unavailable)?? {
-        Verdict::Pending => Ok(false),
-        Verdict::Applied => Ok(true),
-        Verdict::Ambiguous(rejection) => Err(SqlFault::Rejected(rejection)),
+    match finish(numbers.takeover.check(&mut BlockingConnection(db), event, planned))
+        .map_err(SqlFault::Unavailable)??
+    {
+        TakeoverVerdict::Pending => Ok(false),
+        TakeoverVerdict::Applied => Ok(true),
+        TakeoverVerdict::Ambiguous(rejection) => Err(SqlFault::Rejected(rejection)),
     }
 }
 
-/// The result of queries over [`Direct`].
+/// The result of queries over [`BlockingConnection`].
 pub(super) fn finish<T>(queries: impl Future<Output = T>) -> Result<T, Unavailable> {
     queries.now_or_never().ok_or_else(|| Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))
 }

@@ -23,22 +23,23 @@ use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Failpoint};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
-use super::guard::Guard;
-use super::numbers::{Direct, finish};
-use super::speaker::Speaker;
+use super::executor::BatchExecutor;
+use super::guard::StatementAuthorizer;
+use super::numbers::{BlockingConnection, finish};
 use super::{TargetSettings, ledger as statements, numbers};
 use crate::sink::{LedgerSelector, SinkContext};
-use crate::sql::shared::{self, Beginnings, EventsTable, Numbers, Options, Planner, statement_of, timeouts};
+use crate::sql::shared::{
+    self, EventsTable, OutboxSeqNumbering, PrefixSearch, SqlSinkOptions, StatementPlanner, statement_of, timeouts,
+};
 
-/// An open target.
-pub(super) struct Target {
+pub(super) struct SqliteSession {
     db: Connection,
     files: OpenedFiles,
-    guard: Guard,
+    guard: StatementAuthorizer,
     context: SinkContext,
-    options: Options,
-    planner: Planner,
-    numbers: Numbers,
+    options: SqlSinkOptions,
+    planner: StatementPlanner,
+    numbers: OutboxSeqNumbering,
     rows: Option<EventsTable>,
     /// The ledger as it was claimed, until it is compared with the outbox.
     claimed: Option<LedgerClaim>,
@@ -51,8 +52,7 @@ pub(super) struct Target {
     pub(super) limit: Option<Duration>,
 }
 
-/// How one run over a batch ended.
-enum Run {
+enum BatchRunOutcome {
     Done(Vec<Outcome>),
     /// The event at this index ended the whole transaction (`ON CONFLICT ROLLBACK`): run again without it.
     Poisoned(usize, Rejection),
@@ -66,19 +66,19 @@ enum Run {
 pub(super) fn read_ledger(path: &Path, owner: &LedgerSelector, with_events: bool) -> Result<Ledger, Unavailable> {
     let read = || {
         let db = open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?;
-        finish(shared::read_ledger(&mut Direct(&db), owner, with_events))?
+        finish(shared::read_ledger(&mut BlockingConnection(&db), owner, with_events))?
     };
     read().map_err(|why| Unavailable { message: format!("{}: {}", path.display(), why.message), ..why })
 }
 
-impl Drop for Target {
+impl Drop for SqliteSession {
     fn drop(&mut self) {
         // Prevents the checkpoint on closing if the files have moved.
         let _ = self.files.check(&self.db);
     }
 }
 
-impl Target {
+impl SqliteSession {
     /// Opens the file, prepares the ledger, claims it with our token.
     pub(super) fn open(settings: &TargetSettings, context: SinkContext) -> Result<Self, Unavailable> {
         let opened = Self::connect(settings, context);
@@ -107,16 +107,16 @@ impl Target {
         litepost::platform::use_full_sync(&db).map_err(fail)?;
         db.pragma_update(None, "foreign_keys", settings.database.foreign_keys).map_err(fail)?;
         db.set_prepared_statement_cache_capacity(128);
-        let guard = Guard::install(&mut db).map_err(fail)?;
+        let guard = StatementAuthorizer::install(&mut db).map_err(fail)?;
         let mut target = Self {
             db,
             files,
             guard,
-            numbers: Numbers::new(&context),
+            numbers: OutboxSeqNumbering::new(&context),
             rows: settings.options.rows(Dialect::Sqlite, &context)?,
             context,
             options: settings.options.clone(),
-            planner: Planner::new(Dialect::Sqlite),
+            planner: StatementPlanner::new(Dialect::Sqlite),
             claimed: None,
             ledger: None,
             careful: false,
@@ -140,8 +140,8 @@ impl Target {
             return Err(Unavailable::new(UnavailableKind::Denied, message));
         }
         self.begin().map_err(fail)?;
-        let claimed =
-            finish(shared::claim(&mut Direct(&self.db), &self.context, &self.options)).and_then(|claimed| claimed);
+        let claimed = finish(shared::claim(&mut BlockingConnection(&self.db), &self.context, &self.options))
+            .and_then(|claimed| claimed);
         let prepared = claimed.and_then(|claim| match self.commit() {
             Ok(()) => Ok(claim),
             Err(SqlFault::Unavailable(unavailable)) => Err(unavailable),
@@ -165,7 +165,7 @@ impl Target {
     pub(super) fn begin_delivery(&mut self) -> Result<bool, Unavailable> {
         let Some(state) = &mut self.ledger else { return Ok(false) };
         let (cleanup, needs_stamp) = (state.take_cleanup(), state.needs_stamp());
-        finish(shared::clean_up(&mut Direct(&self.db), &self.context, &cleanup))??;
+        finish(shared::clean_up(&mut BlockingConnection(&self.db), &self.context, &cleanup))??;
         if needs_stamp {
             self.apply(DeliveryOrder::OutOfOrder, &[])?;
         }
@@ -194,21 +194,25 @@ impl Target {
             numbers::prepare_events_table(&self.db, self.rows.as_ref())?;
         }
         let mut poison = BTreeMap::new();
-        let (mut len, mut beginnings) = (events.len(), Beginnings::default());
+        let (mut len, mut beginnings) = (events.len(), PrefixSearch::default());
         loop {
             match self.run(order, &events[..len], &poison)? {
-                Run::Done(mut outcomes) => {
+                BatchRunOutcome::Done(mut outcomes) => {
                     self.careful = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Rejected(_)));
                     outcomes.resize(events.len(), Outcome::Deferred);
                     return Ok(outcomes);
                 }
-                Run::Careless => self.careful = true,
-                Run::Poisoned(at, rejection) => {
+                BatchRunOutcome::Careless => self.careful = true,
+                BatchRunOutcome::Poisoned(at, rejection) => {
                     poison.insert(at, rejection);
                 }
-                Run::Refused(rejection) if events.len() == 1 => return Ok(vec![Outcome::Rejected(rejection)]),
-                Run::Refused(_) if order == DeliveryOrder::OutOfOrder => return self.one_by_one(order, events),
-                Run::Refused(rejection) => {
+                BatchRunOutcome::Refused(rejection) if events.len() == 1 => {
+                    return Ok(vec![Outcome::Rejected(rejection)]);
+                }
+                BatchRunOutcome::Refused(_) if order == DeliveryOrder::OutOfOrder => {
+                    return self.one_by_one(order, events);
+                }
+                BatchRunOutcome::Refused(rejection) => {
                     if let Some(other) = beginnings.after(len) {
                         len = other;
                     } else {
@@ -244,18 +248,18 @@ impl Target {
         order: DeliveryOrder,
         events: &[EventRef],
         poison: &BTreeMap<usize, Rejection>,
-    ) -> Result<Run, Unavailable> {
+    ) -> Result<BatchRunOutcome, Unavailable> {
         self.begin().map_err(|e| errors::unavailable(&e))?;
         let within = self.within(order, events, poison);
         let ended = match within {
-            Ok((Run::Done(outcomes), change)) => match self.commit() {
+            Ok((BatchRunOutcome::Done(outcomes), change)) => match self.commit() {
                 Ok(()) => {
                     if let (Some(state), Some(change)) = (&mut self.ledger, change) {
                         state.committed(change);
                     }
-                    return Ok(Run::Done(outcomes));
+                    return Ok(BatchRunOutcome::Done(outcomes));
                 }
-                Err(SqlFault::Rejected(rejection)) => Ok(Run::Refused(rejection)),
+                Err(SqlFault::Rejected(rejection)) => Ok(BatchRunOutcome::Refused(rejection)),
                 Err(SqlFault::Unavailable(unavailable)) => Err(unavailable),
             },
             Ok((ended, _)) => Ok(ended),
@@ -263,7 +267,7 @@ impl Target {
         };
         self.undo();
         // What was added to a table is undone with the transaction.
-        self.numbers = Numbers::new(&self.context);
+        self.numbers = OutboxSeqNumbering::new(&self.context);
         ended
     }
 
@@ -273,12 +277,12 @@ impl Target {
         order: DeliveryOrder,
         events: &[EventRef],
         poison: &BTreeMap<usize, Rejection>,
-    ) -> Result<(Run, Option<LedgerChange>), Unavailable> {
+    ) -> Result<(BatchRunOutcome, Option<LedgerChange>), Unavailable> {
         self.must_be_as_left()?;
         let mut applied: Vec<&EventRef> = Vec::with_capacity(events.len());
         let run = self.execute_all(order, events, poison, &mut applied)?;
         let is_stamp = events.is_empty() && order == DeliveryOrder::OutOfOrder;
-        let is_recorded = matches!(run, Run::Done(_)) && (is_stamp || !applied.is_empty());
+        let is_recorded = matches!(run, BatchRunOutcome::Done(_)) && (is_stamp || !applied.is_empty());
         let change = if is_recorded { self.write_ledger(order, &applied)? } else { None };
         Ok((run, change))
     }
@@ -290,11 +294,11 @@ impl Target {
         events: &'e [EventRef],
         poison: &BTreeMap<usize, Rejection>,
         applied: &mut Vec<&'e EventRef>,
-    ) -> Result<Run, Unavailable> {
+    ) -> Result<BatchRunOutcome, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
         let mut stopped: HashSet<OrderingGroup> = HashSet::new();
         let Self { db, guard, planner, numbers, rows, ledger, context, options, careful, limit, .. } = self;
-        let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
+        let mut speaker = BatchExecutor::new(db, guard, options, planner, numbers, *careful);
         for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
             if !stopped.is_empty() && (in_order || stopped.contains(&OrderingGroup::of(event, context.ordering))) {
@@ -316,7 +320,12 @@ impl Target {
                 (None, None) => execute(),
                 (None, Some(limit)) => match within_limit(db, limit, execute) {
                     Some(executed) => executed,
-                    None => return Ok(Run::Poisoned(at, timeouts::stopped(limit, "interrupted (SQLITE_INTERRUPT)"))),
+                    None => {
+                        return Ok(BatchRunOutcome::Poisoned(
+                            at,
+                            timeouts::stopped(limit, "interrupted (SQLITE_INTERRUPT)"),
+                        ));
+                    }
                 },
             };
             match executed {
@@ -325,10 +334,10 @@ impl Target {
                     outcomes.push(Outcome::Delivered);
                 }
                 Err(SqlFault::Rejected(rejection)) if db.is_autocommit() => {
-                    return Ok(Run::Poisoned(at, rejection));
+                    return Ok(BatchRunOutcome::Poisoned(at, rejection));
                 }
                 Err(SqlFault::Rejected(_)) if !*careful && !poison.contains_key(&at) => {
-                    return Ok(Run::Careless);
+                    return Ok(BatchRunOutcome::Careless);
                 }
                 Err(SqlFault::Rejected(rejection)) => {
                     // What is missing may be the column or the index: the next attempt looks again.
@@ -339,7 +348,7 @@ impl Target {
                 Err(SqlFault::Unavailable(unavailable)) => return Err(unavailable),
             }
         }
-        Ok(Run::Done(outcomes))
+        Ok(BatchRunOutcome::Done(outcomes))
     }
 
     /// Notes in the ledger what the transaction has applied.

@@ -9,10 +9,10 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
 use tokio::sync::oneshot;
 
-use super::session::Target;
+use super::session::SqliteSession;
 use crate::sink::Batch;
 
-struct Request {
+struct DeliveryRequest {
     order: DeliveryOrder,
     events: Vec<EventRef>,
     limit: Option<Duration>,
@@ -20,15 +20,15 @@ struct Request {
 }
 
 /// Sends batches to the thread.
-pub(super) struct Worker {
-    requests: Sender<Request>,
+pub(super) struct WorkerHandle {
+    requests: Sender<DeliveryRequest>,
 }
 
-impl Worker {
-    pub(super) fn begin(mut target: Target) -> Result<Self, Unavailable> {
+impl WorkerHandle {
+    pub(super) fn begin(mut target: SqliteSession) -> Result<Self, Unavailable> {
         let (requests, received) = mpsc::channel();
         let run = move || {
-            for Request { order, events, limit, answer } in received {
+            for DeliveryRequest { order, events, limit, answer } in received {
                 target.limit = limit;
                 // The receiver is gone if the delivery was dropped at its deadline.
                 let _ = answer.send(target.apply(order, &events));
@@ -46,7 +46,8 @@ impl Worker {
     /// Applies a batch. A statement is interrupted after `limit`.
     pub(super) async fn apply(&self, batch: &Batch, limit: Option<Duration>) -> Result<Vec<Outcome>, Unavailable> {
         let (answer, answered) = oneshot::channel();
-        let sent = self.requests.send(Request { order: batch.order, events: batch.events.clone(), limit, answer });
+        let sent =
+            self.requests.send(DeliveryRequest { order: batch.order, events: batch.events.clone(), limit, answer });
         sent.map_err(|_| Unavailable::new(UnavailableKind::Server, "the destination's thread failed"))?;
         // Only a panic of the thread drops a request. The relay handles it like any panic of a sink.
         answered.await.unwrap_or_else(|_| std::panic::resume_unwind(Box::new(())))

@@ -24,15 +24,14 @@ const LEFT_AFTER: Duration = Duration::from_secs(3_600);
 /// Files this process has begun to write.
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 
-/// A folder for payloads.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct PayloadFolder {
     path: PathBuf,
     /// Whether this process has looked for what crashes have left.
     swept: Arc<AtomicBool>,
 }
 
-impl Folder {
+impl PayloadFolder {
     /// Checks the path, and makes a URL of it when one is asked for.
     pub(super) fn new(path: &Path, url: bool) -> Result<(Self, String), SinkConfigError> {
         let path = std::path::absolute(path).map_err(|e| error("folder", &format!("is not a valid path: {e}")))?;

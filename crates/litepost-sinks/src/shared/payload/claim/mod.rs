@@ -14,7 +14,7 @@ use litepost_core::{Event, Payload, Unavailable};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
-use self::folder::Folder;
+use self::folder::PayloadFolder;
 use super::header::with_header;
 use crate::shared::media_type::{CLAIM_HEADER, media_type};
 use crate::sink::{SinkConfigError, SinkSettings};
@@ -45,32 +45,30 @@ pub(super) struct ClaimCheck {
     above_bytes: usize,
 }
 
-/// Where payloads go.
 #[derive(Debug)]
-pub(super) struct Store {
-    place: Place,
+pub(super) struct PayloadStore {
+    place: StorageBackend,
     base_url: String,
     above_bytes: usize,
 }
 
 #[derive(Debug)]
-enum Place {
-    Folder(Folder),
+enum StorageBackend {
+    Folder(PayloadFolder),
     #[cfg(feature = "s3")]
-    S3(s3::Bucket),
+    S3(s3::PayloadBucket),
 }
 
-/// A payload for the store.
-pub(super) struct Upload {
+pub(super) struct PayloadUpload {
     name: String,
     payload: bytes::Bytes,
     #[cfg_attr(not(feature = "s3"), allow(dead_code, reason = "a file has none"))]
     content_type: &'static str,
 }
 
-/// What stands in the event instead of its payload.
+/// Replaces the payload in the event.
 #[derive(serde::Serialize)]
-struct Reference<'a> {
+struct PayloadReference<'a> {
     /// Where the payload is.
     location: &'a str,
     /// Its size in bytes.
@@ -85,7 +83,7 @@ fn error(key: &str, message: &str) -> SinkConfigError {
     SinkConfigError::new(format!("connection.claim_check.{key}"), message)
 }
 
-impl Store {
+impl PayloadStore {
     /// Checks the table.
     pub(super) fn new(given: &ClaimCheck, settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let (place, url) = place(given, settings)?;
@@ -99,14 +97,14 @@ impl Store {
     /// An error when no payload could be stored. Writes nothing.
     pub(super) async fn inspect(&self) -> Result<(), Unavailable> {
         match &self.place {
-            Place::Folder(folder) => folder.inspect().await,
+            StorageBackend::Folder(folder) => folder.inspect().await,
             #[cfg(feature = "s3")]
-            Place::S3(bucket) => bucket.inspect().await,
+            StorageBackend::S3(bucket) => bucket.inspect().await,
         }
     }
 
     /// The event with a reference in place of its payload, and what it refers to; `None` when it is small.
-    pub(super) fn reference(&self, event: &Event, origin: &str) -> Option<(Event, Upload)> {
+    pub(super) fn reference(&self, event: &Event, origin: &str) -> Option<(Event, PayloadUpload)> {
         let payload = event.payload.bytes();
         if payload.len() <= self.above_bytes {
             return None;
@@ -116,32 +114,32 @@ impl Store {
         // An encrypted payload differs with every attempt; each attempt refers to its own.
         let name = format!("{}-{}", event.seq, &digest[..32]);
         let location = format!("{}/{origin}/{name}", self.base_url);
-        let reference = Reference { location: &location, bytes: payload.len(), sha256: &digest, content_type };
+        let reference = PayloadReference { location: &location, bytes: payload.len(), sha256: &digest, content_type };
         // A struct of strings and a number always has a JSON form.
         let text = serde_json::json!({ "claim_check": reference }).to_string();
         let headers = with_header(event, CLAIM_HEADER, &location);
-        let upload = Upload { name, payload: payload.clone(), content_type };
+        let upload = PayloadUpload { name, payload: payload.clone(), content_type };
         Some((Event { payload: Payload::Text(text.into()), headers, ..event.clone() }, upload))
     }
 
-    pub(super) async fn put(&self, origin: &str, upload: Upload) -> Result<(), Unavailable> {
+    pub(super) async fn put(&self, origin: &str, upload: PayloadUpload) -> Result<(), Unavailable> {
         match &self.place {
-            Place::Folder(folder) => folder.put(origin, &upload.name, upload.payload).await,
+            StorageBackend::Folder(folder) => folder.put(origin, &upload.name, upload.payload).await,
             #[cfg(feature = "s3")]
-            Place::S3(bucket) => bucket.put(origin, &upload.name, upload.payload, upload.content_type).await,
+            StorageBackend::S3(bucket) => bucket.put(origin, &upload.name, upload.payload, upload.content_type).await,
         }
     }
 }
 
 /// Where the payloads go, and its URL.
-fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(Place, String), SinkConfigError> {
+fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(StorageBackend, String), SinkConfigError> {
     #[cfg(feature = "s3")]
     if let Some(s3) = &given.s3 {
         if given.folder.is_some() {
             return Err(error("s3", "cannot be combined with folder; set only one"));
         }
-        let (bucket, url) = s3::Bucket::new(s3)?;
-        return Ok((Place::S3(bucket), url));
+        let (bucket, url) = s3::PayloadBucket::new(s3)?;
+        return Ok((StorageBackend::S3(bucket), url));
     }
     #[cfg(not(feature = "s3"))]
     if given.s3.is_some() {
@@ -151,6 +149,6 @@ fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(Place, String),
     let Some(folder) = given.folder.as_deref().filter(|folder| !folder.as_os_str().is_empty()) else {
         return Err(error("folder", "must not be empty; set folder to a directory, or s3 to a bucket"));
     };
-    let (folder, url) = Folder::new(&settings.base_dir.join(folder), given.base_url.is_none())?;
-    Ok((Place::Folder(folder), url))
+    let (folder, url) = PayloadFolder::new(&settings.base_dir.join(folder), given.base_url.is_none())?;
+    Ok((StorageBackend::Folder(folder), url))
 }

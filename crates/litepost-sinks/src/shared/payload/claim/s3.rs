@@ -22,7 +22,7 @@ use serde::Deserialize;
 use super::error;
 use crate::brokers::aws::access::{self, AccessKey};
 #[cfg(feature = "aws")]
-use crate::brokers::aws::credentials::Chain;
+use crate::brokers::aws::credentials::CredentialChain;
 use crate::sink::SinkConfigError;
 
 /// Where its keys stand.
@@ -64,25 +64,25 @@ pub(super) struct S3 {
     timeout_ms: u64,
 }
 
-/// A bucket, and where in it.
-pub(super) struct Bucket {
+/// A bucket and a key prefix.
+pub(super) struct PayloadBucket {
     store: AmazonS3,
     /// Bucket and prefix, for people.
     shown: String,
     prefix: String,
     /// The source of the credentials, unless the configuration has an access key.
     #[cfg(feature = "aws")]
-    chain: Option<Chain>,
+    chain: Option<CredentialChain>,
 }
 
 /// (The client's own text would hold its credentials.)
-impl fmt::Debug for Bucket {
+impl fmt::Debug for PayloadBucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Bucket").field(&self.shown).finish()
+        f.debug_tuple("PayloadBucket").field(&self.shown).finish()
     }
 }
 
-impl Bucket {
+impl PayloadBucket {
     /// Checks the table; answers the bucket's URL too.
     pub(super) fn new(given: &S3) -> Result<(Self, String), SinkConfigError> {
         let error = |key: &str, message: &str| error(&format!("s3.{key}"), message);
@@ -116,7 +116,7 @@ impl Bucket {
         #[cfg(feature = "aws")]
         let chain = key.is_none().then(|| {
             let region = builder.get_config_value(&object_store::aws::AmazonS3ConfigKey::Region);
-            Chain::new(given.profile.clone(), region.unwrap_or_else(|| "us-east-1".into()))
+            CredentialChain::new(given.profile.clone(), region.unwrap_or_else(|| "us-east-1".into()))
         });
         #[cfg(feature = "aws")]
         if let Some(chain) = &chain {

@@ -3,15 +3,15 @@
 use litepost_core::{Outcome, Unavailable};
 
 /// Answers what is not settled yet with `why`.
-pub(super) fn give_up(mut answer: Answer, why: &Unavailable) -> Vec<Outcome> {
+pub(super) fn give_up(mut answer: EventOutcomes, why: &Unavailable) -> Vec<Outcome> {
     answer.fail(why);
     answer.finish()
 }
 
-/// One outcome per event; what is not said is deferred.
-pub(super) struct Answer(Vec<Option<Outcome>>);
+/// One outcome per event. An event without one is deferred.
+pub(super) struct EventOutcomes(Vec<Option<Outcome>>);
 
-impl Answer {
+impl EventOutcomes {
     pub(super) fn new(events: usize) -> Self {
         Self(vec![None; events])
     }

@@ -12,21 +12,26 @@ use litepost_store::failpoint::{self, Failpoint};
 
 use super::{SqlSink, late};
 use crate::clock;
-use crate::sql::shared::{Planned, Session, Work};
+use crate::sql::shared::{PlannedStatement, SqlSession, TransactionPlan};
 
 /// Where a batch takes longer they are sent one by one: several would come close to the deadline of a delivery, and what they
 /// would save is little.
 pub(super) const SWIFT: Duration = Duration::from_millis(100);
 
-impl<S: Session> SqlSink<S> {
+impl<S: SqlSession> SqlSink<S> {
     /// Commits what it can of `steps`, the statements of `events`, when they are more than one batch. Returns how many events
     /// that were, from the first one on.
-    pub(super) async fn in_turn(&mut self, steps: &[&Planned], events: &[&EventRef]) -> Result<usize, Unavailable> {
+    pub(super) async fn in_turn(
+        &mut self,
+        steps: &[&PlannedStatement],
+        events: &[&EventRef],
+    ) -> Result<usize, Unavailable> {
         let size = self.context.batch_events.max(1);
         let Some(state) = self.ledger.as_mut().filter(|_| self.swift && steps.len() > size) else { return Ok(0) };
         let Some(parts) = state.after_each(events, size) else { return Ok(0) };
         let batches = steps.chunks(size).zip(&parts);
-        let works: Vec<Work<'_>> = batches.map(|(steps, (guards, _))| Work { steps, guards }).collect();
+        let works: Vec<TransactionPlan<'_>> =
+            batches.map(|(steps, (guards, _))| TransactionPlan { steps, guards }).collect();
         if failpoint::hit(Failpoint::RemoteBeforeApply) {
             return Err(late(self.deadline));
         }
@@ -57,7 +62,7 @@ impl<S: Session> SqlSink<S> {
     pub(super) async fn make_durable(&mut self) -> Result<(), Unavailable> {
         let Some(state) = &mut self.ledger else { return Ok(()) };
         let guards = [state.hold()];
-        let work = Work { steps: &[], guards: &guards };
+        let work = TransactionPlan { steps: &[], guards: &guards };
         match tokio::time::timeout(self.deadline, self.session.apply(&work)).await {
             Ok(Ok(())) => {
                 state.committed(LedgerChange::Hold);

@@ -8,17 +8,17 @@ use litepost_core::{EventRef, Statement, Unavailable};
 use litepost_sql::SqlFault;
 
 use super::{SqlSink, late};
-use crate::sql::shared::{Planned, Session, Unconfirmed, Verdict, statement_of};
+use crate::sql::shared::{PlannedStatement, SqlSession, TakeoverVerdict, UnconfirmedHeader, statement_of};
 
 /// The step of an event that is already applied.
 const NOTHING: &str = "SELECT 1";
 
 /// Whether a step can change the destination.
-pub(super) fn writes(step: &Planned) -> bool {
+pub(super) fn writes(step: &PlannedStatement) -> bool {
     step.text.sql != NOTHING
 }
 
-impl<S: Session> SqlSink<S> {
+impl<S: SqlSession> SqlSink<S> {
     /// Creates or checks the events table, if there is one.
     pub(super) async fn prepare_events_table(&mut self) -> Result<(), Unavailable> {
         let Some(table) = &self.rows else { return Ok(()) };
@@ -28,20 +28,24 @@ impl<S: Session> SqlSink<S> {
 
     /// The event's statement, or `None` if the writes planned before it have to be committed first. A table whose rows
     /// carry numbers is prepared before its first INSERT.
-    pub(super) async fn plan(&mut self, event: &EventRef, after_writes: bool) -> Result<Option<Planned>, SqlFault> {
+    pub(super) async fn plan(
+        &mut self,
+        event: &EventRef,
+        after_writes: bool,
+    ) -> Result<Option<PlannedStatement>, SqlFault> {
         if let Some(table) = &self.rows {
             return table.statement(event).and_then(|row| self.planner.plan(row)).map(Some).map_err(SqlFault::Rejected);
         }
         let mut planned = statement_of(event).and_then(|read| self.planner.plan(read)).map_err(SqlFault::Rejected)?;
-        if let Some(unconfirmed) = Unconfirmed::of(event) {
+        if let Some(unconfirmed) = UnconfirmedHeader::of(event) {
             let checking = self.numbers.takeover.check(&mut self.session, &unconfirmed, &planned);
             let checked = tokio::time::timeout(self.deadline, checking).await;
             match checked.unwrap_or_else(|_| Err(SqlFault::Unavailable(late(self.deadline))))? {
-                Verdict::Pending => {}
+                TakeoverVerdict::Pending => {}
                 // An earlier step may overwrite the row that was found.
                 _ if after_writes => return Ok(None),
-                Verdict::Ambiguous(rejection) => return Err(SqlFault::Rejected(rejection)),
-                Verdict::Applied => {
+                TakeoverVerdict::Ambiguous(rejection) => return Err(SqlFault::Rejected(rejection)),
+                TakeoverVerdict::Applied => {
                     let nothing = Statement { sql: NOTHING.to_owned(), args: BindArgs::Positional(Vec::new()) };
                     return self.planner.plan(nothing).map(Some).map_err(SqlFault::Rejected);
                 }

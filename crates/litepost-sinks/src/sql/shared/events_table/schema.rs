@@ -10,11 +10,11 @@ use litepost_sql::ledger::{integer, text};
 
 use super::EventsTable;
 use crate::inspect::InspectionFinding;
-use crate::sql::shared::Speak;
+use crate::sql::shared::SchemaConnection;
 
 /// A column's type in each database, and the types that an existing table may have instead.
 #[derive(Clone, Copy)]
-struct Type {
+struct ColumnTypeNames {
     sqlite: &'static str,
     postgres: &'static str,
     mysql: &'static str,
@@ -22,17 +22,23 @@ struct Type {
 }
 
 const TEXTS: &[&str] = &["text", "varchar", "character", "mediumtext", "longtext"];
-const TEXT: Type = Type { sqlite: "TEXT", postgres: "text", mysql: "longtext", accepted: &[TEXTS] };
-const INTEGER: Type =
-    Type { sqlite: "INTEGER", postgres: "bigint", mysql: "bigint", accepted: &[&["bigint", "integer", "int"]] };
-const BYTES: Type = Type {
+const TEXT: ColumnTypeNames =
+    ColumnTypeNames { sqlite: "TEXT", postgres: "text", mysql: "longtext", accepted: &[TEXTS] };
+const INTEGER: ColumnTypeNames = ColumnTypeNames {
+    sqlite: "INTEGER",
+    postgres: "bigint",
+    mysql: "bigint",
+    accepted: &[&["bigint", "integer", "int"]],
+};
+const BYTES: ColumnTypeNames = ColumnTypeNames {
     sqlite: "BLOB",
     postgres: "bytea",
     mysql: "longblob",
     accepted: &[&["bytea", "blob", "mediumblob", "longblob", "varbinary"]],
 };
-const JSON: Type = Type { sqlite: "TEXT", postgres: "jsonb", mysql: "json", accepted: &[&["json", "jsonb"], TEXTS] };
-const TIME: Type = Type {
+const JSON: ColumnTypeNames =
+    ColumnTypeNames { sqlite: "TEXT", postgres: "jsonb", mysql: "json", accepted: &[&["json", "jsonb"], TEXTS] };
+const TIME: ColumnTypeNames = ColumnTypeNames {
     sqlite: "TEXT",
     postgres: "timestamptz",
     mysql: "datetime(3)",
@@ -40,35 +46,35 @@ const TIME: Type = Type {
 };
 
 #[derive(Clone, Copy)]
-pub(super) struct Column {
+pub(super) struct ExpectedColumn {
     name: &'static str,
-    kind: Type,
+    kind: ColumnTypeNames,
     nullable: bool,
 }
 
-pub(super) const COLUMNS: [Column; 13] = [
-    Column::required("origin", Type { mysql: "varchar(64)", ..TEXT }),
-    Column::required("epoch", INTEGER),
-    Column::required("seq", INTEGER),
-    Column::required("id", Type { accepted: &[&["uuid"], TEXTS], ..TEXT }),
-    Column::required("topic", TEXT),
-    Column::optional("key", TEXT),
-    Column::required("type", TEXT),
-    Column::required("payload", BYTES),
-    Column::optional("payload_json", JSON),
+pub(super) const COLUMNS: [ExpectedColumn; 13] = [
+    ExpectedColumn::required("origin", ColumnTypeNames { mysql: "varchar(64)", ..TEXT }),
+    ExpectedColumn::required("epoch", INTEGER),
+    ExpectedColumn::required("seq", INTEGER),
+    ExpectedColumn::required("id", ColumnTypeNames { accepted: &[&["uuid"], TEXTS], ..TEXT }),
+    ExpectedColumn::required("topic", TEXT),
+    ExpectedColumn::optional("key", TEXT),
+    ExpectedColumn::required("type", TEXT),
+    ExpectedColumn::required("payload", BYTES),
+    ExpectedColumn::optional("payload_json", JSON),
     // These two types keep any JSON text unchanged.
-    Column::optional("headers", Type { postgres: "json", mysql: "longtext", ..JSON }),
-    Column::optional("version", INTEGER),
-    Column::optional("source", TEXT),
-    Column::required("created_at", TIME),
+    ExpectedColumn::optional("headers", ColumnTypeNames { postgres: "json", mysql: "longtext", ..JSON }),
+    ExpectedColumn::optional("version", INTEGER),
+    ExpectedColumn::optional("source", TEXT),
+    ExpectedColumn::required("created_at", TIME),
 ];
 
-impl Column {
-    const fn required(name: &'static str, kind: Type) -> Self {
+impl ExpectedColumn {
+    const fn required(name: &'static str, kind: ColumnTypeNames) -> Self {
         Self { name, kind, nullable: false }
     }
 
-    const fn optional(name: &'static str, kind: Type) -> Self {
+    const fn optional(name: &'static str, kind: ColumnTypeNames) -> Self {
         Self { name, kind, nullable: true }
     }
 
@@ -94,8 +100,7 @@ impl Column {
     }
 }
 
-/// A column of an existing table.
-struct Found {
+struct ExistingColumn {
     name: String,
     declared: String,
     not_null: bool,
@@ -104,7 +109,7 @@ struct Found {
 
 impl EventsTable {
     /// Creates the table if it is missing, and fails unless events can be stored in it.
-    pub(crate) async fn prepare(&self, target: &mut impl Speak) -> Result<(), Unavailable> {
+    pub(crate) async fn prepare(&self, target: &mut impl SchemaConnection) -> Result<(), Unavailable> {
         let mut found = self.columns(target).await?;
         if found.is_empty() && self.auto_schema {
             let created = target.tell(&self.ddl(), &[]).await;
@@ -121,7 +126,7 @@ impl EventsTable {
     }
 
     /// What [`Self::prepare`] would do.
-    pub(crate) async fn inspect(&self, target: &mut impl Speak) -> Result<InspectionFinding, Unavailable> {
+    pub(crate) async fn inspect(&self, target: &mut impl SchemaConnection) -> Result<InspectionFinding, Unavailable> {
         let found = self.columns(target).await?;
         let usable = || InspectionFinding::found(format!("the events table {}", self.name));
         Ok(if found.is_empty() { self.when_missing() } else { self.obstacle(&found).unwrap_or_else(usable) })
@@ -134,7 +139,7 @@ impl EventsTable {
         self.obstacle(&[]).filter(|_| !self.auto_schema).unwrap_or_else(creates)
     }
 
-    fn obstacle(&self, found: &[Found]) -> Option<InspectionFinding> {
+    fn obstacle(&self, found: &[ExistingColumn]) -> Option<InspectionFinding> {
         if found.is_empty() {
             let hint = format!("set auto_schema = true, or run: {}", self.ddl());
             return Some(InspectionFinding::broken(format!("the events table {} does not exist", self.name), hint));
@@ -175,7 +180,7 @@ impl EventsTable {
     }
 
     /// The table's columns; none if it does not exist.
-    async fn columns(&self, target: &mut impl Speak) -> Result<Vec<Found>, Unavailable> {
+    async fn columns(&self, target: &mut impl SchemaConnection) -> Result<Vec<ExistingColumn>, Unavailable> {
         let value = |name: &str| BindValue::Text(name.to_owned());
         let (sql, values) = match self.dialect {
             Dialect::Sqlite => (
@@ -200,7 +205,7 @@ impl EventsTable {
             ),
         };
         let rows = target.ask(sql, &values).await.map_err(|fault| self.failure("inspected", fault))?;
-        let column = |row: &Vec<BindValue>| Found {
+        let column = |row: &Vec<BindValue>| ExistingColumn {
             name: text(row.first()),
             declared: text(row.get(1)).to_lowercase(),
             not_null: integer(row.get(2)) != 0,

@@ -16,14 +16,14 @@ const STATEMENTS_PER_TEXT: usize = 4;
 
 /// The names of one session.
 #[derive(Debug)]
-pub(crate) struct Named {
+pub(crate) struct StatementNames {
     session: String,
     given: usize,
     /// `None`: the server prepares this text under no name.
     names: HashMap<String, Option<String>>,
 }
 
-impl Named {
+impl StatementNames {
     pub(crate) fn new() -> Self {
         let mut session = rng::identity();
         session.truncate(16);
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn texts_that_come_often_get_names_that_nobody_else_has() {
-        let (mut named, other) = (Named::new(), Named::new().new_name());
+        let (mut named, other) = (StatementNames::new(), StatementNames::new().new_name());
         let long = "x".repeat(TEXT_BYTES_MAX + 1);
         let batch = ["a", "b", "a", "a", "c", "a", "b", &long, &long, &long, &long];
         assert_eq!(named.wanted(batch.into_iter()), (vec!["a"], false));
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn texts_in_use_keep_their_names_when_there_is_no_room_for_more() {
-        let mut named = Named::new();
+        let mut named = StatementNames::new();
         let many: Vec<String> = (0..70).map(|n| format!("text {n}")).collect();
         let often = |from: usize, to: usize| many[from..to].iter().flat_map(|text| [text.as_str(); 4]);
         assert_eq!(named.wanted(often(0, 70)).0.len(), TEXTS_MAX);

@@ -9,11 +9,11 @@ pub(super) const GROWN_MAX: usize = 32;
 
 /// The lengths that have failed.
 #[derive(Debug, Default)]
-pub(crate) struct Beginnings {
+pub(crate) struct PrefixSearch {
     failed: Vec<usize>,
 }
 
-impl Beginnings {
+impl PrefixSearch {
     /// The beginning of `len` events did not commit: the next one to try, or `None` when the first event is at fault.
     /// First halves, so that what precedes the fault commits soon; then, from a single event, one more each time.
     pub(crate) fn after(&mut self, len: usize) -> Option<usize> {
@@ -33,7 +33,7 @@ mod tests {
 
     /// Which beginning of `len` events is found to commit, and after how many events were tried.
     fn found(len: usize, commits: impl Fn(usize) -> bool) -> (usize, usize) {
-        let (mut search, mut next, mut tried) = (Beginnings::default(), len, 0);
+        let (mut search, mut next, mut tried) = (PrefixSearch::default(), len, 0);
         loop {
             tried += next;
             if commits(next) {

@@ -14,7 +14,7 @@ use mysql_async::{Conn, Error, Row, Value as My};
 
 /// The messages that begin and end a transaction on one connection.
 #[derive(Debug)]
-pub(super) struct Brackets {
+pub(super) struct TransactionCommands {
     pub(super) begin: Vec<String>,
     pub(super) commit: Vec<String>,
     pub(super) rollback: Vec<String>,
@@ -23,7 +23,7 @@ pub(super) struct Brackets {
     pub(super) is_mariadb: bool,
 }
 
-impl Brackets {
+impl TransactionCommands {
     /// One message that runs `write` and commits; `None` if the connection takes one statement per message.
     pub(super) fn commit_after(&self, write: &LedgerStatement, modes: MySqlModes) -> Option<String> {
         let [commit] = &self.commit[..] else { return None };
@@ -48,10 +48,10 @@ impl Brackets {
     }
 }
 
-/// What the server says about a new connection.
+/// The server's properties, read from a new connection.
 #[derive(Debug)]
-pub(super) struct Server {
-    pub(super) brackets: Brackets,
+pub(super) struct ServerInfo {
+    pub(super) brackets: TransactionCommands,
     pub(super) modes: MySqlModes,
     pub(super) version: String,
     pub(super) max_allowed_packet: u64,
@@ -59,7 +59,7 @@ pub(super) struct Server {
     pub(super) is_direct: bool,
 }
 
-impl Server {
+impl ServerInfo {
     /// Reads the connection's settings and changes none. A transaction may wait, or be silent, for `seconds`.
     pub(super) async fn ask(conn: &mut Conn, seconds: u64) -> Result<Self, Error> {
         let facts = "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0, @@collation_database";
@@ -101,7 +101,7 @@ impl Server {
         let messages = |first: &str, second: &str| {
             if joined { vec![format!("{first}; {second}")] } else { vec![first.to_owned(), second.to_owned()] }
         };
-        let brackets = Brackets {
+        let brackets = TransactionCommands {
             begin: messages("START TRANSACTION", &set),
             commit: messages(&reset, "COMMIT"),
             rollback: messages(&reset, "ROLLBACK"),

@@ -11,37 +11,36 @@ use litepost_sql::SqlFault;
 use litepost_sql::sqlite::errors::{self};
 use rusqlite::{CachedStatement, Connection};
 
-use super::guard::Guard;
+use super::guard::StatementAuthorizer;
 use super::{bind, ledger, numbers};
-use crate::sql::shared::affinity::{self, Affinities};
-use crate::sql::shared::{Numbers, Options, Planned, Planner, Unconfirmed};
+use crate::sql::shared::affinity::{self, AffinityChecks};
+use crate::sql::shared::{OutboxSeqNumbering, PlannedStatement, SqlSinkOptions, StatementPlanner, UnconfirmedHeader};
 
 /// Statements at hand: most outboxes write a few texts again and again, and looking through so many takes no time.
 const AT_HAND_MAX: usize = 8;
 
-/// What a run over a batch needs of its target.
-pub(super) struct Speaker<'t> {
+pub(super) struct BatchExecutor<'t> {
     db: &'t Connection,
-    guard: &'t mut Guard,
-    options: &'t Options,
-    planner: &'t mut Planner,
-    numbers: &'t mut Numbers,
+    guard: &'t mut StatementAuthorizer,
+    options: &'t SqlSinkOptions,
+    planner: &'t mut StatementPlanner,
+    numbers: &'t mut OutboxSeqNumbering,
     careful: bool,
     at_hand: Vec<(String, CachedStatement<'t>)>,
-    affinities: Affinities,
+    affinities: AffinityChecks,
 }
 
-impl<'t> Speaker<'t> {
+impl<'t> BatchExecutor<'t> {
     /// With `careful`, each event has a savepoint of its own.
     pub(super) fn new(
         db: &'t Connection,
-        guard: &'t mut Guard,
-        options: &'t Options,
-        planner: &'t mut Planner,
-        numbers: &'t mut Numbers,
+        guard: &'t mut StatementAuthorizer,
+        options: &'t SqlSinkOptions,
+        planner: &'t mut StatementPlanner,
+        numbers: &'t mut OutboxSeqNumbering,
         careful: bool,
     ) -> Self {
-        Self { db, guard, options, planner, numbers, careful, at_hand: Vec::new(), affinities: Affinities::local() }
+        Self { db, guard, options, planner, numbers, careful, at_hand: Vec::new(), affinities: AffinityChecks::local() }
     }
 
     /// The table's column or index may be missing: the next event looks again.
@@ -52,7 +51,7 @@ impl<'t> Speaker<'t> {
     /// Executes one event. When it is refused and there are savepoints, it is undone and nothing else.
     pub(super) fn execute(&mut self, event: &EventRef, statement: &Statement) -> Result<(), SqlFault> {
         if self.options.events_table.is_none()
-            && let Some(unconfirmed) = Unconfirmed::of(event)
+            && let Some(unconfirmed) = UnconfirmedHeader::of(event)
             && let Ok(planned) = self.planner.plan(statement.clone())
             && numbers::was_applied(self.db, self.numbers, &unconfirmed, &planned)?
         {
@@ -67,8 +66,8 @@ impl<'t> Speaker<'t> {
         }
         self.guard.event_speaks(true);
         let executed = match planned {
-            Some(planned) => self.speak(&planned.text.sql, &BindArgs::Positional(planned.values)),
-            None => self.speak(&statement.sql, &statement.args),
+            Some(planned) => self.execute_statement(&planned.text.sql, &BindArgs::Positional(planned.values)),
+            None => self.execute_statement(&statement.sql, &statement.args),
         };
         self.guard.event_speaks(false);
         if self.db.is_autocommit() {
@@ -109,7 +108,7 @@ impl<'t> Speaker<'t> {
     }
 
     /// The event's INSERT with its number, when its table carries numbers.
-    fn numbered(&mut self, event: &EventRef, statement: &Statement) -> Result<Option<Planned>, SqlFault> {
+    fn numbered(&mut self, event: &EventRef, statement: &Statement) -> Result<Option<PlannedStatement>, SqlFault> {
         let table = &*event.topic;
         let Some(auto_schema) = self.options.outbox_seq(table) else { return Ok(None) };
         let mut planned = self.planner.plan(statement.clone()).map_err(SqlFault::Rejected)?;
@@ -121,7 +120,7 @@ impl<'t> Speaker<'t> {
         Ok(Some(planned))
     }
 
-    fn speak(&mut self, sql: &str, args: &BindArgs) -> Result<(), SqlFault> {
+    fn execute_statement(&mut self, sql: &str, args: &BindArgs) -> Result<(), SqlFault> {
         let at = match self.at_hand.iter().position(|(text, _)| text == sql) {
             Some(at) => at,
             None => self.prepare(sql)?,
