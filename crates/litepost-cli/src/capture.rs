@@ -1,6 +1,6 @@
 //! Reports the captured tables whose change events are incomplete. Called by `status` and `doctor`. Invariant: only reads.
 
-use litepost_replicate::changes::{self, Lack};
+use litepost_replicate::changes::{self, IncompleteReason};
 use serde::Serialize;
 
 use crate::hints;
@@ -15,15 +15,15 @@ pub(crate) struct Incomplete {
     pub(crate) summary: String,
     pub(crate) next_step: String,
     #[serde(skip)]
-    pub(crate) lack: Lack,
+    pub(crate) lack: IncompleteReason,
 }
 
 /// A file that cannot be read is reported with its destinations.
 pub(crate) fn incomplete(file: &ReadOnly) -> Vec<Incomplete> {
     let lacks = file.connection().ok().flatten().and_then(|open| changes::lacks(open).ok()).unwrap_or_default();
-    let describe = |(table, lack): (String, Lack)| {
+    let describe = |(table, lack): (String, IncompleteReason)| {
         let database = file.location.to_string();
-        let next_step = if lack == Lack::Gap {
+        let next_step = if lack == IncompleteReason::Gap {
             let (table, database) = (hints::quoted(&table), hints::quoted(&database));
             harmless(&format!(
                 "send its rows again with `litepost migrate --snapshot {table} --database {database}`, or set \

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use litepost::connection::{self, AccessMode};
 use litepost::incarnation::{self, CopyStatus};
-use litepost_relay::replica::{self, Progress};
+use litepost_relay::replica::{self, ReplicaProgress};
 use litepost_relay::stores::Location;
 use litepost_store::status::DestinationCondition;
 
@@ -25,7 +25,7 @@ pub(crate) fn is_copy(file: &Path) -> bool {
 }
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
-pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
+pub(crate) fn unconsumed(database: &Location) -> Vec<ReplicaProgress> {
     let mut replicas = replica::progress(database.name()).unwrap_or_default();
     replicas.retain(|replica| !is_cut_over(database, replica));
     if !replicas.is_empty()
@@ -38,7 +38,7 @@ pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
 }
 
 /// Whether a cutover has made the replica's tables read-only, so that its triggers log nothing.
-pub(crate) fn is_cut_over(database: &Location, replica: &Progress) -> bool {
+pub(crate) fn is_cut_over(database: &Location, replica: &ReplicaProgress) -> bool {
     litepost_replicate::is_fenced(database.name(), &replica.destination).unwrap_or(false)
 }
 

@@ -7,7 +7,7 @@ pub(crate) mod sources;
 
 use litepost_core::Millis;
 use litepost_relay::config::OutboxFile;
-use litepost_relay::replica::{self, Progress, Summary};
+use litepost_relay::replica::{self, ReplicaProgress, ReplicaSummary};
 use litepost_relay::stores::Location;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, WaitReason, WaitingEvent, WaitingListPosition};
@@ -80,7 +80,7 @@ pub(crate) struct Row {
     pub(crate) phase: &'static str,
     /// The progress of a replica, summed over its files.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) replica: Option<Progress>,
+    pub(crate) replica: Option<ReplicaProgress>,
     /// Whether it is a replica whose cutover has made the source's tables read-only.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cut_over: bool,
@@ -104,7 +104,7 @@ impl Row {
         problem.merge_into(&mut self.assessed);
     }
 
-    fn add_replica(&mut self, location: &Location, summary: &Summary) {
+    fn add_replica(&mut self, location: &Location, summary: &ReplicaSummary) {
         self.cut_over = summary.is_cut_over;
         if self.replica.is_none() || summary.progress.copying {
             self.phase = summary.phase();

@@ -8,15 +8,21 @@ use std::sync::Once;
 use litepost::StoreError;
 use litepost::connection::{self, AccessMode};
 use litepost::schema::{self, SchemaState};
-use litepost_replicate::destination::Address;
-pub use litepost_replicate::{Error, Options, Progress, Replication, is_fenced};
+use litepost_replicate::destination::TargetAddress;
+pub use litepost_replicate::{Error, ReplicaProgress, Replication, ReplicationOptions, is_fenced};
 #[doc(hidden)]
-pub use litepost_replicate::{Summary, summaries as summaries_of};
+pub use litepost_replicate::{ReplicaSummary, summaries as summaries_of};
 
 use crate::relay::{DestinationConfig, OutboxConfig, SourceConfig};
 
+// Names from earlier releases.
+#[doc(hidden)]
+pub use self::ReplicaSummary as Summary;
+#[doc(no_inline)]
+pub use self::{ReplicaProgress as Progress, ReplicationOptions as Options};
+
 /// The progress of every replica that has triggers in `database`. Only reads.
-pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
+pub fn progress(database: &Path) -> Result<Vec<ReplicaProgress>, Error> {
     if !database.is_file() {
         return Ok(Vec::new());
     }
@@ -25,7 +31,7 @@ pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
 
 /// As [`progress`], with the rest of each replica's state.
 #[doc(hidden)]
-pub fn summaries(database: &Path) -> Result<Vec<Summary>, Error> {
+pub fn summaries(database: &Path) -> Result<Vec<ReplicaSummary>, Error> {
     if !database.is_file() {
         return Ok(Vec::new());
     }
@@ -34,7 +40,7 @@ pub fn summaries(database: &Path) -> Result<Vec<Summary>, Error> {
 
 /// The name of a replica that the user has not named. It depends on where the target is, and not on how to log in.
 #[must_use]
-pub fn default_name(target: &Address) -> String {
+pub fn default_name(target: &TargetAddress) -> String {
     let digest =
         ring::digest::digest(&ring::digest::SHA256, format!("{} {}", target.kind(), target.identity()).as_bytes());
     let short = digest.as_ref().iter().take(4).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));

@@ -19,21 +19,21 @@ use crate::Error;
 use crate::catalog::{rows, text};
 
 /// The application's schema, compared with the one that was seen last. Change capture and replicas share it.
-pub(crate) struct Audit {
+pub(crate) struct SchemaAudit {
     /// How often statements were unexplained, including now. A replica that has stored another number may have a gap.
     pub(crate) suspicions: i64,
-    /// See [`Audit::gaps`].
+    /// See [`SchemaAudit::gaps`].
     gaps: BTreeMap<String, i64>,
-    /// Whether [`renew_seal`] and [`Audit::save`] have nothing to do.
+    /// Whether [`renew_seal`] and [`SchemaAudit::save`] have nothing to do.
     pub(crate) is_saved: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Seen {
+struct StoredAudit {
     suspicions: i64,
     gaps: BTreeMap<String, i64>,
-    marks: evidence::Marks,
+    marks: evidence::AuditMarks,
     /// The highest rowid in `sqlite_schema`.
     newest: i64,
     /// The number of columns of each table; 0 for a virtual one.
@@ -45,20 +45,20 @@ struct Seen {
     rowids: BTreeMap<String, i64>,
 }
 
-impl Audit {
+impl SchemaAudit {
     /// Only reads. Needs a transaction.
     pub(crate) fn read(snapshot: &Connection) -> Result<Self, Error> {
         let setting = |name: &str| snapshot.query_row(READ_SETTING, [name], |row| text(row, 0)).optional();
         let Some((version, seen)) = setting(meta::SCHEMA_SEEN)?.zip(setting(meta::SCHEMA_SEEN_OBJECTS)?) else {
             return Ok(Self { suspicions: 0, gaps: BTreeMap::new(), is_saved: false });
         };
-        let seen: Seen = serde_json::from_str(&seen).unwrap_or_default();
+        let seen: StoredAudit = serde_json::from_str(&seen).unwrap_or_default();
         let statements = schema_version(snapshot)?.saturating_sub(version.parse().unwrap_or(0));
         if statements == 0 {
             return Ok(Self { suspicions: seen.suspicions, gaps: seen.gaps, is_saved: evidence::is_sealed(snapshot)? });
         }
         // A restore can lower the version.
-        let unexplained = u64::try_from(statements - seen.fewest_statements_to(&Seen::read(snapshot)?)).ok();
+        let unexplained = u64::try_from(statements - seen.fewest_statements_to(&StoredAudit::read(snapshot)?)).ok();
         let mut gaps = seen.gaps;
         for id in evidence::suspects(snapshot, &seen.marks, unexplained)? {
             *gaps.entry(id).or_default() += 1;
@@ -73,10 +73,10 @@ impl Audit {
         self.gaps.get(id).copied().unwrap_or(0)
     }
 
-    /// Stores the present schema. The caller's own changes since [`Audit::read`], in the same transaction, raise no suspicion.
+    /// Stores the present schema. The caller's own changes since [`SchemaAudit::read`], in the same transaction, raise no suspicion.
     pub(crate) fn save(self, tx: &Connection) -> Result<(), Error> {
         let Self { suspicions, gaps, .. } = self;
-        let seen = Seen { suspicions, gaps, marks: evidence::Marks::read(tx)?, ..Seen::read(tx)? };
+        let seen = StoredAudit { suspicions, gaps, marks: evidence::AuditMarks::read(tx)?, ..StoredAudit::read(tx)? };
         tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN_OBJECTS, serde_json::json!(seen).to_string()))?;
         tx.execute(SAVE_SETTING, (meta::SCHEMA_SEEN, schema_version(tx)?.to_string()))?;
         tx.execute(DELETE_SETTING, [meta::SCHEMA_UNSEEN_PRUNED])?;
@@ -84,7 +84,7 @@ impl Audit {
     }
 }
 
-impl Seen {
+impl StoredAudit {
     fn read(connection: &Connection) -> rusqlite::Result<Self> {
         let sql = "SELECT rowid, type, lower(name), lower(tbl_name), \
             iif(type = 'table' AND rootpage > 0, (SELECT count(*) FROM pragma_table_xinfo(s.name, 'main')), 0) \
@@ -169,9 +169,9 @@ mod tests {
     fn suspicions(sql: &str) -> Option<i64> {
         let connection = Connection::open_in_memory().unwrap();
         connection.execute_batch(SCHEMA).unwrap();
-        Audit::read(&connection).unwrap().save(&connection).unwrap();
+        SchemaAudit::read(&connection).unwrap().save(&connection).unwrap();
         connection.execute_batch(sql).ok()?;
-        Some(Audit::read(&connection).unwrap().suspicions)
+        Some(SchemaAudit::read(&connection).unwrap().suspicions)
     }
 
     #[test]

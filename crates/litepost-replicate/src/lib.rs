@@ -16,7 +16,7 @@
 //! replica then copies the table again. Tables that were written beside a schema change are also counted on both sides, because a unique
 //! index that came and went had no probe.
 //!
-//! Many sources can share PostgreSQL tables (`destination/shared/`). Each keeps its own replicator and ledger row, and `Layout` restricts
+//! Many sources can share PostgreSQL tables (`destination/shared/`). Each keeps its own replicator and ledger row, and `TableLayout` restricts
 //! every statement to its name. Columns are added in separate short transactions, and connections come from a pool.
 //!
 //! Beyond `max_backlog`, a relay moves the cursor of a replica that is not working. Pruning then leaves a gap, after which the replica copies
@@ -39,10 +39,15 @@ mod time_zones;
 #[doc(hidden)]
 pub use destination as target;
 pub use error::Error;
-pub use options::Options;
+pub use options::ReplicationOptions;
 pub use replica::{
-    Backlogs, Capture, Comparison, MaxBacklog, Member, OLD_SQLITE, Plan, PlannedTable, Progress, Replication,
-    Replicator, Selection, Summary, TOPIC, TableComparison, Uninstalled, claim_outbox, is_fenced, progress, remove,
-    stored_max_backlog, stored_options, stored_rounding, stored_time_zones, summaries, uninstall,
+    MaxBacklog, OLD_SQLITE, PlannedTable, ReplicaBacklogs, ReplicaComparison, ReplicaProgress, ReplicaSummary,
+    Replication, ReplicationPlan, Replicator, SchemaWatcher, SharedTableSource, TOPIC, TableComparison, TableSelection,
+    UninstallOutcome, claim_outbox, is_fenced, progress, remove, stored_max_backlog, stored_options, stored_rounding,
+    stored_time_zones, summaries, uninstall,
 };
 pub use time_zones::TimeZones;
+
+// Names from earlier releases.
+#[doc(no_inline)]
+pub use self::{ReplicaProgress as Progress, ReplicaSummary as Summary, ReplicationOptions as Options};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Which tables and columns are replicated, and how. Names are compared without regard to ASCII case, as in SQLite.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Options {
+pub struct ReplicationOptions {
     /// The tables to replicate; `None` for all, including those created later.
     pub tables: Option<Vec<String>>,
     /// Tables to leave out, and columns as `table.column`.
@@ -20,7 +20,7 @@ pub struct Options {
     pub drop_removed: bool,
 }
 
-impl Options {
+impl ReplicationOptions {
     /// Whether the table called `name` is selected and not excluded.
     pub(crate) fn takes(&self, name: &str) -> bool {
         let is_named = |other: &String| other.eq_ignore_ascii_case(name);

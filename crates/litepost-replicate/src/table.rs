@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A value exactly as SQLite stores it.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Value {
+pub enum SourceValue {
     /// NULL.
     Null,
     /// INTEGER.
@@ -18,10 +18,10 @@ pub enum Value {
 }
 
 /// One value for each of [`Table::columns`].
-pub type Row = Vec<Value>;
+pub type SourceRow = Vec<SourceValue>;
 
 /// One value for each column of [`Table::key`].
-pub type Key = Vec<Value>;
+pub type RowKey = Vec<SourceValue>;
 
 /// The column that holds the rowid of a table that has no other key. A target has it until the cutover.
 pub const ROWID_COLUMN: &str = "litepost_rowid";
@@ -32,7 +32,7 @@ pub(crate) const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
 /// What identifies the rows of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Identity {
+pub enum RowIdentity {
     /// Its primary key.
     #[default]
     PrimaryKey,
@@ -53,7 +53,7 @@ pub struct Table {
     pub key: Vec<usize>,
     /// Where the key comes from.
     #[serde(default)]
-    pub identity: Identity,
+    pub identity: RowIdentity,
     /// The collation of each key column in the primary key's index.
     pub key_collations: Vec<String>,
     /// Whether the key is an alias of the rowid, so that SQLite assigns it.
@@ -135,20 +135,20 @@ const NOW_IN_MILLIS: &str = "(julianday('now') - 2440587.5) * 86400000.0";
 impl Table {
     /// The primary key of `row`.
     #[must_use]
-    pub fn key_of(&self, row: &[Value]) -> Key {
+    pub fn key_of(&self, row: &[SourceValue]) -> RowKey {
         self.key.iter().map(|column| row[*column].clone()).collect()
     }
 
     /// Whether the key is the source's primary key, and so stays in the target after a cutover.
     #[must_use]
     pub fn has_primary_key(&self) -> bool {
-        self.identity == Identity::PrimaryKey
+        self.identity == RowIdentity::PrimaryKey
     }
 
     /// The quoted name by which the source knows a column.
     pub(crate) fn source_name(&self, column: usize) -> String {
         match &self.identity {
-            Identity::Rowid(name) if self.key == [column] => name.clone(),
+            RowIdentity::Rowid(name) if self.key == [column] => name.clone(),
             _ => crate::catalog::quote(&self.columns[column].name),
         }
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 use crate::catalog::{Catalog, column_part};
 
-/// Time zones by their IANA names. They are not among the `Options`, which programs build with literals.
+/// Time zones by their IANA names. They are not among the `ReplicationOptions`, which programs build with literals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

@@ -14,7 +14,7 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use litepost_relay::recurring::Recurring;
 use litepost_relay::relay::meter;
-use litepost_relay::replica::Progress;
+use litepost_relay::replica::ReplicaProgress;
 use litepost_store::breaker::BreakerState;
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -129,7 +129,7 @@ pub async fn measure(shown: &Shown) {
     set_recurring(shown).await;
     let pinned = pinned(shown).await;
     let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
-    let mut replicas = BTreeMap::<String, Progress>::new();
+    let mut replicas = BTreeMap::<String, ReplicaProgress>::new();
     for file in state::look_with_dead_letters(shown).await {
         set_file(&file);
         for replica in &file.replicas {
@@ -215,7 +215,7 @@ fn set_file(file: &Looked) {
     set("litepost_log_rows", float(status.tail.map_or(0, |tail| status.head.0 - tail.0 + 1)));
 }
 
-fn set_replica(replica: &Progress) {
+fn set_replica(replica: &ReplicaProgress) {
     let set =
         |metric: &'static str, value: f64| gauge!(metric, "destination" => replica.destination.clone()).set(value);
     set("litepost_replica_lag_seconds", float(replica.lag_ms) / 1_000.0);

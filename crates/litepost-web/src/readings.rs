@@ -23,7 +23,7 @@ use crate::state::Source;
 pub(crate) struct Reading {
     pub(crate) recorded: RecordedStatus,
     pub(crate) set_aside: AsideSummary,
-    pub(crate) replicas: Vec<replica::Summary>,
+    pub(crate) replicas: Vec<replica::ReplicaSummary>,
     /// Only if it was asked for, because it reads all dead letters.
     pub(crate) dead: Option<Vec<DeadCount>>,
 }

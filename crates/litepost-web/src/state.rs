@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost::connection::{self, AccessMode};
-use litepost_relay::replica::Progress;
+use litepost_relay::replica::ReplicaProgress;
 use litepost_relay::stores;
 use litepost_store::aside::AsideSummary;
 use litepost_store::clock::wall;
@@ -73,7 +73,7 @@ pub struct Admin {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Replica {
     #[serde(flatten)]
-    pub(crate) progress: Progress,
+    pub(crate) progress: ReplicaProgress,
     /// Whether a cutover has ended it; absent otherwise.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) cut_over: bool,

@@ -14,7 +14,7 @@ use litepost::connection::{self, AccessMode};
 use litepost::schema;
 use litepost_relay::config::{App, Purpose};
 use litepost_relay::stores::Location;
-use litepost_replicate::changes::Lack;
+use litepost_replicate::changes::IncompleteReason;
 use litepost_store::health::Severity;
 use litepost_store::lanes::DestinationFilter;
 use litepost_store::search::{SearchQuery, search};
@@ -125,7 +125,11 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         replicas(&mut chart, location, &place);
         let file = crate::store::ReadOnly::new(location.clone());
         for table in crate::capture::incomplete(&file) {
-            let level = if table.lack == (Lack::Snapshot { after_gap: false }) { Level::Fine } else { Level::Warning };
+            let level = if table.lack == (IncompleteReason::Snapshot { after_gap: false }) {
+                Level::Fine
+            } else {
+                Level::Warning
+            };
             chart.add("change events", level, table.summary, &table.next_step);
         }
         for table in unimported::find(&file) {

@@ -15,7 +15,7 @@ use litepost::limits::ByteLimit;
 use litepost::schema::RepairReport;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_replicate::changes::{self, Declaration, Report};
+use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport};
 use serde::Serialize;
 
 use crate::args::Where;
@@ -87,8 +87,8 @@ struct Done {
     max_pending: Option<i64>,
     #[serde(skip_serializing_if = "RepairReport::is_empty")]
     repair: RepairReport,
-    #[serde(skip_serializing_if = "Report::is_empty")]
-    changes: Report,
+    #[serde(skip_serializing_if = "CaptureReport::is_empty")]
+    changes: CaptureReport,
     /// The tables of which a snapshot was requested.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     snapshots: Vec<String>,
@@ -162,7 +162,7 @@ fn one(
     location: &Location,
     limit: Option<Limit>,
     bytes: &[(ByteLimit, Option<i64>)],
-    declaration: Option<&Declaration>,
+    declaration: Option<&CaptureDeclaration>,
     is_database: bool,
 ) -> Result<Done, Failure> {
     if command.views {
@@ -196,16 +196,18 @@ fn one(
     Ok(Done { changes, snapshots, ..done })
 }
 
-fn declares(declaration: &Declaration, table: &str) -> bool {
+fn declares(declaration: &CaptureDeclaration, table: &str) -> bool {
     declaration.tables.iter().any(|captured| captured.name.eq_ignore_ascii_case(table))
 }
 
-fn capture(path: &Path, declaration: Option<&Declaration>, remove: bool) -> Result<Report, Failure> {
+fn capture(path: &Path, declaration: Option<&CaptureDeclaration>, remove: bool) -> Result<CaptureReport, Failure> {
     let open = || connection::open(path, AccessMode::ReadWrite);
     let done = match declaration {
-        _ if remove => changes::remove(&mut open()?).map(|removed| Report { removed, ..Report::default() }),
+        _ if remove => {
+            changes::remove(&mut open()?).map(|removed| CaptureReport { removed, ..CaptureReport::default() })
+        }
         Some(declaration) => changes::apply(&mut open()?, declaration),
-        None => Ok(Report::default()),
+        None => Ok(CaptureReport::default()),
     };
     done.map_err(|error| Failure::user(error.to_string(), error.hint()))
 }
@@ -281,7 +283,7 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
         journal_mode: Some(journal_mode),
         max_pending: litepost::schema::max_pending(&connection)?,
         repair,
-        changes: Report::default(),
+        changes: CaptureReport::default(),
         snapshots: Vec::new(),
     })
 }

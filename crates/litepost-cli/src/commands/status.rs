@@ -13,7 +13,7 @@ use clap::Args;
 use litepost::sqloutbox::StuckReason;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::stores::Location;
-use litepost_replicate::changes::Lack;
+use litepost_replicate::changes::IncompleteReason;
 use litepost_store::status::{DestinationCondition, OutboxSize};
 
 use self::patterns::Patterns;
@@ -133,7 +133,8 @@ impl Notes {
 
     fn json(&self, rows: &[Row]) -> serde_json::Value {
         use serde_json::json;
-        let (gaps, unfinished): (Vec<_>, Vec<_>) = self.capture.iter().partition(|table| table.lack == Lack::Gap);
+        let (gaps, unfinished): (Vec<_>, Vec<_>) =
+            self.capture.iter().partition(|table| table.lack == IncompleteReason::Gap);
         let mut all = json!({ "destinations": rows });
         for (key, list) in [
             ("unserved", json!(self.unserved)),

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use litepost_relay::replica::Summary;
+use litepost_relay::replica::ReplicaSummary;
 use litepost_relay::stores::Location;
 use litepost_store::StoreError;
 use litepost_store::health::{HealthFinding, HealthProblem, Severity};
@@ -68,7 +68,7 @@ impl SourceRow {
         Self { database, name: None, phase: NOT_STARTED, pending_changes: 0, lag_ms: 0, problems }
     }
 
-    pub(super) fn add(&mut self, summary: &Summary) {
+    pub(super) fn add(&mut self, summary: &ReplicaSummary) {
         self.name = summary.member.as_ref().map(|member| member.tag.name.clone());
         (self.phase, self.pending_changes, self.lag_ms) =
             (summary.phase(), summary.progress.pending_changes, summary.progress.lag_ms);

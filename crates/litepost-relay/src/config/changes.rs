@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use litepost_replicate::changes::{Captured, Declaration};
+use litepost_replicate::changes::{CaptureDeclaration, DeclaredTable};
 use serde_json::json;
 
 use super::Config;
@@ -15,12 +15,12 @@ use super::values::{Kind, expected};
 
 /// The entries of `changes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes(pub(super) Vec<Captured>);
+pub struct Changes(pub(super) Vec<DeclaredTable>);
 
 impl Kind for Changes {
     fn read(node: &Node) -> Result<Self, String> {
         let Value::Array(items) = &node.value else { return expected(&Self::describe(), node) };
-        let mut tables: Vec<Captured> = Vec::new();
+        let mut tables: Vec<DeclaredTable> = Vec::new();
         for item in items {
             let table = table(item)?;
             if tables.iter().any(|other| other.name.eq_ignore_ascii_case(&table.name)) {
@@ -44,11 +44,11 @@ impl Kind for Changes {
     }
 }
 
-fn table(item: &Node) -> Result<Captured, String> {
+fn table(item: &Node) -> Result<DeclaredTable, String> {
     let Some(entries) = item.entries() else {
-        return Ok(Captured { name: text(item, "a table's name")?, ..Captured::default() });
+        return Ok(DeclaredTable { name: text(item, "a table's name")?, ..DeclaredTable::default() });
     };
-    let mut table = Captured::default();
+    let mut table = DeclaredTable::default();
     for entry in entries {
         let Some(node) = &entry.node else { continue };
         match (entry.key.as_str(), &node.value) {
@@ -95,7 +95,7 @@ pub(super) fn check(spec: &AppSpec, problems: &mut Vec<Problem>) {
 impl Config {
     /// The tables whose changes are captured, by database, for [`crate::relay::UnroutedRetention::set_changes`].
     #[must_use]
-    pub fn changes(&self) -> HashMap<PathBuf, Declaration> {
+    pub fn changes(&self) -> HashMap<PathBuf, CaptureDeclaration> {
         let mut all = HashMap::new();
         for app in self.apps.iter().filter(|app| matches!(app.outbox, Outbox::Database(_)) && app.postgres.is_none()) {
             let tables = app.changes.changes.as_ref().map_or(&[][..], |given| &given.value.0);
@@ -109,7 +109,7 @@ impl Config {
                 let stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
                 let database = app.pattern.as_ref().map_or(stem, |pattern| pattern.name_of(&file.path));
                 let tables = tables.to_vec();
-                all.entry(file.path).or_insert(Declaration {
+                all.entry(file.path).or_insert(CaptureDeclaration {
                     app: app.name.clone(),
                     database,
                     tables,

@@ -9,7 +9,7 @@ mod values;
 use std::sync::Arc;
 
 use litepost::location::PathPattern;
-use litepost_replicate::{Options, Replication};
+use litepost_replicate::{Replication, ReplicationOptions};
 
 pub(super) use self::kinds::{KINDS, is_kind};
 pub(super) use self::values::{ColumnTypes, ColumnZones, Columns, TableNames, ZoneName};
@@ -40,7 +40,7 @@ pub struct Replica {
     /// The database whose tables are replicated, or a pattern; see [`Replica::sources`].
     pub database: std::path::PathBuf,
     /// Which tables and columns are replicated.
-    pub options: Options,
+    pub options: ReplicationOptions,
     /// The operations on it; `None` if the configuration was loaded without its connections.
     pub replication: Option<Replication>,
     /// The column that names each row's source, if many share the target's tables.
@@ -202,8 +202,8 @@ fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static Sin
     found
 }
 
-fn options(keys: &ReplicaKeys) -> Options {
-    Options {
+fn options(keys: &ReplicaKeys) -> ReplicationOptions {
+    ReplicationOptions {
         tables: keys.tables.as_ref().map(|given| given.value.0.clone()),
         exclude: keys.exclude.iter().flat_map(|given| given.value.0.iter().cloned()).collect(),
         types: keys.types.iter().flat_map(|given| given.value.0.iter().cloned()).collect(),

@@ -5,7 +5,7 @@
 use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
 use litepost_engine::extra::OnCopy;
-use litepost_replicate::changes::Format;
+use litepost_replicate::changes::ChangeFormat;
 use serde_json::json;
 
 use super::reader::{Node, Value};
@@ -80,7 +80,7 @@ words!(
     Ordering,
     [("strict", Ordering::Strict), ("key", Ordering::Key), (KEYED, Ordering::Key), ("none", Ordering::None)]
 );
-words!(Format, [("sqlite", Format::Sqlite), ("debezium", Format::Debezium)]);
+words!(ChangeFormat, [("sqlite", ChangeFormat::Sqlite), ("debezium", ChangeFormat::Debezium)]);
 words!(OnCopy, [("stop", OnCopy::Stop), ("continue", OnCopy::Continue), ("new", OnCopy::New)]);
 words!(OnDead, [("continue", OnDead::Continue), ("hold", OnDead::Hold)]);
 words!(Dedupe, [("ledger", Dedupe::Ledger), ("outbox_seq", Dedupe::OutboxSeq), ("none", Dedupe::None)]);

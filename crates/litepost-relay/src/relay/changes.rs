@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost::connection::{self, AccessMode};
 use litepost_replicate::Error;
-use litepost_replicate::changes::snapshot::{self, Step};
-use litepost_replicate::changes::{self, Declaration, Follower, Report};
+use litepost_replicate::changes::snapshot::{self, SnapshotStepOutcome};
+use litepost_replicate::changes::{self, CaptureDeclaration, CaptureReport, SchemaFollower};
 
 use super::connection::{FileConnection, SchemaMark};
 use super::unrouted::UnroutedRetention;
@@ -18,22 +18,22 @@ const BUSY_TIMEOUT_MS: u32 = 1_000;
 
 /// The declaration that was last applied to a file, and the schema that it was checked against. Outlives a turn.
 #[derive(Clone, Default)]
-pub(super) struct AppliedChanges(Arc<Mutex<Option<(Declaration, SchemaMark)>>>);
+pub(super) struct AppliedChanges(Arc<Mutex<Option<(CaptureDeclaration, SchemaMark)>>>);
 
 impl AppliedChanges {
     /// Whether a closed file must be opened although it has no events: a rebuilt table or a requested snapshot produces none.
-    pub(super) fn is_outdated(&self, opened: &mut FileConnection, declaration: Option<Declaration>) -> bool {
+    pub(super) fn is_outdated(&self, opened: &mut FileConnection, declaration: Option<CaptureDeclaration>) -> bool {
         let Some(declaration) = declaration.filter(|declaration| !declaration.tables.is_empty()) else { return false };
         let (is_known, connection) = (self.covers(&declaration, &opened.schema), opened.store.connection());
         (!is_known && changes::is_applied(connection, &declaration).is_ok_and(|is_applied| !is_applied))
             || snapshot::unfinished(connection).is_ok_and(|tables| !tables.is_empty())
     }
 
-    fn covers(&self, declaration: &Declaration, schema: &SchemaMark) -> bool {
+    fn covers(&self, declaration: &CaptureDeclaration, schema: &SchemaMark) -> bool {
         self.lock().as_ref().is_some_and(|applied| applied.0 == *declaration && applied.1 == *schema)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(Declaration, SchemaMark)>> {
+    fn lock(&self) -> MutexGuard<'_, Option<(CaptureDeclaration, SchemaMark)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -42,7 +42,7 @@ pub(super) struct ChangeCapture {
     path: PathBuf,
     settings: UnroutedRetention,
     applied: AppliedChanges,
-    declaration: Option<Declaration>,
+    declaration: Option<CaptureDeclaration>,
     state: State,
     last_error: String,
 }
@@ -51,7 +51,7 @@ enum State {
     Unopened,
     /// An earlier turn has applied the declaration, so no connection is needed until the schema changes.
     Applied,
-    Following(Box<Follower>),
+    Following(Box<SchemaFollower>),
     /// Nothing is declared and nothing is left to remove, so no connection is kept.
     Unused,
 }
@@ -89,19 +89,19 @@ impl ChangeCapture {
     }
 
     /// Appends the next rows of an unfinished snapshot.
-    pub(super) fn continue_snapshot(&mut self, opened: &mut FileConnection) -> Result<Step, Error> {
+    pub(super) fn continue_snapshot(&mut self, opened: &mut FileConnection) -> Result<SnapshotStepOutcome, Error> {
         if matches!(self.state, State::Applied) && !snapshot::unfinished(opened.store.connection())?.is_empty() {
             self.state = State::Unopened;
             self.poll(opened);
         }
         match &mut self.state {
             State::Following(follower) => follower.continue_snapshot(),
-            State::Unopened | State::Applied | State::Unused => Ok(Step::Idle),
+            State::Unopened | State::Applied | State::Unused => Ok(SnapshotStepOutcome::Idle),
         }
     }
 
-    fn follow(&mut self, opened: &FileConnection) -> Result<Report, Error> {
-        let Some(declaration) = &self.declaration else { return Ok(Report::default()) };
+    fn follow(&mut self, opened: &FileConnection) -> Result<CaptureReport, Error> {
+        let Some(declaration) = &self.declaration else { return Ok(CaptureReport::default()) };
         if matches!(self.state, State::Applied) && opened.store.schema_version()? != opened.schema.version {
             self.state = State::Unopened;
         }
@@ -109,9 +109,9 @@ impl ChangeCapture {
             let connection = connection::ConnectionOptions::new(AccessMode::ReadWrite)
                 .busy_timeout_ms(BUSY_TIMEOUT_MS)
                 .open(&self.path)?;
-            self.state = State::Following(Box::new(Follower::new(connection, declaration.clone())));
+            self.state = State::Following(Box::new(SchemaFollower::new(connection, declaration.clone())));
         }
-        let State::Following(follower) = &mut self.state else { return Ok(Report::default()) };
+        let State::Following(follower) = &mut self.state else { return Ok(CaptureReport::default()) };
         let report = follower.poll()?;
         if !self.applied.covers(declaration, &opened.schema) {
             *self.applied.lock() = Some((declaration.clone(), opened.schema.clone()));
@@ -122,7 +122,7 @@ impl ChangeCapture {
         Ok(report)
     }
 
-    fn log(&self, report: &Report) {
+    fn log(&self, report: &CaptureReport) {
         let database = self.path.display();
         for table in &report.installed {
             tracing::info!(%database, %table, "capturing changes");

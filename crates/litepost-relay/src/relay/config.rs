@@ -6,7 +6,7 @@ use std::sync::Arc;
 use litepost::lanes::{RetentionPolicy, StartPosition};
 use litepost_engine::DestinationConfig;
 use litepost_engine::extra::{ExtraSettings, OnCopy};
-use litepost_replicate::changes::Declaration;
+use litepost_replicate::changes::CaptureDeclaration;
 
 use super::Stored;
 use crate::recurring::Recurring;
@@ -183,6 +183,6 @@ impl OutboxConfig {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LiveSettings {
     pub(crate) stored: Stored,
-    pub(crate) changes: Option<Declaration>,
+    pub(crate) changes: Option<CaptureDeclaration>,
     pub(crate) recurring: Vec<Recurring>,
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost_engine::{Dispatcher, DrainOutcome, LaneReport, WriterHandle};
-use litepost_replicate::changes::snapshot::Step;
+use litepost_replicate::changes::snapshot::SnapshotStepOutcome;
 use tokio_util::sync::CancellationToken;
 
 use super::sqlite::SqliteLanes;
@@ -33,7 +33,7 @@ impl Snapshots {
         let mut last_error = String::new();
         while !self.stop.is_cancelled() {
             let (_, end) = self.write().await;
-            let pause = if matches!(end, Ok(Step::Waiting(_))) { RETRY_EVERY } else { CHECK_EVERY };
+            let pause = if matches!(end, Ok(SnapshotStepOutcome::Waiting(_))) { RETRY_EVERY } else { CHECK_EVERY };
             let error = end.err().unwrap_or_default();
             if !error.is_empty() && error != last_error {
                 tracing::warn!(database = %self.path.display(), %error, "cannot write a snapshot; retrying");
@@ -52,9 +52,11 @@ impl Snapshots {
                 lanes.drain_again(|_| true).await;
             }
             match end {
-                Ok(Step::Idle) => return,
+                Ok(SnapshotStepOutcome::Idle) => return,
                 Ok(_) if has_appended && !self.stop.is_cancelled() && lanes.reports().iter().all(is_drained) => {}
-                Ok(Step::Waiting(table)) => break format!("the snapshot of the table {table} is unfinished"),
+                Ok(SnapshotStepOutcome::Waiting(table)) => {
+                    break format!("the snapshot of the table {table} is unfinished");
+                }
                 Ok(_) => break "a snapshot is unfinished".to_owned(),
                 Err(error) => break format!("cannot write a snapshot: {error}"),
             }
@@ -65,7 +67,7 @@ impl Snapshots {
     }
 
     /// Appends chunks for as long as it can. Returns whether there were any, and the step that ended it.
-    async fn write(&self) -> (bool, Result<Step, String>) {
+    async fn write(&self) -> (bool, Result<SnapshotStepOutcome, String>) {
         let mut has_appended = false;
         loop {
             let began = clock::instant();
@@ -74,8 +76,8 @@ impl Snapshots {
                 Err(error) => Err(error),
             };
             match &step {
-                Ok(Step::Appended) => {}
-                Ok(Step::Completed(table)) => {
+                Ok(SnapshotStepOutcome::Appended) => {}
+                Ok(SnapshotStepOutcome::Completed(table)) => {
                     tracing::info!(database = %self.path.display(), %table, "wrote the table's snapshot to the outbox");
                 }
                 _ => return (has_appended, step),

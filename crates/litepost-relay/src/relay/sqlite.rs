@@ -198,7 +198,7 @@ impl SqliteLanes {
         self.changes.poll(&self.opened)
     }
 
-    pub(super) fn continue_snapshot(&mut self) -> Result<snapshot::Step, litepost_replicate::Error> {
+    pub(super) fn continue_snapshot(&mut self) -> Result<snapshot::SnapshotStepOutcome, litepost_replicate::Error> {
         self.changes.continue_snapshot(&mut self.opened)
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
-use litepost_replicate::changes::Declaration;
+use litepost_replicate::changes::CaptureDeclaration;
 
 use super::config::{LiveSettings, Unpacked};
 
@@ -24,7 +24,7 @@ struct Values {
     configured: HashMap<PathBuf, LiveSettings>,
     keep_ms: Option<HashMap<PathBuf, Option<i64>>>,
     limits: Option<Vec<(PathBuf, ByteLimit, Option<i64>)>>,
-    changes: Option<HashMap<PathBuf, Declaration>>,
+    changes: Option<HashMap<PathBuf, CaptureDeclaration>>,
 }
 
 impl UnroutedRetention {
@@ -42,7 +42,7 @@ impl UnroutedRetention {
 
     /// Replaces the tables whose changes become events. A file without an entry keeps the triggers that it has.
     /// [`crate::config::Config::changes`] returns those of a configuration.
-    pub fn set_changes(&self, by_file: HashMap<PathBuf, Declaration>) {
+    pub fn set_changes(&self, by_file: HashMap<PathBuf, CaptureDeclaration>) {
         self.values().changes = Some(by_file);
     }
 
@@ -56,7 +56,7 @@ impl UnroutedRetention {
             sources.iter().map(|source| (source.outbox.path.clone(), source.live.clone())).collect();
     }
 
-    pub(super) fn changes(&self, path: &Path) -> Option<Declaration> {
+    pub(super) fn changes(&self, path: &Path) -> Option<CaptureDeclaration> {
         let values = self.values();
         match &values.changes {
             Some(by_file) => by_file.get(path).cloned(),
@@ -91,7 +91,7 @@ impl UnroutedRetention {
     }
 }
 
-pub(super) type FileSettings = (Stored, Option<Declaration>);
+pub(super) type FileSettings = (Stored, Option<CaptureDeclaration>);
 
 /// The settings that a relay stores in an outbox. What is absent is left as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use litepost::limits::ByteLimit;
 use litepost::locate::DestinationFilter;
 use litepost_core::{BreakerPolicy, LaneAssignment, PipelineConfig, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
-use litepost_replicate::changes::Declaration;
+use litepost_replicate::changes::CaptureDeclaration;
 
 use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
 use crate::relay::{self, Carried, DestinationConfig, LiveSettings, RelayConfig, SourceConfig, Stored};
@@ -95,7 +95,7 @@ fn needs_prompt_saves(config: &Config, file: &OutboxFile) -> bool {
         || config.apps.iter().any(|app| app.name == file.app && waits(app))
 }
 
-fn source(config: &Config, file: &OutboxFile, changes: Option<Declaration>) -> SourceConfig {
+fn source(config: &Config, file: &OutboxFile, changes: Option<CaptureDeclaration>) -> SourceConfig {
     let mut destinations: Vec<_> =
         file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy)).collect();
     if file.location().file().is_some() && !needs_prompt_saves(config, file) {

@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{self, literal, quote, rows, text};
-use crate::table::{Identity, Index, Table};
+use crate::table::{Index, RowIdentity, Table};
 use crate::{Error, changes};
 
 /// A trigger that does nothing, and is created after those of change events. One that is put back follows it in
@@ -23,25 +23,25 @@ const EVENTS_MAX: i64 = 500_000;
 
 /// What is remembered from one audit to the next.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Marks {
+pub(super) struct AuditMarks {
     /// The rowid of [`SEAL`], if it had its gap.
     seal: Option<i64>,
     /// The end of the log.
     head: i64,
 }
 
-impl Marks {
+impl AuditMarks {
     pub(super) fn read(connection: &Connection) -> Result<Self, Error> {
-        let order = Order::read(connection)?;
+        let order = SchemaObjectOrder::read(connection)?;
         let has_log = !order.newest.is_empty() && connection.table_exists(Some("main"), "litepost_outbox")?;
         let head = if has_log { litepost::operate::head(connection)?.0 } else { 0 };
         Ok(Self { seal: order.seal.filter(|_| order.has_gap), head })
     }
 }
 
-/// The places of objects in `sqlite_schema`, as rowids.
+/// The rowids of objects in `sqlite_schema`.
 #[derive(Default)]
-struct Order {
+struct SchemaObjectOrder {
     seal: Option<i64>,
     has_gap: bool,
     triggers: Vec<i64>,
@@ -50,7 +50,7 @@ struct Order {
     indexes: BTreeMap<String, i64>,
 }
 
-impl Order {
+impl SchemaObjectOrder {
     fn read(connection: &Connection) -> rusqlite::Result<Self> {
         let sql = "SELECT rowid, type, name FROM main.sqlite_master ORDER BY rowid";
         let (mut order, mut previous) = (Self::default(), 0);
@@ -72,13 +72,13 @@ impl Order {
 
 /// Whether the seal is in place, or is not needed.
 pub(super) fn is_sealed(connection: &Connection) -> rusqlite::Result<bool> {
-    Order::read(connection).map(|order| order.has_gap || order.newest.is_empty())
+    SchemaObjectOrder::read(connection).map(|order| order.has_gap || order.newest.is_empty())
 }
 
 /// Makes the seal the newest object, or drops it if no table is captured. Needs the transaction that saves the audit.
 pub(crate) fn renew_seal(tx: &Connection) -> rusqlite::Result<()> {
     tx.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{SEAL}"))?;
-    if Order::read(tx)?.newest.is_empty() {
+    if SchemaObjectOrder::read(tx)?.newest.is_empty() {
         return Ok(());
     }
     let (gap, rest) = ("litepost_change_gap", "AFTER UPDATE OF name ON litepost_meta BEGIN SELECT 0; END");
@@ -86,8 +86,12 @@ pub(crate) fn renew_seal(tx: &Connection) -> rusqlite::Result<()> {
 }
 
 /// The tables that may have changed without events since `then`. `unexplained` is `None` if the statements cannot be counted.
-pub(super) fn suspects(snapshot: &Connection, then: &Marks, unexplained: Option<u64>) -> Result<Vec<String>, Error> {
-    let order = Order::read(snapshot)?;
+pub(super) fn suspects(
+    snapshot: &Connection,
+    then: &AuditMarks,
+    unexplained: Option<u64>,
+) -> Result<Vec<String>, Error> {
+    let order = SchemaObjectOrder::read(snapshot)?;
     if order.newest.is_empty() || matches!(unexplained, Some(0 | 1)) {
         return Ok(Vec::new());
     }
@@ -95,9 +99,9 @@ pub(super) fn suspects(snapshot: &Connection, then: &Marks, unexplained: Option<
     let (Some(seal), Some(unexplained), true) = (order.seal, unexplained, has_log) else {
         return Ok(order.newest.into_keys().collect());
     };
-    let (now, catalog) = (Marks::read(snapshot)?, catalog::read(snapshot)?);
+    let (now, catalog) = (AuditMarks::read(snapshot)?, catalog::read(snapshot)?);
     let has_moved = now.seal.is_none() || now.seal != then.seal;
-    let writes = Writes::read(snapshot, if then.head <= now.head { then.head } else { 0 })?;
+    let writes = RowWriteCounts::read(snapshot, if then.head <= now.head { then.head } else { 0 })?;
     // A column can also be added under another name, and renamed once the old one is gone.
     let may_be_renamed = unexplained >= 3;
     let mut suspects = Vec::new();
@@ -137,7 +141,7 @@ pub(super) fn suspects(snapshot: &Connection, then: &Marks, unexplained: Option<
 
 /// The last stored column and the SQL for its default, if it can be dropped and added again while the table has rows.
 pub(crate) fn replaceable_column(table: &Table) -> Option<(usize, String)> {
-    let stored = &table.columns[..table.columns.len() - usize::from(matches!(table.identity, Identity::Rowid(_)))];
+    let stored = &table.columns[..table.columns.len() - usize::from(matches!(table.identity, RowIdentity::Rowid(_)))];
     let (last, column) = stored.iter().enumerate().rfind(|(_, column)| column.generated.is_none())?;
     let default = column.default.as_deref().map_or_else(|| "NULL".to_owned(), catalog::default_sql);
     let is_refused =
@@ -188,9 +192,9 @@ fn may_be_reset(
 
 /// The number of row writes after the position `after`, by topic. `None` if the log is too long to count them, or was pruned
 /// since the migration.
-struct Writes(Option<Vec<(String, i64)>>);
+struct RowWriteCounts(Option<Vec<(String, i64)>>);
 
-impl Writes {
+impl RowWriteCounts {
     fn read(snapshot: &Connection, after: i64) -> rusqlite::Result<Self> {
         if snapshot.prepare(READ_SETTING)?.exists([meta::SCHEMA_UNSEEN_PRUNED])? {
             return Ok(Self(None));

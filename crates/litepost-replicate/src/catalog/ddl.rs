@@ -1,6 +1,6 @@
 //! What the pragmas do not report, taken from `CREATE` statements.
 
-use super::tokens::{self, Kind, Token};
+use super::tokens::{self, DdlTokenKind, Token};
 
 #[derive(Default)]
 pub(super) struct TableText {
@@ -67,7 +67,9 @@ pub(super) fn index(sql: &str) -> IndexText {
 fn sorted_expression<'t, 'a>(part: &'t [Token<'a>]) -> &'t [Token<'a>] {
     let part = match part {
         // After an operator, `asc` and `desc` are columns.
-        [.., before, order] if (order.is("ASC") || order.is("DESC")) && !matches!(before.kind, Kind::Symbol) => {
+        [.., before, order]
+            if (order.is("ASC") || order.is("DESC")) && !matches!(before.kind, DdlTokenKind::Symbol) =>
+        {
             &part[..part.len() - 1]
         }
         _ => part,

@@ -2,14 +2,14 @@
 
 use super::select::names;
 use super::{is_own_collation, quote};
-use crate::Options;
-use crate::table::{Column, Identity, Index, IndexPart, ROWID_COLUMN, Table};
+use crate::ReplicationOptions;
+use crate::table::{Column, Index, IndexPart, ROWID_COLUMN, RowIdentity, Table};
 
 /// The unique index that suits best as a key, and its columns. Those that may hold NULL come last.
 ///
 /// Only integers, text and BLOBs qualify, because a target restricts the types of other keys, and such a type would
 /// outlast the cutover. A column that one of the `replicas` excludes or gives a type does not qualify either.
-pub(crate) fn best_index<'a>(table: &'a Table, replicas: &[Options]) -> Option<(&'a Index, Vec<usize>)> {
+pub(crate) fn best_index<'a>(table: &'a Table, replicas: &[ReplicationOptions]) -> Option<(&'a Index, Vec<usize>)> {
     let qualifies = |column: &Column| {
         let declared = column.declared.to_ascii_uppercase();
         let mut paths = replicas.iter().flat_map(|options| options.exclude.iter().chain(options.types.keys()));
@@ -34,7 +34,7 @@ pub(crate) fn best_index<'a>(table: &'a Table, replicas: &[Options]) -> Option<(
 /// `table` with the result of [`best_index`] as its key.
 pub(crate) fn by_index(table: &Table, index: &Index, key: Vec<usize>) -> Table {
     let key_collations = index.parts.iter().map(|part| part.collation.clone()).collect();
-    Table { key, key_collations, identity: Identity::UniqueIndex, ..table.clone() }
+    Table { key, key_collations, identity: RowIdentity::UniqueIndex, ..table.clone() }
 }
 
 /// `table` with a UNIQUE constraint in place of its primary key.
@@ -56,7 +56,7 @@ pub(crate) fn without_key(mut table: Table) -> Table {
 /// `table` with its rowid as a further column and as its key. `None` if its columns have taken the names for that.
 pub(crate) fn by_rowid(mut table: Table) -> Option<Table> {
     let is_free = !table.columns.iter().any(|column| column.name.eq_ignore_ascii_case(ROWID_COLUMN));
-    table.identity = Identity::Rowid(table.rowid_name().filter(|_| is_free)?.to_owned());
+    table.identity = RowIdentity::Rowid(table.rowid_name().filter(|_| is_free)?.to_owned());
     (table.key, table.key_collations) = (vec![table.columns.len()], vec!["BINARY".to_owned()]);
     table.columns.push(Column {
         name: ROWID_COLUMN.to_owned(),

@@ -15,7 +15,7 @@ pub use read::read;
 pub(crate) use read::{rows, text};
 pub(crate) use select::column_part;
 pub use select::{select, select_existing};
-use tokens::{Kind, Token};
+use tokens::{DdlTokenKind, Token};
 
 /// The application's tables, sorted by name. Views and the tables of SQLite and litepost are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct Catalog {
     /// The tables that can be captured.
     pub tables: Vec<Table>,
     /// The others.
-    pub skipped: Vec<Skipped>,
+    pub skipped: Vec<SkippedTable>,
     /// Those of the others that only lack a primary key. Replication gives them another key.
     pub keyless: Vec<Table>,
 }
@@ -41,7 +41,7 @@ pub(crate) fn is_own_collation(name: &str) -> bool {
 
 /// A table that cannot be captured.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Skipped {
+pub struct SkippedTable {
     /// Its name.
     pub name: String,
     /// Why not, such as "it is a virtual table".
@@ -75,7 +75,7 @@ pub fn columns_used(table: &Table, expression: &str) -> Vec<usize> {
 /// `expression` without the table and schema names before its columns.
 pub(crate) fn unqualified(expression: &str) -> String {
     fn render(tokens: &[Token<'_>], sql: &str) -> String {
-        let is_name = |at: usize| tokens.get(at).is_some_and(|token| !matches!(token.kind, Kind::Literal));
+        let is_name = |at: usize| tokens.get(at).is_some_and(|token| !matches!(token.kind, DdlTokenKind::Literal));
         let is_dot = |at: usize| is_name(at + 1) && tokens[at].text == ".";
         let mut text = String::new();
         let mut is_column = false;
@@ -105,7 +105,7 @@ pub(crate) fn unqualified(expression: &str) -> String {
 /// The name that `expression` consists of, if it is nothing else.
 pub(crate) fn sole_name(expression: &str) -> Option<String> {
     match tokens::scan(expression).as_slice() {
-        [token] if matches!(token.kind, Kind::Word | Kind::Quoted) => Some(token.name()),
+        [token] if matches!(token.kind, DdlTokenKind::Word | DdlTokenKind::Quoted) => Some(token.name()),
         _ => None,
     }
 }
@@ -125,16 +125,16 @@ fn collect_names(tokens: &[Token<'_>], names: &mut Vec<String>) {
         let is_function_or_table = tokens.get(at + 1).is_some_and(|next| next.group().is_some() || next.text == ".");
         let is_collation_or_type = previous.is_some_and(|word| word.is("COLLATE") || word.is("AS"));
         let is_name = match &token.kind {
-            Kind::Group(inner) => {
+            DdlTokenKind::Group(inner) => {
                 collect_names(inner, names);
                 false
             }
-            Kind::Word => !["AND", "OR", "NOT", "NULL", "IS", "IN", "CASE", "WHEN", "THEN", "ELSE"]
+            DdlTokenKind::Word => !["AND", "OR", "NOT", "NULL", "IS", "IN", "CASE", "WHEN", "THEN", "ELSE"]
                 .iter()
                 .any(|word| token.is(word)),
-            Kind::Quoted => true,
-            Kind::String => previous.is_some_and(|dot| dot.text == "."),
-            Kind::Literal | Kind::Symbol => false,
+            DdlTokenKind::Quoted => true,
+            DdlTokenKind::String => previous.is_some_and(|dot| dot.text == "."),
+            DdlTokenKind::Literal | DdlTokenKind::Symbol => false,
         };
         if is_name && !is_function_or_table && !is_collation_or_type {
             names.push(token.name());

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Params, Row};
 
-use super::{Catalog, SHADOW, Skipped, ddl, quote};
+use super::{Catalog, SHADOW, SkippedTable, ddl, quote};
 use crate::Error;
-use crate::table::{Column, ForeignKey, Identity, Index, IndexPart, Table};
+use crate::table::{Column, ForeignKey, Index, IndexPart, RowIdentity, Table};
 
 /// The `CREATE` statements of tables and indexes, by name.
-type Statements = BTreeMap<String, String>;
+type CreateStatements = BTreeMap<String, String>;
 
-struct Listed {
+struct TableListRow {
     name: String,
     kind: String,
     without_rowid: bool,
@@ -24,12 +24,12 @@ struct Listed {
 pub fn read(connection: &Connection) -> Result<Catalog, Error> {
     let _snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction()).transpose()?;
     let sql = "SELECT name, sql FROM main.sqlite_master WHERE type IN ('table', 'index') AND sql IS NOT NULL";
-    let statements: Statements =
+    let statements: CreateStatements =
         rows(connection, sql, (), |row| Ok((text(row, 0)?, text(row, 1)?)))?.into_iter().collect();
     let sql =
         "SELECT name, type, wr, strict FROM pragma_table_list WHERE schema = 'main' AND type <> 'view' ORDER BY name";
     let listed = rows(connection, sql, (), |row| {
-        Ok(Listed { name: text(row, 0)?, kind: text(row, 1)?, without_rowid: row.get(2)?, strict: row.get(3)? })
+        Ok(TableListRow { name: text(row, 0)?, kind: text(row, 1)?, without_rowid: row.get(2)?, strict: row.get(3)? })
     })?;
     let loaded = rows(connection, "SELECT lower(name) FROM pragma_module_list", (), |row| text(row, 0))?;
     let foreign: Vec<(String, String)> = (listed.iter().filter(|entry| entry.kind == "virtual"))
@@ -59,7 +59,7 @@ pub fn read(connection: &Connection) -> Result<Catalog, Error> {
                 continue;
             }
         };
-        catalog.skipped.push(Skipped { name: entry.name.clone(), reason: reason.to_owned() });
+        catalog.skipped.push(SkippedTable { name: entry.name.clone(), reason: reason.to_owned() });
     }
     resolve_parents(&mut catalog.tables);
     catalog.keyless = catalog.tables.extract_if(.., |table| table.key.is_empty()).collect();
@@ -79,7 +79,7 @@ fn is_shadow(name: &str, owner: &str, module: &str) -> bool {
     known.contains(&suffix.trim_end_matches(|c: char| c.is_ascii_digit()))
 }
 
-fn table(connection: &Connection, entry: &Listed, statements: &Statements) -> rusqlite::Result<Table> {
+fn table(connection: &Connection, entry: &TableListRow, statements: &CreateStatements) -> rusqlite::Result<Table> {
     let written = ddl::table(statement(statements, &entry.name));
     let mut texts = written.columns.into_iter();
     let sql = r#"SELECT name, type, "notnull", dflt_value, pk FROM pragma_table_xinfo(?1, 'main') ORDER BY cid"#;
@@ -105,7 +105,7 @@ fn table(connection: &Connection, entry: &Listed, statements: &Statements) -> ru
         name: entry.name.clone(),
         columns,
         key: Vec::new(),
-        identity: Identity::PrimaryKey,
+        identity: RowIdentity::PrimaryKey,
         key_collations: Vec::new(),
         key_is_rowid: false,
         without_rowid: entry.without_rowid,
@@ -144,7 +144,12 @@ fn set_key(table: &mut Table, index: Index) {
     }
 }
 
-fn index(connection: &Connection, name: String, unique: bool, statements: &Statements) -> rusqlite::Result<Index> {
+fn index(
+    connection: &Connection,
+    name: String,
+    unique: bool,
+    statements: &CreateStatements,
+) -> rusqlite::Result<Index> {
     let written = ddl::index(statement(statements, &name));
     let mut texts = written.parts.into_iter();
     let sql = r#"SELECT cid >= 0, name, coll, "desc" FROM pragma_index_xinfo(?1, 'main') WHERE "key" ORDER BY seqno"#;
@@ -203,7 +208,7 @@ fn resolve_parents(tables: &mut [Table]) {
     }
 }
 
-fn statement<'a>(statements: &'a Statements, name: &str) -> &'a str {
+fn statement<'a>(statements: &'a CreateStatements, name: &str) -> &'a str {
     statements.get(name).map_or("", String::as_str)
 }
 

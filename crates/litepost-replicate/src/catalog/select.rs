@@ -1,8 +1,8 @@
 //! Applies a user's choice of tables, columns and types to a catalog.
 
-use super::{Catalog, SHADOW, Skipped, columns_used};
+use super::{Catalog, SHADOW, SkippedTable, columns_used};
 use crate::table::{Column, Table};
-use crate::{Error, Options};
+use crate::{Error, ReplicationOptions};
 
 /// The chosen tables, without their excluded columns and with their target types.
 ///
@@ -10,7 +10,7 @@ use crate::{Error, Options};
 /// becomes an ordinary one. A removed unique index still evicts rows, so probes need the table of the whole catalog.
 ///
 /// A name that matches nothing is an error.
-pub fn select(catalog: &Catalog, options: &Options) -> Result<Catalog, Error> {
+pub fn select(catalog: &Catalog, options: &ReplicationOptions) -> Result<Catalog, Error> {
     let excluded_tables = options.exclude.iter().filter(|path| !path.contains('.'));
     for name in options.tables.iter().flatten().chain(excluded_tables) {
         if !catalog.has(name) {
@@ -37,7 +37,7 @@ pub fn select(catalog: &Catalog, options: &Options) -> Result<Catalog, Error> {
 }
 
 /// Like [`select`], but ignores names that match nothing, as happens during and after a migration.
-pub fn select_existing(catalog: &Catalog, options: &Options) -> Result<Catalog, Error> {
+pub fn select_existing(catalog: &Catalog, options: &ReplicationOptions) -> Result<Catalog, Error> {
     let chosen = catalog.tables.iter().filter(|table| options.takes(&table.name));
     let mut tables = chosen.map(|table| narrow(table, options)).collect::<Result<Vec<_>, _>>()?;
     for child in 0..tables.len() {
@@ -49,7 +49,7 @@ pub fn select_existing(catalog: &Catalog, options: &Options) -> Result<Catalog, 
         });
         tables[child].foreign_keys = keys;
     }
-    let follows_owner = |skipped: &Skipped| {
+    let follows_owner = |skipped: &SkippedTable| {
         let name = skipped.name.to_ascii_lowercase();
         let owns = |path: &String| name.starts_with(&format!("{}_", path.to_ascii_lowercase()));
         skipped.reason == SHADOW && options.exclude.iter().any(owns)
@@ -58,7 +58,7 @@ pub fn select_existing(catalog: &Catalog, options: &Options) -> Result<Catalog, 
     Ok(Catalog { tables, skipped: skipped.cloned().collect(), keyless: Vec::new() })
 }
 
-fn narrow(whole: &Table, options: &Options) -> Result<Table, Error> {
+fn narrow(whole: &Table, options: &ReplicationOptions) -> Result<Table, Error> {
     let is_excluded = |column: &Column| {
         let is_key = whole.key.iter().any(|at| whole.columns[*at].name == column.name);
         let excludes =

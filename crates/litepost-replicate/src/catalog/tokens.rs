@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use litepost_sql::dialect::lexer::{self, TokenKind};
 
-pub(super) enum Kind<'a> {
+pub(super) enum DdlTokenKind<'a> {
     /// A keyword or a bare name.
     Word,
     /// A name in quotes, backticks or brackets.
@@ -21,19 +21,19 @@ pub(super) enum Kind<'a> {
 }
 
 pub(super) struct Token<'a> {
-    pub(super) kind: Kind<'a>,
+    pub(super) kind: DdlTokenKind<'a>,
     pub(super) text: &'a str,
     span: Range<usize>,
 }
 
 impl<'a> Token<'a> {
     pub(super) fn is(&self, keyword: &str) -> bool {
-        matches!(self.kind, Kind::Word) && self.text.eq_ignore_ascii_case(keyword)
+        matches!(self.kind, DdlTokenKind::Word) && self.text.eq_ignore_ascii_case(keyword)
     }
 
     pub(super) fn group(&self) -> Option<&[Token<'a>]> {
         match &self.kind {
-            Kind::Group(inner) => Some(inner),
+            DdlTokenKind::Group(inner) => Some(inner),
             _ => None,
         }
     }
@@ -66,14 +66,14 @@ pub(super) fn scan(sql: &str) -> Vec<Token<'_>> {
             }
             TokenKind::Symbol if text == ")" => {
                 let Some((opened, outer)) = open.pop() else { continue };
-                (Kind::Group(std::mem::replace(&mut tokens, outer)), opened)
+                (DdlTokenKind::Group(std::mem::replace(&mut tokens, outer)), opened)
             }
-            TokenKind::Text if tokens.pop_if(is_blob_prefix).is_some() => (Kind::Literal, start - 1),
-            TokenKind::Text => (Kind::String, start),
-            TokenKind::Word => (Kind::Word, start),
-            TokenKind::Name => (Kind::Quoted, start),
-            TokenKind::Number => (Kind::Literal, start),
-            _ => (Kind::Symbol, start),
+            TokenKind::Text if tokens.pop_if(is_blob_prefix).is_some() => (DdlTokenKind::Literal, start - 1),
+            TokenKind::Text => (DdlTokenKind::String, start),
+            TokenKind::Word => (DdlTokenKind::Word, start),
+            TokenKind::Name => (DdlTokenKind::Quoted, start),
+            TokenKind::Number => (DdlTokenKind::Literal, start),
+            _ => (DdlTokenKind::Symbol, start),
         };
         tokens.push(Token { kind, text: &sql[start..end], span: start..end });
     }

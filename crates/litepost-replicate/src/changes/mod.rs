@@ -12,22 +12,22 @@ use litepost::StoreError;
 use litepost::schema::SchemaState;
 use rusqlite::Connection;
 
-use crate::audit::{self, Audit};
+use crate::audit::{self, SchemaAudit};
 use crate::{Error, catalog};
-use plan::Plan;
+use plan::CapturePlan;
 pub(crate) use triggers::id_of;
 
 /// The tables that one app captures in a database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Declaration {
+pub struct CaptureDeclaration {
     /// The app's name. It removes only the capture that was installed under this name.
     pub app: String,
     /// The name of the database in events.
     pub database: String,
     /// The tables.
-    pub tables: Vec<Captured>,
+    pub tables: Vec<DeclaredTable>,
     /// The form of their events.
-    pub format: Format,
+    pub format: ChangeFormat,
     /// Whether a snapshot follows every interruption of capture.
     pub snapshots_after_gap: bool,
 }
@@ -35,7 +35,7 @@ pub struct Declaration {
 /// The form of change events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Format {
+pub enum ChangeFormat {
     /// Values as SQLite stores them, and notices on the table's topic.
     #[default]
     Sqlite,
@@ -46,7 +46,7 @@ pub enum Format {
 
 /// A table whose changes become events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Captured {
+pub struct DeclaredTable {
     /// Its name, without regard to ASCII case.
     pub name: String,
     /// The topic of its events; `app.table` by default.
@@ -55,9 +55,9 @@ pub struct Captured {
     pub exclude: Vec<String>,
 }
 
-/// What was done, and what the user must know.
+/// The triggers that were changed, with warnings and errors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Report {
+pub struct CaptureReport {
     /// The tables whose triggers were created or replaced.
     pub installed: Vec<String>,
     /// The tables that are no longer declared.
@@ -68,7 +68,7 @@ pub struct Report {
     pub errors: Vec<String>,
 }
 
-impl Report {
+impl CaptureReport {
     /// Whether there is nothing to tell.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -76,9 +76,8 @@ impl Report {
     }
 }
 
-/// What is being asked for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Goal {
+enum CaptureGoal {
     /// The database is to match the declaration.
     Apply,
     /// The declaration was applied before; only what has been disturbed since is to be restored.
@@ -86,19 +85,19 @@ enum Goal {
 }
 
 /// Makes the database match `declaration`. Writes nothing if it already does.
-pub fn apply(connection: &mut Connection, declaration: &Declaration) -> Result<Report, Error> {
-    carry_out(connection, declaration, Goal::Apply)
+pub fn apply(connection: &mut Connection, declaration: &CaptureDeclaration) -> Result<CaptureReport, Error> {
+    carry_out(connection, declaration, CaptureGoal::Apply)
 }
 
 /// Whether [`apply`] would write nothing.
-pub fn is_applied(connection: &mut Connection, declaration: &Declaration) -> Result<bool, Error> {
-    Ok(preview(connection, declaration, Goal::Apply)?.is_empty())
+pub fn is_applied(connection: &mut Connection, declaration: &CaptureDeclaration) -> Result<bool, Error> {
+    Ok(preview(connection, declaration, CaptureGoal::Apply)?.is_empty())
 }
 
 /// Removes the capture of every table, whichever app declared it, and returns their names. Events stay in the log.
 pub fn remove(connection: &mut Connection) -> Result<Vec<String>, Error> {
     let transaction = litepost::write_lock::begin(connection)?;
-    let removed = Plan::remove_all(&transaction)?.execute(&transaction)?.removed;
+    let removed = CapturePlan::remove_all(&transaction)?.execute(&transaction)?.removed;
     transaction.commit()?;
     Ok(removed)
 }
@@ -106,7 +105,7 @@ pub fn remove(connection: &mut Connection) -> Result<Vec<String>, Error> {
 /// Why the consumers of a table's events may not have its present rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Lack {
+pub enum IncompleteReason {
     /// The triggers must be repaired.
     Interrupted,
     /// A snapshot is unfinished.
@@ -118,7 +117,7 @@ pub enum Lack {
     Gap,
 }
 
-impl Lack {
+impl IncompleteReason {
     /// A sentence about the table `name`.
     #[must_use]
     pub fn describe(self, name: &str) -> String {
@@ -131,7 +130,7 @@ impl Lack {
 }
 
 /// The captured tables whose events are incomplete, in lower case. Only reads.
-pub fn lacks(connection: &Connection) -> Result<Vec<(String, Lack)>, Error> {
+pub fn lacks(connection: &Connection) -> Result<Vec<(String, IncompleteReason)>, Error> {
     let _snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction()).transpose()?;
     if !connection.table_exists(Some("main"), "litepost_meta")? {
         return Ok(Vec::new());
@@ -141,15 +140,15 @@ pub fn lacks(connection: &Connection) -> Result<Vec<(String, Lack)>, Error> {
         return Ok(lacks);
     }
     let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
-    let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
+    let (audit, snapshots) = (SchemaAudit::read(connection)?, snapshot::unfinished(connection)?);
     for (id, record) in records {
         let fingerprint = catalog.table(&id).map(|table| state::fingerprint(table, &triggers));
         if fingerprint != record.fingerprint || (fingerprint.is_some() && record.gaps != audit.gaps(&id)) {
-            lacks.push((id, Lack::Interrupted));
+            lacks.push((id, IncompleteReason::Interrupted));
         } else if fingerprint.is_some() && snapshots.contains(&id) {
-            lacks.push((id, Lack::Snapshot { after_gap: record.needs_snapshot }));
+            lacks.push((id, IncompleteReason::Snapshot { after_gap: record.needs_snapshot }));
         } else if record.needs_snapshot {
-            lacks.push((id, Lack::Gap));
+            lacks.push((id, IncompleteReason::Gap));
         }
     }
     Ok(lacks)
@@ -157,7 +156,11 @@ pub fn lacks(connection: &Connection) -> Result<Vec<(String, Lack)>, Error> {
 
 /// Describes the events that a relay has yet to append: snapshots, and notices of interrupted capture. Only reads.
 pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
-    Ok(lacks(connection)?.iter().filter(|(_, lack)| *lack != Lack::Gap).map(|(id, lack)| lack.describe(id)).collect())
+    Ok(lacks(connection)?
+        .iter()
+        .filter(|(_, lack)| *lack != IncompleteReason::Gap)
+        .map(|(id, lack)| lack.describe(id))
+        .collect())
 }
 
 /// Fails while there is [`unfinished`] work, which a cutover would abandon.
@@ -180,26 +183,26 @@ pub fn require_finished(connection: &Connection) -> Result<(), Error> {
 /// After the first poll it only repairs, so that two relays with different declarations do not undo each other's work
 /// in an endless loop.
 #[derive(Debug)]
-pub struct Follower {
+pub struct SchemaFollower {
     connection: Connection,
-    declaration: Declaration,
+    declaration: CaptureDeclaration,
     /// The schema version at the last successful poll.
     seen: Option<i64>,
 }
 
-impl Follower {
+impl SchemaFollower {
     /// Takes a connection that can write.
     #[must_use]
-    pub fn new(connection: Connection, declaration: Declaration) -> Self {
+    pub fn new(connection: Connection, declaration: CaptureDeclaration) -> Self {
         Self { connection, declaration, seen: None }
     }
 
     /// Costs one PRAGMA unless the schema has changed. After an error, the next poll tries again.
-    pub fn poll(&mut self) -> Result<Report, Error> {
+    pub fn poll(&mut self) -> Result<CaptureReport, Error> {
         let version = audit::schema_version(&self.connection)?;
         let report = match self.seen {
-            Some(seen) if seen == version => Report::default(),
-            Some(_) => carry_out(&mut self.connection, &self.declaration, Goal::Restore)?,
+            Some(seen) if seen == version => CaptureReport::default(),
+            Some(_) => carry_out(&mut self.connection, &self.declaration, CaptureGoal::Restore)?,
             None => apply(&mut self.connection, &self.declaration)?,
         };
         self.seen = Some(version);
@@ -207,24 +210,32 @@ impl Follower {
     }
 
     /// Appends the next rows of an unfinished snapshot. Costs one query if there is none.
-    pub fn continue_snapshot(&mut self) -> Result<snapshot::Step, Error> {
+    pub fn continue_snapshot(&mut self) -> Result<snapshot::SnapshotStepOutcome, Error> {
         snapshot::step(&mut self.connection, &self.declaration)
     }
 }
 
-fn carry_out(connection: &mut Connection, declaration: &Declaration, goal: Goal) -> Result<Report, Error> {
+fn carry_out(
+    connection: &mut Connection,
+    declaration: &CaptureDeclaration,
+    goal: CaptureGoal,
+) -> Result<CaptureReport, Error> {
     let plan = preview(connection, declaration, goal)?;
     if plan.is_empty() {
         return Ok(plan.report);
     }
     let transaction = litepost::write_lock::begin(connection)?;
-    let report = Plan::new(&transaction, declaration, goal)?.execute(&transaction)?;
+    let report = CapturePlan::new(&transaction, declaration, goal)?.execute(&transaction)?;
     transaction.commit()?;
     Ok(report)
 }
 
 /// Plans without the write lock, and fails if the outbox could not take the events.
-fn preview(connection: &mut Connection, declaration: &Declaration, goal: Goal) -> Result<Plan, Error> {
+fn preview(
+    connection: &mut Connection,
+    declaration: &CaptureDeclaration,
+    goal: CaptureGoal,
+) -> Result<CapturePlan, Error> {
     let snapshot = connection.transaction()?;
     if !declaration.tables.is_empty() {
         litepost::schema::require_known(&snapshot)?;
@@ -234,5 +245,5 @@ fn preview(connection: &mut Connection, declaration: &Declaration, goal: Goal) -
             return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());
         }
     }
-    Plan::new(&snapshot, declaration, goal)
+    CapturePlan::new(&snapshot, declaration, goal)
 }

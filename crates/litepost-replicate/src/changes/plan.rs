@@ -4,69 +4,73 @@ use std::collections::BTreeSet;
 
 use rusqlite::Connection;
 
-use super::state::{self, Record, Trigger};
-use super::triggers::{self, Capture, Stream};
-use super::{Captured, Declaration, Format, Goal, Report, snapshot};
+use super::state::{self, CaptureRecord, InstalledTrigger};
+use super::triggers::{self, CaptureTriggerBuilder, ChangeStream};
+use super::{CaptureDeclaration, CaptureGoal, CaptureReport, ChangeFormat, DeclaredTable, snapshot};
 use crate::Error;
-use crate::audit::{self, Audit};
+use crate::audit::{self, SchemaAudit};
 use crate::catalog::{self, Catalog, quote};
 use crate::table::Table;
 
 #[derive(Default)]
-pub(super) struct Plan {
-    steps: Vec<Step>,
+pub(super) struct CapturePlan {
+    steps: Vec<CapturePlanStep>,
     /// Whether the audit must be saved even without a step, so that harmless schema changes do not add up to a suspicion.
     saves_audit: bool,
-    pub(super) report: Report,
+    pub(super) report: CaptureReport,
 }
 
 /// Replaces the triggers and the record of one table.
 #[derive(Default)]
-struct Step {
+struct CapturePlanStep {
     /// The table's name in lower case.
     id: String,
     statements: Vec<String>,
-    record: Option<Record>,
+    record: Option<CaptureRecord>,
     /// The table, if it is captured afterwards.
     table: Option<Table>,
     starts_snapshot: bool,
 }
 
-/// What a plan is made from.
-struct Facts<'a> {
+struct CapturePlanInputs<'a> {
     connection: &'a Connection,
-    declaration: &'a Declaration,
-    goal: Goal,
+    declaration: &'a CaptureDeclaration,
+    goal: CaptureGoal,
     catalog: Catalog,
-    triggers: Vec<Trigger>,
-    audit: Audit,
+    triggers: Vec<InstalledTrigger>,
+    audit: SchemaAudit,
     /// The tables whose snapshot is unfinished.
     snapshots: Vec<String>,
     is_utf16: bool,
 }
 
-impl Plan {
-    pub(super) fn new(connection: &Connection, declaration: &Declaration, goal: Goal) -> Result<Self, Error> {
+impl CapturePlan {
+    pub(super) fn new(
+        connection: &Connection,
+        declaration: &CaptureDeclaration,
+        goal: CaptureGoal,
+    ) -> Result<Self, Error> {
         let mut plan = Self::default();
         let mut records = state::records(connection)?;
         if !declaration.tables.is_empty() {
             let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
-            let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
+            let (audit, snapshots) = (SchemaAudit::read(connection)?, snapshot::unfinished(connection)?);
             let is_utf16 = state::is_utf16(connection)?;
-            let facts = Facts { connection, declaration, goal, catalog, triggers, audit, snapshots, is_utf16 };
+            let facts =
+                CapturePlanInputs { connection, declaration, goal, catalog, triggers, audit, snapshots, is_utf16 };
             plan.saves_audit = !facts.audit.is_saved;
             for captured in &declaration.tables {
                 let record = records.remove(&captured.name.to_ascii_lowercase());
-                let mut findings = Report::default();
+                let mut findings = CaptureReport::default();
                 let step = facts.step(captured, record, &mut findings);
-                if step.is_some() || goal == Goal::Apply {
+                if step.is_some() || goal == CaptureGoal::Apply {
                     plan.report.warnings.extend(findings.warnings);
                     plan.report.errors.extend(findings.errors);
                 }
                 plan.steps.extend(step);
             }
         }
-        if goal == Goal::Apply {
+        if goal == CaptureGoal::Apply {
             plan.remove(records.into_iter().filter(|(_, record)| record.app == declaration.app).map(|(id, _)| id));
         }
         Ok(plan)
@@ -86,7 +90,7 @@ impl Plan {
     fn remove(&mut self, ids: impl Iterator<Item = String>) {
         for id in ids {
             self.report.removed.push(id.clone());
-            self.steps.push(Step { id, ..Step::default() });
+            self.steps.push(CapturePlanStep { id, ..CapturePlanStep::default() });
         }
     }
 
@@ -95,8 +99,8 @@ impl Plan {
     }
 
     /// Needs the write transaction in which the plan was made.
-    pub(super) fn execute(mut self, connection: &Connection) -> Result<Report, Error> {
-        let audit = Audit::read(connection)?;
+    pub(super) fn execute(mut self, connection: &Connection) -> Result<CaptureReport, Error> {
+        let audit = SchemaAudit::read(connection)?;
         // All are dropped first: the triggers of a renamed table must not count in the fingerprint under its new name.
         for name in self.steps.iter().flat_map(|step| triggers::names(&step.id)) {
             connection.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{}", quote(&name)))?;
@@ -124,29 +128,34 @@ impl Plan {
     }
 }
 
-impl Facts<'_> {
+impl CapturePlanInputs<'_> {
     /// What has to change for one declared table.
-    fn step(&self, captured: &Captured, record: Option<Record>, report: &mut Report) -> Option<Step> {
+    fn step(
+        &self,
+        captured: &DeclaredTable,
+        record: Option<CaptureRecord>,
+        report: &mut CaptureReport,
+    ) -> Option<CapturePlanStep> {
         let (id, app) = (captured.name.to_ascii_lowercase(), self.declaration.app.clone());
-        let stream = Stream { declaration: self.declaration, captured };
+        let stream = ChangeStream { declaration: self.declaration, captured };
         let own: Vec<&str> =
             (self.triggers.iter().filter(|trigger| triggers::id_of(&trigger.name) == Some(id.as_str())))
                 .map(|trigger| trigger.sql.as_str())
                 .collect();
-        let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
-        let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
-        let Record { columns: before, fingerprint, gaps, mut needs_snapshot, .. } = record.unwrap_or_default();
+        let is_new = record.is_none() && own.is_empty() && self.goal == CaptureGoal::Apply;
+        let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == CaptureGoal::Restore);
+        let CaptureRecord { columns: before, fingerprint, gaps, mut needs_snapshot, .. } = record.unwrap_or_default();
 
         let found = self.table(&captured.name, report);
         let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
         else {
             let statements = fingerprint.iter().map(|_| stream.gap("capture_stopped")).collect();
-            let record = Some(Record { app, columns: before, ..Record::default() });
-            return (fingerprint.is_some() || !is_recorded).then_some(Step {
+            let record = Some(CaptureRecord { app, columns: before, ..CaptureRecord::default() });
+            return (fingerprint.is_some() || !is_recorded).then_some(CapturePlanStep {
                 id,
                 statements,
                 record,
-                ..Step::default()
+                ..CapturePlanStep::default()
             });
         };
         for trigger in
@@ -157,15 +166,17 @@ impl Facts<'_> {
                 trigger.name, table.name
             ));
         }
-        let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
+        let mut statements =
+            CaptureTriggerBuilder { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
         let is_same = fingerprint == Some(state::fingerprint(table, &self.triggers));
         let is_intact = is_same && gaps == self.audit.gaps(&id);
         let (is_automatic, is_underway) = (self.declaration.snapshots_after_gap, self.snapshots.contains(&id));
         let is_due = needs_snapshot && is_automatic && !is_underway;
-        if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements && !is_due)) {
+        if is_intact && (self.goal == CaptureGoal::Restore || (is_recorded && own == statements && !is_due)) {
             return None;
         }
-        let mut starts_snapshot = self.declaration.format == Format::Debezium && before.is_empty() && own.is_empty();
+        let mut starts_snapshot =
+            self.declaration.format == ChangeFormat::Debezium && before.is_empty() && own.is_empty();
         if !is_intact && !is_new && !starts_snapshot {
             let (reason, cause) = match fingerprint {
                 None => ("capture_resumed", "was not captured for a while"),
@@ -182,8 +193,8 @@ impl Facts<'_> {
         }
         starts_snapshot |= is_due;
         let columns = columns.into_iter().map(str::to_owned).collect();
-        let record = Record { app, columns, fingerprint: None, gaps: self.audit.gaps(&id), needs_snapshot };
-        Some(Step { id, statements, record: Some(record), table: Some(table.clone()), starts_snapshot })
+        let record = CaptureRecord { app, columns, fingerprint: None, gaps: self.audit.gaps(&id), needs_snapshot };
+        Some(CapturePlanStep { id, statements, record: Some(record), table: Some(table.clone()), starts_snapshot })
     }
 
     fn is_empty(&self, table: &Table) -> bool {
@@ -191,7 +202,7 @@ impl Facts<'_> {
         any_row.and_then(|mut any_row| any_row.exists([])).is_ok_and(|exists| !exists)
     }
 
-    fn table(&self, name: &str, report: &mut Report) -> Option<&Table> {
+    fn table(&self, name: &str, report: &mut CaptureReport) -> Option<&Table> {
         let table = self.catalog.table(name);
         if let Some(skipped) = self.catalog.skipped.iter().find(|skipped| skipped.name.eq_ignore_ascii_case(name)) {
             report.errors.push(format!("cannot capture changes of the table {name}: {}", skipped.reason));
@@ -212,7 +223,12 @@ fn gap_warning(table: &str, cause: &str, starts_snapshot: bool) -> String {
 ///
 /// An excluded name that matches nothing may be misspelled, or belong to a renamed column. No further column is
 /// captured then, because any of them could be the one that must not leave the database.
-fn columns<'a>(table: &'a Table, captured: &Captured, before: &[String], report: &mut Report) -> Option<Vec<&'a str>> {
+fn columns<'a>(
+    table: &'a Table,
+    captured: &DeclaredTable,
+    before: &[String],
+    report: &mut CaptureReport,
+) -> Option<Vec<&'a str>> {
     let is_in = |names: &[String], name: &str| names.iter().any(|other| other.eq_ignore_ascii_case(name));
     let is_unknown = |name: &&String| !table.columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
     let unknown = captured.exclude.iter().find(is_unknown);

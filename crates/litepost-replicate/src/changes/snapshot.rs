@@ -9,8 +9,8 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension as _, params_from_iter};
 use serde::{Deserialize, Serialize};
 
-use super::triggers::{Capture, Stream};
-use super::{Captured, Declaration, state};
+use super::triggers::{CaptureTriggerBuilder, ChangeStream};
+use super::{CaptureDeclaration, DeclaredTable, state};
 use crate::Error;
 use crate::audit::schema_version;
 use crate::catalog::{self, quote, rows, text};
@@ -23,7 +23,7 @@ const CHUNK_BYTES: i64 = 1 << 20;
 /// The result of one attempt to continue the snapshots of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Step {
+pub enum SnapshotStepOutcome {
     /// No snapshot is unfinished.
     Idle,
     /// Events were appended, and the table has more rows.
@@ -36,7 +36,7 @@ pub enum Step {
 
 /// An unfinished snapshot, stored in `litepost_meta` as `snapshot:TABLE`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Position {
+struct SnapshotPosition {
     /// The end of the log when the snapshot was scheduled; `None` if no consumer can have rows yet.
     since: Option<i64>,
     /// The table's fingerprint when `after` was read. After a migration, the snapshot starts again.
@@ -114,7 +114,7 @@ fn schedule(connection: &Connection, table: &Table, fingerprint: String, since: 
     let (keys, order) = (list(key, |name, _| name.to_owned()), order(key, "DESC"));
     let sql = format!("SELECT {keys} FROM main.{} AS NEW ORDER BY {order} LIMIT 1", quote(&table.name));
     let until = connection.query_row(&sql, [], |row| values_at(row, 0, key.len())).optional()?.unwrap_or_default();
-    let position = Position { since, fingerprint, until: Some(until), ..Position::default() };
+    let position = SnapshotPosition { since, fingerprint, until: Some(until), ..SnapshotPosition::default() };
     Ok(store(connection, &table.name.to_ascii_lowercase(), Some(&position))?)
 }
 
@@ -127,21 +127,28 @@ pub(super) fn cancel(connection: &Connection, id: &str) -> rusqlite::Result<()> 
 }
 
 /// Appends the next chunk of one of the declared tables.
-pub(super) fn step(connection: &mut Connection, declaration: &Declaration) -> Result<Step, Error> {
+pub(super) fn step(
+    connection: &mut Connection,
+    declaration: &CaptureDeclaration,
+) -> Result<SnapshotStepOutcome, Error> {
     let unfinished = unfinished(connection)?;
-    let mut step = Step::Idle;
+    let mut step = SnapshotStepOutcome::Idle;
     for captured in declaration.tables.iter().filter(|table| unfinished.contains(&table.name.to_ascii_lowercase())) {
         match step_table(connection, declaration, captured)? {
-            Step::Idle => {}
-            waiting @ Step::Waiting(_) => step = waiting,
+            SnapshotStepOutcome::Idle => {}
+            waiting @ SnapshotStepOutcome::Waiting(_) => step = waiting,
             progress => return Ok(progress),
         }
     }
     Ok(step)
 }
 
-fn step_table(connection: &mut Connection, declaration: &Declaration, captured: &Captured) -> Result<Step, Error> {
-    let (id, waiting) = (captured.name.to_ascii_lowercase(), Step::Waiting(captured.name.clone()));
+fn step_table(
+    connection: &mut Connection,
+    declaration: &CaptureDeclaration,
+    captured: &DeclaredTable,
+) -> Result<SnapshotStepOutcome, Error> {
+    let (id, waiting) = (captured.name.to_ascii_lowercase(), SnapshotStepOutcome::Waiting(captured.name.clone()));
     // The catalog is read without the write lock, because a large one takes long.
     let reading = connection.transaction()?;
     if room(&reading)?.is_none() {
@@ -158,22 +165,23 @@ fn step_table(connection: &mut Connection, declaration: &Declaration, captured: 
     }
 
     let transaction = litepost::write_lock::begin(connection)?;
-    let Some(mut position) = load(&transaction, &id)? else { return Ok(Step::Idle) };
+    let Some(mut position) = load(&transaction, &id)? else { return Ok(SnapshotStepOutcome::Idle) };
     let is_current = schema_version(&transaction)? == version;
     let Some(room) = room(&transaction)?.filter(|_| is_current) else { return Ok(waiting) };
     if position.fingerprint != fingerprint {
-        position = Position { since: position.since, fingerprint, ..Position::default() };
+        position = SnapshotPosition { since: position.since, fingerprint, ..SnapshotPosition::default() };
     }
     if let Some(rowid) = position.after.get_mut(table.key.len()).filter(|_| position.version != version) {
         // The rows that share the last key are sent again.
         *rowid = KeyValue::Null;
     }
     let columns: Vec<&str> = record.columns.iter().map(String::as_str).collect();
-    let stream = Stream { declaration, captured };
-    let last = append(&transaction, &Capture { stream, table, columns: &columns, is_utf16 }, &position, room)?;
+    let stream = ChangeStream { declaration, captured };
+    let last =
+        append(&transaction, &CaptureTriggerBuilder { stream, table, columns: &columns, is_utf16 }, &position, room)?;
     let step = if let Some(after) = last {
-        store(&transaction, &id, Some(&Position { after, version, ..position }))?;
-        Step::Appended
+        store(&transaction, &id, Some(&SnapshotPosition { after, version, ..position }))?;
+        SnapshotStepOutcome::Appended
     } else {
         if let Some(since) = position.since {
             transaction.execute_batch(&stream.snapshot_completed(since))?;
@@ -181,9 +189,9 @@ fn step_table(connection: &mut Connection, declaration: &Declaration, captured: 
         cancel(&transaction, &id)?;
         // An interruption starts the snapshot again, so this one began after the last of them.
         if let Some(record) = state::records(&transaction)?.remove(&id).filter(|record| record.needs_snapshot) {
-            state::store(&transaction, &id, Some(&state::Record { needs_snapshot: false, ..record }))?;
+            state::store(&transaction, &id, Some(&state::CaptureRecord { needs_snapshot: false, ..record }))?;
         }
-        Step::Completed(captured.name.clone())
+        SnapshotStepOutcome::Completed(captured.name.clone())
     };
     transaction.commit()?;
     Ok(step)
@@ -198,8 +206,8 @@ fn room(connection: &Connection) -> Result<Option<(i64, i64)>, Error> {
 /// Appends the rows after `position`. Returns the last one's key, or `None` at the end of the table.
 fn append(
     connection: &Connection,
-    capture: &Capture<'_>,
-    position: &Position,
+    capture: &CaptureTriggerBuilder<'_>,
+    position: &SnapshotPosition,
     (mut events, mut bytes): (i64, i64),
 ) -> Result<Option<Vec<KeyValue>>, Error> {
     let (table, after) = (capture.table, &position.after);
@@ -273,11 +281,11 @@ fn range_after(columns: &[SortColumn], after: &[KeyValue], equal: usize) -> Stri
 }
 
 /// A damaged position starts the snapshot again.
-fn load(connection: &Connection, id: &str) -> rusqlite::Result<Option<Position>> {
+fn load(connection: &Connection, id: &str) -> rusqlite::Result<Option<SnapshotPosition>> {
     let stored = connection.query_row(READ_SETTING, [meta::snapshot(id)], |row| text(row, 0)).optional()?;
     Ok(stored.map(|json| serde_json::from_str(&json).unwrap_or_default()))
 }
 
-fn store(connection: &Connection, id: &str, position: Option<&Position>) -> rusqlite::Result<()> {
+fn store(connection: &Connection, id: &str, position: Option<&SnapshotPosition>) -> rusqlite::Result<()> {
     state::put(connection, &meta::snapshot(id), position)
 }

@@ -13,7 +13,7 @@ use crate::table::Table;
 
 /// The record of one declared table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct CaptureRecord {
     pub(super) app: String,
     /// The columns in its events; empty if it was never captured.
     pub(super) columns: Vec<String>,
@@ -28,12 +28,12 @@ pub(super) struct Record {
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.
-pub(super) fn records(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Record>> {
+pub(super) fn records(connection: &Connection) -> rusqlite::Result<BTreeMap<String, CaptureRecord>> {
     let read = |row: &rusqlite::Row<'_>| Ok((text(row, 0)?, serde_json::from_str(&text(row, 1)?).unwrap_or_default()));
     Ok(rows(connection, LIST_SETTINGS, [meta::changes("")], read)?.into_iter().collect())
 }
 
-pub(super) fn store(connection: &Connection, id: &str, record: Option<&Record>) -> rusqlite::Result<()> {
+pub(super) fn store(connection: &Connection, id: &str, record: Option<&CaptureRecord>) -> rusqlite::Result<()> {
     put(connection, &meta::changes(id), record)
 }
 
@@ -49,27 +49,29 @@ pub(super) fn is_utf16(connection: &Connection) -> rusqlite::Result<bool> {
     connection.pragma_query_value(None, "encoding", |row| Ok(text(row, 0)? != "UTF-8"))
 }
 
-pub(super) struct Trigger {
+pub(super) struct InstalledTrigger {
     pub(super) name: String,
     pub(super) table: String,
     pub(super) sql: String,
 }
 
-impl Trigger {
+impl InstalledTrigger {
     pub(super) fn is_on(&self, table: &Table) -> bool {
         self.table.eq_ignore_ascii_case(&table.name)
     }
 }
 
 /// The triggers of the application and of change events, oldest first. SQLite runs the newest first.
-pub(super) fn triggers(connection: &Connection) -> rusqlite::Result<Vec<Trigger>> {
+pub(super) fn triggers(connection: &Connection) -> rusqlite::Result<Vec<InstalledTrigger>> {
     let sql = "SELECT name, tbl_name, sql FROM main.sqlite_master WHERE type = 'trigger' \
         AND (name NOT GLOB 'litepost_*' OR name GLOB 'litepost_change_*') ORDER BY rowid";
-    rows(connection, sql, (), |row| Ok(Trigger { name: text(row, 0)?, table: text(row, 1)?, sql: text(row, 2)? }))
+    rows(connection, sql, (), |row| {
+        Ok(InstalledTrigger { name: text(row, 0)?, table: text(row, 1)?, sql: text(row, 2)? })
+    })
 }
 
 /// A hash of what decides whether every change of `table` is captured whole and in order.
-pub(super) fn fingerprint(table: &Table, triggers: &[Trigger]) -> String {
+pub(super) fn fingerprint(table: &Table, triggers: &[InstalledTrigger]) -> String {
     let columns: Vec<&str> = table.columns.iter().map(|column| column.name.as_str()).collect();
     let triggers: Vec<&str> =
         triggers.iter().filter(|trigger| trigger.is_on(table)).map(|trigger| trigger.sql.as_str()).collect();

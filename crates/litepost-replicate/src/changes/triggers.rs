@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost_core::change::MAGIC;
 
-use super::{Captured, Declaration, Format};
+use super::{CaptureDeclaration, ChangeFormat, DeclaredTable};
 use crate::catalog::{literal, quote};
 use crate::table::Table;
 
@@ -28,10 +28,10 @@ const TIME_AND_POSITION: &str = "CAST((julianday('now') - 2440587.5) * 86400000.
 
 /// The field for the value `column1`, where a byte of a BLOB takes `hex` bytes. In Debezium's format, `column2` marks a
 /// boolean column. Twenty decimals are the only format that gives every REAL back.
-fn field(format: Format, hex: usize) -> String {
+fn field(format: ChangeFormat, hex: usize) -> String {
     let (integer, large_blob) = match format {
-        Format::Sqlite => ("'i'", "'u;'"),
-        Format::Debezium => ("iif(column2, '?', 'i')", "'U;'"),
+        ChangeFormat::Sqlite => ("'i'", "'u;'"),
+        ChangeFormat::Debezium => ("iif(column2, '?', 'i')", "'U;'"),
     };
     format!(
         "CASE typeof(column1) WHEN 'null' THEN 'n;' WHEN 'integer' THEN {integer} || column1 || ';' \
@@ -53,12 +53,12 @@ pub(crate) fn id_of(trigger: &str) -> Option<&str> {
 
 /// Where the events of a table go, and what they say about their source.
 #[derive(Clone, Copy)]
-pub(super) struct Stream<'a> {
-    pub(super) declaration: &'a Declaration,
-    pub(super) captured: &'a Captured,
+pub(super) struct ChangeStream<'a> {
+    pub(super) declaration: &'a CaptureDeclaration,
+    pub(super) captured: &'a DeclaredTable,
 }
 
-impl Stream<'_> {
+impl ChangeStream<'_> {
     /// The statement that tells consumers that history may be missing. It has the form of Debezium's message events.
     pub(super) fn gap(&self, reason: &str) -> String {
         let members =
@@ -75,16 +75,16 @@ impl Stream<'_> {
         )
     }
 
-    /// The statement that appends a row of a snapshot. Its parameters are the values of [`Capture::read`].
+    /// The statement that appends a row of a snapshot. Its parameters are the values of [`CaptureTriggerBuilder::read`].
     pub(super) fn append_read(&self) -> String {
         self.append("row.read", "?1", &self.payload('r', "?2"))
     }
 
     fn notice(&self, kind: &str, members: &str) -> String {
         let topic = match self.declaration.format {
-            Format::Sqlite => self.topic(),
+            ChangeFormat::Sqlite => self.topic(),
             // No table that can be captured has this name.
-            Format::Debezium => format!("{}.litepost_messages", self.declaration.app),
+            ChangeFormat::Debezium => format!("{}.litepost_messages", self.declaration.app),
         };
         insert(&topic, kind, "NULL", &self.payload('m', &literal(&format!("{members};"))))
     }
@@ -113,14 +113,14 @@ fn insert(topic: &str, kind: &str, key: &str, payload: &str) -> String {
     format!("INSERT INTO litepost_outbox (topic, type, key, payload) VALUES ({topic}, '{kind}', {key}, {payload});")
 }
 
-pub(super) struct Capture<'a> {
-    pub(super) stream: Stream<'a>,
+pub(super) struct CaptureTriggerBuilder<'a> {
+    pub(super) stream: ChangeStream<'a>,
     pub(super) table: &'a Table,
     pub(super) columns: &'a [&'a str],
     pub(super) is_utf16: bool,
 }
 
-impl Capture<'_> {
+impl CaptureTriggerBuilder<'_> {
     /// The `CREATE TRIGGER` statements, as SQLite stores them.
     pub(super) fn triggers(&self, id: &str) -> Vec<String> {
         let keys: Vec<String> = self.key_columns().collect();
@@ -174,7 +174,7 @@ impl Capture<'_> {
         if column.and_then(|column| column.collation.as_deref()).is_some_and(crate::catalog::is_own_collation) {
             value.push_str(" COLLATE BINARY");
         }
-        if self.stream.declaration.format == Format::Sqlite {
+        if self.stream.declaration.format == ChangeFormat::Sqlite {
             return format!("({value})");
         }
         let declared = column.map(|column| column.declared.to_ascii_uppercase()).unwrap_or_default();

@@ -8,26 +8,26 @@ use std::sync::Arc;
 use litepost_connect::settings::{SinkConfigError, SinkSettings};
 use secrecy::{ExposeSecret as _, SecretString};
 
-use super::replica::Replica;
-use super::session::{self, Pool, Session};
-use super::shared::ddl::Gate;
-use super::shared::{Sharing, names};
-use super::{KnownSource, Owner, SourceTag, Target, refused};
+use super::replica::SqlReplica;
+use super::session::{self, SessionPool, TargetSession};
+use super::shared::ddl::DdlGate;
+use super::shared::{SharedTableAccess, names};
+use super::{KnownSource, ReplicaOwner, ReplicaTarget, SourceTag, refused};
 use crate::Error;
 
 const FORMS: &str = "use postgres://…, mysql://…, libsql://…, https://… or the path of a SQLite file";
 
 /// A target's server or file. Neither `Display` nor `Debug` shows a secret.
 #[derive(Clone)]
-pub struct Address {
-    place: Arc<Place>,
+pub struct TargetAddress {
+    place: Arc<TargetDatabase>,
     /// These two serve only shared tables.
-    pool: Arc<Pool>,
-    ddl: Arc<Gate>,
+    pool: Arc<SessionPool>,
+    ddl: Arc<DdlGate>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "it is always behind a pointer")]
-enum Place {
+enum TargetDatabase {
     #[cfg(feature = "postgres")]
     Postgres(litepost_sql::postgres::Database),
     #[cfg(feature = "mysql")]
@@ -36,13 +36,13 @@ enum Place {
     Sqlite(PathBuf),
 }
 
-impl Address {
+impl TargetAddress {
     /// Reads a URL or the path of a SQLite file.
     pub fn parse(text: &str) -> Result<Self, Error> {
         Self::parse_with_token(text, None)
     }
 
-    /// Like [`Address::parse`], with the token for a libSQL server. Other targets ignore it.
+    /// Like [`TargetAddress::parse`], with the token for a libSQL server. Other targets ignore it.
     pub fn parse_with_token(text: &str, token: Option<&SecretString>) -> Result<Self, Error> {
         let scheme = text.split_once(':').map_or("", |(scheme, _)| scheme.split('+').next().unwrap_or(scheme));
         let (kind, key) = match scheme {
@@ -74,13 +74,13 @@ impl Address {
     pub fn configured(kind: &str, settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let place = match kind {
             #[cfg(feature = "postgres")]
-            "postgres" => Place::Postgres(litepost_sql::postgres::Database::new(settings)?),
+            "postgres" => TargetDatabase::Postgres(litepost_sql::postgres::Database::new(settings)?),
             #[cfg(feature = "mysql")]
-            "mysql" => Place::MySql(litepost_sql::mysql::Database::new(settings)?),
-            "libsql" | "turso" => Place::Libsql(litepost_sql::libsql::Database::new(settings)?),
+            "mysql" => TargetDatabase::MySql(litepost_sql::mysql::Database::new(settings)?),
+            "libsql" | "turso" => TargetDatabase::Libsql(litepost_sql::libsql::Database::new(settings)?),
             "sqlite" => {
                 let path = litepost_sql::sqlite::Database::new(settings)?.path;
-                Place::Sqlite(std::path::absolute(&path).unwrap_or(path))
+                TargetDatabase::Sqlite(std::path::absolute(&path).unwrap_or(path))
             }
             _ if matches!(kind, "postgres" | "mysql") => {
                 let message = format!("this build has no {kind} driver; {}", litepost_connect::rebuild_hint(kind));
@@ -90,19 +90,19 @@ impl Address {
         };
         let place = Arc::new(place);
         let server = Arc::clone(&place);
-        let pool = Pool::new(Box::new(move || server.connect(Path::new(""))));
-        Ok(Self { place, ddl: Arc::new(Gate::new(Arc::clone(&pool))), pool })
+        let pool = SessionPool::new(Box::new(move || server.connect(Path::new(""))));
+        Ok(Self { place, ddl: Arc::new(DdlGate::new(Arc::clone(&pool))), pool })
     }
 
     /// `postgres`, `mysql`, `libsql` or `sqlite`.
     pub fn kind(&self) -> &'static str {
         match &*self.place {
             #[cfg(feature = "postgres")]
-            Place::Postgres(_) => "postgres",
+            TargetDatabase::Postgres(_) => "postgres",
             #[cfg(feature = "mysql")]
-            Place::MySql(_) => "mysql",
-            Place::Libsql(_) => "libsql",
-            Place::Sqlite(_) => "sqlite",
+            TargetDatabase::MySql(_) => "mysql",
+            TargetDatabase::Libsql(_) => "libsql",
+            TargetDatabase::Sqlite(_) => "sqlite",
         }
     }
 
@@ -110,33 +110,33 @@ impl Address {
     pub fn identity(&self) -> String {
         match &*self.place {
             #[cfg(feature = "postgres")]
-            Place::Postgres(server) => server.to_string(),
+            TargetDatabase::Postgres(server) => server.to_string(),
             #[cfg(feature = "mysql")]
-            Place::MySql(server) => server.to_string(),
-            Place::Libsql(server) => server.to_string(),
-            Place::Sqlite(path) => path.display().to_string(),
+            TargetDatabase::MySql(server) => server.to_string(),
+            TargetDatabase::Libsql(server) => server.to_string(),
+            TargetDatabase::Sqlite(path) => path.display().to_string(),
         }
     }
 
     /// The server of a PostgreSQL target.
     #[cfg(feature = "postgres")]
     pub fn postgres(&self) -> Option<&litepost_sql::postgres::Database> {
-        if let Place::Postgres(server) = &*self.place { Some(server) } else { None }
+        if let TargetDatabase::Postgres(server) = &*self.place { Some(server) } else { None }
     }
 
     /// Connects, and changes nothing. `source` is the file that is replicated.
-    pub fn connect(&self, source: &Path, owner: Owner) -> Result<Box<dyn Target>, Error> {
-        Ok(Box::new(Replica::new(self.place.connect(source)?, owner, None)))
+    pub fn connect(&self, source: &Path, owner: ReplicaOwner) -> Result<Box<dyn ReplicaTarget>, Error> {
+        Ok(Box::new(SqlReplica::new(self.place.connect(source)?, owner, None)))
     }
 
-    /// As [`Address::connect`], for one of many sources. All clones of this address share a few connections.
-    pub(crate) fn connect_shared(&self, tag: &SourceTag, owner: Owner) -> Result<Box<dyn Target>, Error> {
-        let sharing = Sharing { tag: tag.clone(), ddl: Arc::clone(&self.ddl) };
-        Ok(Box::new(Replica::new(self.pooled()?, owner, Some(sharing))))
+    /// As [`TargetAddress::connect`], for one of many sources. All clones of this address share a few connections.
+    pub(crate) fn connect_shared(&self, tag: &SourceTag, owner: ReplicaOwner) -> Result<Box<dyn ReplicaTarget>, Error> {
+        let sharing = SharedTableAccess { tag: tag.clone(), ddl: Arc::clone(&self.ddl) };
+        Ok(Box::new(SqlReplica::new(self.pooled()?, owner, Some(sharing))))
     }
 
     /// Gives a source's name to `owner`. Returns whether that needed a request.
-    pub(crate) fn take_over(&self, name: &str, owner: &Owner) -> Result<bool, Error> {
+    pub(crate) fn take_over(&self, name: &str, owner: &ReplicaOwner) -> Result<bool, Error> {
         names::take_over(self.pooled()?.as_mut(), name, owner)
     }
 
@@ -145,12 +145,12 @@ impl Address {
         names::list(self.pooled()?.as_mut())
     }
 
-    /// Deletes the rows of one of [`Address::sources`], and keeps its file from writing any more.
+    /// Deletes the rows of one of [`TargetAddress::sources`], and keeps its file from writing any more.
     pub fn remove_source(&self, name: &str) -> Result<(), Error> {
         names::remove(self.pooled()?.as_mut(), name)
     }
 
-    fn pooled(&self) -> Result<Box<dyn Session>, Error> {
+    fn pooled(&self) -> Result<Box<dyn TargetSession>, Error> {
         if self.kind() != "postgres" {
             return Err(refused(
                 "only PostgreSQL can hold the rows of many sources",
@@ -161,26 +161,26 @@ impl Address {
     }
 }
 
-impl Place {
-    fn connect(&self, source: &Path) -> Result<Box<dyn Session>, Error> {
+impl TargetDatabase {
+    fn connect(&self, source: &Path) -> Result<Box<dyn TargetSession>, Error> {
         Ok(match self {
             #[cfg(feature = "postgres")]
-            Self::Postgres(server) => Box::new(session::Postgres::connect(server)?),
+            Self::Postgres(server) => Box::new(session::PostgresSession::connect(server)?),
             #[cfg(feature = "mysql")]
-            Self::MySql(server) => Box::new(session::MySql::connect(server)?),
-            Self::Libsql(server) => Box::new(session::Libsql::connect(server)?),
-            Self::Sqlite(path) => Box::new(session::Sqlite::open(path, source)?),
+            Self::MySql(server) => Box::new(session::MySqlSession::connect(server)?),
+            Self::Libsql(server) => Box::new(session::LibsqlSession::connect(server)?),
+            Self::Sqlite(path) => Box::new(session::SqliteSession::open(path, source)?),
         })
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for TargetAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.identity())
     }
 }
 
-impl fmt::Debug for Address {
+impl fmt::Debug for TargetAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, out)
     }

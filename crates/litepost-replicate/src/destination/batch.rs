@@ -6,14 +6,14 @@ use std::sync::Arc;
 use litepost_sql::dialect::{Dialect, MYSQL};
 use litepost_store::text::quoted;
 
-use super::dialect::{Engine, write_copy_field};
-use super::layout::Layout;
-use super::value::{Cell, Codec, Kind, Misfit, show_key};
+use super::dialect::{ServerProfile, write_copy_field};
+use super::layout::TableLayout;
+use super::value::{ColumnCodec, ConversionError, TargetValue, TypeKind, show_key};
 use crate::Error;
-use crate::table::Value;
+use crate::table::SourceValue;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum RowListSyntax {
     /// Lines for PostgreSQL's `COPY`.
     Copy,
     /// A `VALUES` list.
@@ -24,19 +24,19 @@ pub(super) enum Form {
 
 /// A statement without its rows.
 #[derive(Debug)]
-pub(super) struct Template {
+pub(super) struct StatementTemplate {
     /// The source table.
     pub(super) table: String,
     pub(super) head: String,
     pub(super) tail: String,
-    pub(super) form: Form,
+    pub(super) form: RowListSyntax,
     /// Values per row.
     pub(super) width: usize,
 }
 
-impl Template {
+impl StatementTemplate {
     /// Inserts rows, and replaces existing ones if `replace` is set.
-    pub(super) fn insert(engine: &Engine, layout: &Layout, replace: bool) -> Arc<Self> {
+    pub(super) fn insert(engine: &ServerProfile, layout: &TableLayout, replace: bool) -> Arc<Self> {
         let fields = || layout.fields.iter().filter(|field| !field.generated);
         let columns = engine.list(layout.tagged(fields().map(|field| field.name.as_str())));
         let identity = if engine.dialect == Dialect::Postgres { "OVERRIDING SYSTEM VALUE " } else { "" };
@@ -45,13 +45,13 @@ impl Template {
             table: layout.source.name.clone(),
             head: format!("INSERT INTO {} ({columns}) {identity}", layout.written),
             tail: if replace { engine.on_conflict(&layout.primary_key(), &others) } else { String::new() },
-            form: Form::Values,
+            form: RowListSyntax::Values,
             width: fields().count(),
         })
     }
 
     /// The fastest way to insert many new rows.
-    pub(super) fn load(engine: &Engine, layout: &Layout) -> Arc<Self> {
+    pub(super) fn load(engine: &ServerProfile, layout: &TableLayout) -> Arc<Self> {
         if engine.dialect != Dialect::Postgres {
             return Self::insert(engine, layout, false);
         }
@@ -65,13 +65,13 @@ impl Template {
             table: layout.source.name.clone(),
             head,
             tail: String::new(),
-            form: Form::Copy,
+            form: RowListSyntax::Copy,
             width: fields().count(),
         })
     }
 
     /// `action`, such as `DELETE`, on the rows with the given keys.
-    pub(super) fn by_key(engine: &Engine, layout: &Layout, action: &str) -> Arc<Self> {
+    pub(super) fn by_key(engine: &ServerProfile, layout: &TableLayout, action: &str) -> Arc<Self> {
         let (table, key) = (&layout.written, layout.key_names());
         let mut head =
             format!("{action} FROM {}", layout.own_rows(engine, Some(format!("({}) IN (", engine.list(&key)))));
@@ -92,34 +92,35 @@ impl Template {
             );
             tail = format!(") AS wanted CROSS JOIN {table} AS found ON {})", same.collect::<Vec<_>>().join(" AND "));
         }
-        let form = if engine.dialect == MYSQL { Form::List } else { Form::Values };
+        let form = if engine.dialect == MYSQL { RowListSyntax::List } else { RowListSyntax::Values };
         Arc::new(Self { table: layout.source.name.clone(), head, tail, form, width: key.len() })
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Batch {
-    pub(super) template: Arc<Template>,
+pub(super) struct RowBatch {
+    pub(super) template: Arc<StatementTemplate>,
     pub(super) body: String,
     /// For each row, its place in `body` and its key for messages.
     pub(super) rows: Vec<(Range<usize>, String)>,
 }
 
-impl Batch {
-    pub(super) fn new(template: &Arc<Template>) -> Self {
+impl RowBatch {
+    pub(super) fn new(template: &Arc<StatementTemplate>) -> Self {
         Self { template: Arc::clone(template), body: String::new(), rows: Vec::new() }
     }
 
     /// Whether a row of `bytes` bytes should still be added.
-    pub(super) fn has_room(&self, bytes: usize, engine: &Engine) -> bool {
-        let (rows, size) = if self.template.form == Form::Copy { (usize::MAX, 4 << 20) } else { (500, 512 << 10) };
+    pub(super) fn has_room(&self, bytes: usize, engine: &ServerProfile) -> bool {
+        let (rows, size) =
+            if self.template.form == RowListSyntax::Copy { (usize::MAX, 4 << 20) } else { (500, 512 << 10) };
         let frame = self.template.head.len() + self.template.tail.len();
         self.rows.is_empty()
             || (self.rows.len() < rows && frame + self.body.len() + bytes < size.min(engine.statement_max))
     }
 
     pub(super) fn push(&mut self, encoded: &str, key: String) {
-        if !self.rows.is_empty() && self.template.form != Form::Copy {
+        if !self.rows.is_empty() && self.template.form != RowListSyntax::Copy {
             self.body.push(',');
         }
         self.rows.push((self.body.len()..self.body.len() + encoded.len(), key));
@@ -134,18 +135,24 @@ impl Batch {
     }
 
     pub(super) fn sql(&self) -> String {
-        let keyword = if self.template.form == Form::Values { "VALUES " } else { "" };
+        let keyword = if self.template.form == RowListSyntax::Values { "VALUES " } else { "" };
         [&self.template.head, keyword, &self.body, &self.template.tail].concat()
     }
 }
 
 /// The key of `row`, for messages.
-pub(super) fn key_text(layout: &Layout, row: &[Value]) -> String {
+pub(super) fn key_text(layout: &TableLayout, row: &[SourceValue]) -> String {
     show_key(layout.source.key.iter().map(|at| &row[*at]))
 }
 
 /// Why `value` does not fit the column `at`, and which option would make it fit.
-pub(super) fn explain_misfit(engine: &Engine, layout: &Layout, at: usize, value: &Value, reason: &str) -> String {
+pub(super) fn explain_misfit(
+    engine: &ServerProfile,
+    layout: &TableLayout,
+    at: usize,
+    value: &SourceValue,
+    reason: &str,
+) -> String {
     let field = &layout.fields[at];
     let mut rounding = field.codec.clone();
     rounding.allow_rounding();
@@ -158,9 +165,10 @@ pub(super) fn explain_misfit(engine: &Engine, layout: &Layout, at: usize, value:
 }
 
 /// Names the types that would take a BLOB which its column refuses. Only the user knows which one the application expects.
-fn binary_type(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Option<String> {
-    let (field, Value::Blob(bytes)) = (&layout.fields[at], value) else { return None };
-    if !layout.record.created || matches!(field.codec.kind, Kind::Bytes { .. }) || field.codec.encode(value).is_ok() {
+fn binary_type(engine: &ServerProfile, layout: &TableLayout, at: usize, value: &SourceValue) -> Option<String> {
+    let (field, SourceValue::Blob(bytes)) = (&layout.fields[at], value) else { return None };
+    if !layout.record.created || matches!(field.codec.kind, TypeKind::Bytes { .. }) || field.codec.encode(value).is_ok()
+    {
         return None;
     }
     let column = quoted(&format!("{}.{}", layout.source.name, layout.source.columns[at].name));
@@ -176,18 +184,18 @@ fn binary_type(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Op
 }
 
 /// Explains how to allow the conversion that `value` needs, if it is refused only because its column has no affinity.
-fn conversion(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Option<String> {
+fn conversion(engine: &ServerProfile, layout: &TableLayout, at: usize, value: &SourceValue) -> Option<String> {
     let (column, field) = (&layout.source.columns[at], &layout.fields[at]);
     if field.codec.converts || field.is_key || !layout.record.created || field.codec.encode(value).is_ok() {
         return None;
     }
     let sql_type = match (field.codec.kind, engine.dialect) {
         (_, Dialect::Sqlite) => return None,
-        (Kind::Bytes { .. }, _) => field.sql_type.as_str(),
+        (TypeKind::Bytes { .. }, _) => field.sql_type.as_str(),
         (_, Dialect::Postgres) => "text",
         (_, Dialect::MySql(_)) => "longtext",
     };
-    let mut codec = Codec::new(engine, column, false, sql_type);
+    let mut codec = ColumnCodec::new(engine, column, false, sql_type);
     codec.converts = true;
     codec.encode(value).ok()?;
     Some(format!(
@@ -198,23 +206,23 @@ fn conversion(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Opt
 
 /// Replaces `out` with `row` in the form that `template` takes.
 pub(super) fn encode_row(
-    engine: &Engine,
-    layout: &Layout,
-    template: &Template,
-    row: &[Value],
+    engine: &ServerProfile,
+    layout: &TableLayout,
+    template: &StatementTemplate,
+    row: &[SourceValue],
     out: &mut String,
 ) -> Result<(), Error> {
-    let unfit = |at: usize, reason: Misfit| Error::Unfit {
+    let unfit = |at: usize, reason: ConversionError| Error::Unfit {
         table: layout.source.name.clone(),
         key: key_text(layout, row),
         column: layout.source.columns[at].name.clone(),
         reason: explain_misfit(engine, layout, at, &row[at], &reason),
     };
-    let is_copy = template.form == Form::Copy;
+    let is_copy = template.form == RowListSyntax::Copy;
     let mut largest = (0, 0);
     out.clear();
     out.push_str(if is_copy { "" } else { "(" });
-    let write = |cell: &Cell<'_>, out: &mut String| {
+    let write = |cell: &TargetValue<'_>, out: &mut String| {
         if is_copy {
             write_copy_field(cell, out);
         } else {
@@ -223,7 +231,7 @@ pub(super) fn encode_row(
         out.push(if is_copy { '\t' } else { ',' });
     };
     if let Some(tag) = &layout.tag {
-        write(&Cell::Text(tag.name.as_str().into()), out);
+        write(&TargetValue::Text(tag.name.as_str().into()), out);
     }
     for (at, (field, value)) in layout.fields.iter().zip(row).enumerate().filter(|(_, (field, _))| !field.generated) {
         let (cell, start) = (field.codec.encode(value).map_err(|reason| unfit(at, reason))?, out.len());
@@ -244,34 +252,34 @@ pub(super) fn encode_row(
 
 /// The literals of a key; `None` if no row of the target can have it.
 pub(super) fn key_literals<'a>(
-    engine: &Engine,
-    layout: &Layout,
-    key: impl Iterator<Item = &'a Value>,
+    engine: &ServerProfile,
+    layout: &TableLayout,
+    key: impl Iterator<Item = &'a SourceValue>,
 ) -> Option<Vec<String>> {
-    let literal = |(at, value): (&usize, &Value)| {
+    let literal = |(at, value): (&usize, &SourceValue)| {
         let field = &layout.fields[*at];
-        let cell = field.codec.encode(value).ok().filter(|cell| *cell != Cell::Null)?;
+        let cell = field.codec.encode(value).ok().filter(|cell| *cell != TargetValue::Null)?;
         let literal = Some(engine.literal(&cell)).filter(|literal| literal.len() < engine.statement_max / 2)?;
         let is_typed =
-            engine.dialect != Dialect::Postgres || matches!(field.codec.kind, Kind::Text { padded: false, .. });
+            engine.dialect != Dialect::Postgres || matches!(field.codec.kind, TypeKind::Text { padded: false, .. });
         Some(if is_typed { literal } else { format!("{literal}::{}", field.sql_type) })
     };
     layout.source.key.iter().zip(key).map(literal).collect()
 }
 
 /// The statements of `template` for those of `keys` that can exist in the target.
-pub(super) fn key_batches<'a, K: Iterator<Item = &'a Value> + Clone>(
-    engine: &Engine,
-    layout: &Layout,
-    template: &Arc<Template>,
+pub(super) fn key_batches<'a, K: Iterator<Item = &'a SourceValue> + Clone>(
+    engine: &ServerProfile,
+    layout: &TableLayout,
+    template: &Arc<StatementTemplate>,
     keys: impl Iterator<Item = K>,
-) -> Vec<Batch> {
-    let mut batches: Vec<Batch> = Vec::new();
+) -> Vec<RowBatch> {
+    let mut batches: Vec<RowBatch> = Vec::new();
     for key in keys {
         let Some(literals) = key_literals(engine, layout, key.clone()) else { continue };
         let encoded = format!("({})", literals.join(","));
         if !batches.last().is_some_and(|batch| batch.has_room(encoded.len(), engine)) {
-            batches.push(Batch::new(template));
+            batches.push(RowBatch::new(template));
         }
         if let Some(batch) = batches.last_mut() {
             batch.push(&encoded, show_key(key));

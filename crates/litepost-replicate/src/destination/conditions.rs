@@ -5,9 +5,9 @@
 use litepost_sql::dialect::Dialect;
 
 use super::batch::key_text;
-use super::layout::{Layout, Layouts};
-use super::session::{Fault, Session, flag, integer, text};
-use crate::table::Row;
+use super::layout::{ReplicaLayout, TableLayout};
+use super::session::{StepFault, TargetSession, flag, integer, text};
+use crate::table::SourceRow;
 
 /// For each condition: its table, its name, whether it is an index, the rows that it concerns, the index's key, and the
 /// names and types of its columns. A column of the whole row, or a system column, has no name.
@@ -35,8 +35,8 @@ const CONDITIONS: &str = "SELECT c.relname, k.name, k.key IS NOT NULL, k.filter,
     WHERE nspname = current_schema() ORDER BY c.relname, k.name";
 
 /// A CHECK constraint or a unique index of a table that the application has created.
-pub(super) struct Condition<'a> {
-    pub(super) layout: &'a Layout,
+pub(super) struct TargetConstraint<'a> {
+    pub(super) layout: &'a TableLayout,
     pub(super) name: String,
     pub(super) is_index: bool,
     /// The replicated columns that it uses.
@@ -45,8 +45,8 @@ pub(super) struct Condition<'a> {
     query: Option<(String, String)>,
 }
 
-/// What the server says about some rows.
-pub(super) enum Verdict {
+/// The server's result for some rows.
+pub(super) enum ConstraintVerdict {
     /// The key and value of each row that fails the constraint, or that enters the index.
     Rows(Vec<(String, String)>),
     /// The key of the first row for which the expression fails, and the error.
@@ -54,7 +54,10 @@ pub(super) enum Verdict {
 }
 
 /// The conditions that use a replicated column; none for other targets than PostgreSQL.
-pub(super) fn read<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Result<Vec<Condition<'a>>, Fault> {
+pub(super) fn read<'a>(
+    session: &mut dyn TargetSession,
+    layouts: &'a ReplicaLayout,
+) -> Result<Vec<TargetConstraint<'a>>, StepFault> {
     let engine = session.engine().clone();
     let mut conditions = Vec::new();
     for row in if engine.dialect == Dialect::Postgres { session.query(CONDITIONS)? } else { Vec::new() } {
@@ -84,7 +87,7 @@ pub(super) fn read<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Resul
             format!(") AS litepost_sent OFFSET 0) AS {} WHERE {}", engine.quote(&layout.name), text(&row, 3)),
         );
         if !columns.is_empty() || used.iter().any(|(name, _)| name.is_empty()) {
-            conditions.push(Condition {
+            conditions.push(TargetConstraint {
                 layout,
                 name: text(&row, 1),
                 is_index,
@@ -96,37 +99,44 @@ pub(super) fn read<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Resul
     Ok(conditions)
 }
 
-impl Condition<'_> {
+impl TargetConstraint<'_> {
     pub(super) fn can_be_evaluated(&self) -> bool {
         self.query.is_some()
     }
 
     /// Leaves out rows with a value that does not fit its column.
-    pub(super) fn evaluate(&self, session: &mut dyn Session, rows: &[Row]) -> Result<Verdict, Fault> {
+    pub(super) fn evaluate(
+        &self,
+        session: &mut dyn TargetSession,
+        rows: &[SourceRow],
+    ) -> Result<ConstraintVerdict, StepFault> {
         let (layout, engine) = (self.layout, session.engine());
-        let tuple = |(index, row): (usize, &Row)| {
+        let tuple = |(index, row): (usize, &SourceRow)| {
             let literal = |at: &usize| Some(engine.literal(&layout.fields[*at].codec.encode(&row[*at]).ok()?));
             Some(format!("({index}, {})", self.columns.iter().map(literal).collect::<Option<Vec<_>>>()?.join(", ")))
         };
         let tuples: Vec<String> = rows.iter().enumerate().filter_map(tuple).collect();
         let Some((head, tail)) = self.query.as_ref().filter(|_| !tuples.is_empty()) else {
-            return Ok(Verdict::Rows(Vec::new()));
+            return Ok(ConstraintVerdict::Rows(Vec::new()));
         };
         match session.query(&[head.as_str(), &tuples.join(", "), tail].concat()) {
-            Err(Fault::Rejected { message, .. }) if rows.len() == 1 => {
-                Ok(Verdict::Failed(key_text(layout, &rows[0]), message))
+            Err(StepFault::Rejected { message, .. }) if rows.len() == 1 => {
+                Ok(ConstraintVerdict::Failed(key_text(layout, &rows[0]), message))
             }
-            Err(Fault::Rejected { code, message, context }) => {
+            Err(StepFault::Rejected { code, message, context }) => {
                 for half in rows.chunks(rows.len().div_ceil(2)) {
-                    if let failed @ Verdict::Failed(..) = self.evaluate(session, half)? {
+                    if let failed @ ConstraintVerdict::Failed(..) = self.evaluate(session, half)? {
                         return Ok(failed);
                     }
                 }
-                Err(Fault::Rejected { code, message, context })
+                Err(StepFault::Rejected { code, message, context })
             }
             found => {
-                let key = |found: &Row| Some(key_text(layout, rows.get(usize::try_from(integer(found, 0)).ok()?)?));
-                Ok(Verdict::Rows(found?.iter().filter_map(|found| Some((key(found)?, text(found, 1)))).collect()))
+                let key =
+                    |found: &SourceRow| Some(key_text(layout, rows.get(usize::try_from(integer(found, 0)).ok()?)?));
+                Ok(ConstraintVerdict::Rows(
+                    found?.iter().filter_map(|found| Some((key(found)?, text(found, 1)))).collect(),
+                ))
             }
         }
     }

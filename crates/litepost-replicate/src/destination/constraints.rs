@@ -6,8 +6,8 @@
 
 use litepost_sql::dialect::Dialect;
 
-use super::dialect::Engine;
-use super::session::{Fault, Session, flag, text};
+use super::dialect::ServerProfile;
+use super::session::{StepFault, TargetSession, flag, text};
 
 /// `session_replication_role` takes no locks, but needs a privilege that owners rarely have. An owner drops the foreign keys
 /// instead, and adds them again as `NOT VALID`, which reads no rows.
@@ -52,7 +52,7 @@ const UNIQUE_INDEXES: &str = "SELECT c.relname,
     WHERE indisunique AND indpred IS NULL AND indexprs IS NULL AND nspname = current_schema()";
 
 /// Columns of a table, by their names in the target. The table's name is empty if it is in another schema.
-pub(super) struct Columns {
+pub(super) struct TableColumns {
     pub(super) table: String,
     pub(super) names: Vec<String>,
 }
@@ -65,21 +65,21 @@ pub(super) struct ForeignKey {
     pub(super) is_valid: bool,
     /// The SQL that adds it again.
     pub(super) add: String,
-    pub(super) child: Columns,
-    pub(super) parent: Columns,
+    pub(super) child: TableColumns,
+    pub(super) parent: TableColumns,
 }
 
 /// Suspends the triggers of the quoted `table` and the foreign keys that start or end at it, until [`RESTORE`].
-pub(super) fn suspend(engine: &Engine, table: &str) -> String {
+pub(super) fn suspend(engine: &ServerProfile, table: &str) -> String {
     format!("DO {}", engine.text(&SUSPEND.replace("{add}", ADD).replace("{table}", &engine.text(table))))
 }
 
-fn columns(row: &[crate::table::Value], at: usize) -> Columns {
-    Columns { table: text(row, at), names: serde_json::from_str(&text(row, at + 1)).unwrap_or_default() }
+fn columns(row: &[crate::table::SourceValue], at: usize) -> TableColumns {
+    TableColumns { table: text(row, at), names: serde_json::from_str(&text(row, at + 1)).unwrap_or_default() }
 }
 
 /// All foreign keys of a PostgreSQL database; none for other targets.
-pub(super) fn foreign_keys(session: &mut dyn Session) -> Result<Vec<ForeignKey>, Fault> {
+pub(super) fn foreign_keys(session: &mut dyn TargetSession) -> Result<Vec<ForeignKey>, StepFault> {
     if session.engine().dialect != Dialect::Postgres {
         return Ok(Vec::new());
     }
@@ -96,7 +96,7 @@ pub(super) fn foreign_keys(session: &mut dyn Session) -> Result<Vec<ForeignKey>,
 }
 
 /// The unique indexes without expressions or conditions in a PostgreSQL schema; none for other targets.
-pub(super) fn unique_indexes(session: &mut dyn Session) -> Result<Vec<Columns>, Fault> {
+pub(super) fn unique_indexes(session: &mut dyn TargetSession) -> Result<Vec<TableColumns>, StepFault> {
     if session.engine().dialect != Dialect::Postgres {
         return Ok(Vec::new());
     }

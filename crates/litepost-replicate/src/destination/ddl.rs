@@ -5,13 +5,13 @@
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
-use super::dialect::{Engine, digest};
-use super::existing::{Existing, MARKER, Present, SQLITE_MARKER};
-use super::layout::{Change, Field, Layout};
+use super::dialect::{ServerProfile, digest};
+use super::existing::{ExistingColumn, ExistingTable, MARKER, SQLITE_MARKER};
+use super::layout::{ColumnChange, ColumnLayout, TableLayout};
 use crate::table::ROWID_COLUMN;
 
 #[derive(Debug, Default)]
-pub(super) struct Reset {
+pub(super) struct TableResetSql {
     /// Before the transaction, because MySQL commits them at once.
     pub(super) before: Vec<String>,
     /// In the transaction, before the rows.
@@ -24,27 +24,27 @@ pub(super) struct Reset {
     pub(super) shadow: Option<String>,
 }
 
-impl Reset {
+impl TableResetSql {
     pub(super) fn statements(self) -> impl Iterator<Item = String> {
         [self.before, self.setup, self.finish, self.after].into_iter().flatten()
     }
 }
 
-pub(super) fn mysql_options(engine: &Engine) -> String {
+pub(super) fn mysql_options(engine: &ServerProfile) -> String {
     format!(" ENGINE = InnoDB ROW_FORMAT = DYNAMIC CHARACTER SET utf8mb4 COLLATE {}", engine.collation)
 }
 
-pub(super) fn drop_table(engine: &Engine, name: &str) -> String {
+pub(super) fn drop_table(engine: &ServerProfile, name: &str) -> String {
     format!("DROP TABLE IF EXISTS {}", engine.table(name))
 }
 
 /// Whether the values of kept columns can be matched with the new rows.
-pub(super) fn keeps_values(layout: &Layout, engine: &Engine) -> bool {
-    !layout.key_differs(engine) && layout.fields.iter().all(|field| !field.is_key || field.change == Change::None)
+pub(super) fn keeps_values(layout: &TableLayout, engine: &ServerProfile) -> bool {
+    !layout.key_differs(engine) && layout.fields.iter().all(|field| !field.is_key || field.change == ColumnChange::None)
 }
 
-pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
-    let mut reset = Reset::default();
+pub(super) fn reset(engine: &ServerProfile, layout: &TableLayout) -> TableResetSql {
+    let mut reset = TableResetSql::default();
     if let Some(tag) = &layout.tag {
         reset.setup.push(tag.clear(engine, &layout.name));
         return reset;
@@ -55,7 +55,7 @@ pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
         return reset;
     };
     let table = engine.table(&layout.name);
-    let rebuilds = layout.key_differs(engine) || layout.fields.iter().any(|field| field.change == Change::Retype);
+    let rebuilds = layout.key_differs(engine) || layout.fields.iter().any(|field| field.change == ColumnChange::Retype);
     let clauses = alterations(engine, layout, existing);
     let alter = |table: &str| (!clauses.is_empty()).then(|| format!("ALTER TABLE {table} {}", clauses.join(", ")));
     let clear = layout.may_clear.then(|| format!("DELETE FROM {table}"));
@@ -93,13 +93,13 @@ pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
 }
 
 /// The name of the index on [`ROWID_COLUMN`] in a table that litepost did not create.
-pub(super) fn rowid_index(layout: &Layout) -> String {
+pub(super) fn rowid_index(layout: &TableLayout) -> String {
     format!("{ROWID_COLUMN}_{}", digest(&layout.name))
 }
 
 /// In a table that litepost created, the primary key is that index.
-fn index_rowid(engine: &Engine, layout: &Layout, reset: &mut Reset) {
-    let is_added = layout.fields.iter().any(|field| field.name == ROWID_COLUMN && field.change == Change::Add);
+fn index_rowid(engine: &ServerProfile, layout: &TableLayout, reset: &mut TableResetSql) {
+    let is_added = layout.fields.iter().any(|field| field.name == ROWID_COLUMN && field.change == ColumnChange::Add);
     if is_added && !layout.record.created {
         let statements = if engine.dialect == MYSQL { &mut reset.before } else { &mut reset.setup };
         statements.push(format!(
@@ -113,17 +113,18 @@ fn index_rowid(engine: &Engine, layout: &Layout, reset: &mut Reset) {
 }
 
 /// SQLite can neither drop NOT NULL nor add a column that is named like the rowid.
-fn sqlite_cannot_alter(layout: &Layout) -> bool {
-    let is_rowid = |field: &Field| ["rowid", "_rowid_", "oid"].iter().any(|name| field.name.eq_ignore_ascii_case(name));
+fn sqlite_cannot_alter(layout: &TableLayout) -> bool {
+    let is_rowid =
+        |field: &ColumnLayout| ["rowid", "_rowid_", "oid"].iter().any(|name| field.name.eq_ignore_ascii_case(name));
     layout.kept.iter().any(|column| column.not_null)
-        || layout.fields.iter().any(|field| field.change == Change::Add && is_rowid(field))
+        || layout.fields.iter().any(|field| field.change == ColumnChange::Add && is_rowid(field))
 }
 
-fn definition(engine: &Engine, name: &str, sql_type: &str) -> String {
+fn definition(engine: &ServerProfile, name: &str, sql_type: &str) -> String {
     format!("{} {sql_type}", engine.quote(name)).trim_end().to_owned()
 }
 
-pub(super) fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
+pub(super) fn create(engine: &ServerProfile, layout: &TableLayout) -> Vec<String> {
     let tag = layout.tag.iter().map(|tag| definition(engine, &tag.column, "text"));
     let own = layout.fields.iter().map(|field| definition(engine, &field.name, &field.sql_type));
     let kept = layout.kept.iter().map(|column| definition(engine, &column.name, &column.sql_type));
@@ -143,12 +144,12 @@ pub(super) fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
 }
 
 /// Not every libSQL server has tables without a rowid.
-pub(super) fn sqlite_options(engine: &Engine, layout: &Layout) -> &'static str {
+pub(super) fn sqlite_options(engine: &ServerProfile, layout: &TableLayout) -> &'static str {
     if layout.source.without_rowid && !engine.is_libsql { " WITHOUT ROWID" } else { "" }
 }
 
 /// The clauses of `ALTER TABLE`. In SQLite, only those for adding and dropping columns are used.
-fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<String> {
+fn alterations(engine: &ServerProfile, layout: &TableLayout, existing: &ExistingTable) -> Vec<String> {
     let is_mysql = engine.dialect == MYSQL;
     let new_key = layout.key_differs(engine);
     let mut clauses = Vec::new();
@@ -159,30 +160,33 @@ fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<Str
             format!("DROP CONSTRAINT {}", engine.quote(&existing.key_name))
         });
     }
-    for Field { name, sql_type, change, is_key, .. } in &layout.fields {
+    for ColumnLayout { name, sql_type, change, is_key, .. } in &layout.fields {
         let required = if *is_key && is_mysql { " NOT NULL" } else { "" };
         // PostgreSQL would try to cast the default that a cutover has set.
         let was_cut_over = layout.recorded.as_ref().is_some_and(|record| record.cut_over);
         let is_plain = !is_key && existing.column(engine, name).is_some_and(|present| !present.generated);
-        if *change == Change::Retype && !is_mysql && was_cut_over && is_plain {
+        if *change == ColumnChange::Retype && !is_mysql && was_cut_over && is_plain {
             clauses.push(format!("ALTER COLUMN {} DROP DEFAULT", engine.quote(name)));
         }
         clauses.extend(match change {
-            Change::None => None,
-            Change::Add => Some(format!("ADD COLUMN {}{required}", definition(engine, name, sql_type))),
-            Change::Retype if is_mysql => {
+            ColumnChange::None => None,
+            ColumnChange::Add => Some(format!("ADD COLUMN {}{required}", definition(engine, name, sql_type))),
+            ColumnChange::Retype if is_mysql => {
                 Some(format!("MODIFY COLUMN {}{required}", definition(engine, name, sql_type)))
             }
-            Change::Retype => Some(format!("ALTER COLUMN {} TYPE {sql_type} USING NULL", engine.quote(name))),
+            ColumnChange::Retype => Some(format!("ALTER COLUMN {} TYPE {sql_type} USING NULL", engine.quote(name))),
         });
     }
     clauses.extend(layout.dropped.iter().map(|name| format!("DROP COLUMN {}", engine.quote(name))));
     // A column that has left the key or the source must accept NULL.
-    let must_allow_null =
-        |column: &&Present| match layout.fields.iter().find(|field| engine.same_column(&field.name, &column.name)) {
-            Some(field) => new_key && column.is_key && !field.is_key && !(is_mysql && field.change == Change::Retype),
-            None => column.not_null && layout.record.types.contains_key(&column.name),
-        };
+    let must_allow_null = |column: &&ExistingColumn| match layout
+        .fields
+        .iter()
+        .find(|field| engine.same_column(&field.name, &column.name))
+    {
+        Some(field) => new_key && column.is_key && !field.is_key && !(is_mysql && field.change == ColumnChange::Retype),
+        None => column.not_null && layout.record.types.contains_key(&column.name),
+    };
     for column in existing.columns.iter().filter(must_allow_null) {
         match engine.dialect {
             Dialect::Postgres => clauses.push(format!("ALTER COLUMN {} DROP NOT NULL", engine.quote(&column.name))),
@@ -199,12 +203,12 @@ fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<Str
 }
 
 /// What follows the name in `CREATE TABLE … AS SELECT`, for a copy of the table. Even a temporary one may need a key.
-pub(super) fn copy_key(engine: &Engine, layout: &Layout) -> String {
+pub(super) fn copy_key(engine: &ServerProfile, layout: &TableLayout) -> String {
     if engine.requires_key { format!(" (PRIMARY KEY ({}))", engine.list(layout.key_names())) } else { String::new() }
 }
 
 /// Saves the values of the columns that the source does not have, and restores them to the rows that are copied again.
-fn keep_values(engine: &Engine, layout: &Layout, reset: &mut Reset) {
+fn keep_values(engine: &ServerProfile, layout: &TableLayout, reset: &mut TableResetSql) {
     let kept: Vec<&str> =
         layout.kept.iter().filter(|column| !column.generated).map(|column| column.name.as_str()).collect();
     if kept.is_empty() || !layout.may_clear || !keeps_values(layout, engine) || layout.has_other_key(engine) {

@@ -10,7 +10,7 @@ use litepost_sql::dialect::{Dialect, identifier};
 use litepost_store::quote;
 use sha2::{Digest as _, Sha256};
 
-use super::value::Cell;
+use super::value::TargetValue;
 
 /// PostgreSQL's system columns, which no table may declare.
 const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"];
@@ -18,7 +18,7 @@ const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "
 /// The properties of a connected server.
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct Engine {
+pub(super) struct ServerProfile {
     pub(super) dialect: Dialect,
     /// What precedes a table's name: PostgreSQL's quoted schema and a dot.
     pub(super) prefix: String,
@@ -35,7 +35,7 @@ pub(super) struct Engine {
     pub(super) requires_key: bool,
 }
 
-impl Engine {
+impl ServerProfile {
     pub(super) fn new(dialect: Dialect) -> Self {
         Self {
             dialect,
@@ -117,56 +117,56 @@ impl Engine {
     }
 
     pub(super) fn text(&self, text: &str) -> String {
-        self.literal(&Cell::Text(text.into()))
+        self.literal(&TargetValue::Text(text.into()))
     }
 
-    pub(super) fn literal(&self, cell: &Cell<'_>) -> String {
+    pub(super) fn literal(&self, cell: &TargetValue<'_>) -> String {
         let mut out = String::new();
         self.write_literal(cell, &mut out);
         out
     }
 
-    pub(super) fn write_literal(&self, cell: &Cell<'_>, out: &mut String) {
+    pub(super) fn write_literal(&self, cell: &TargetValue<'_>, out: &mut String) {
         let _ = match (cell, self.dialect) {
-            (Cell::Null, _) => out.write_str("NULL"),
+            (TargetValue::Null, _) => out.write_str("NULL"),
             // Quoted, so that PostgreSQL reads it as the column's type.
-            (Cell::Integer(number), Dialect::Postgres) => write!(out, "'{number}'"),
-            (Cell::Integer(number), _) => write!(out, "{number}"),
-            (Cell::Real(number), Dialect::Postgres) => write!(out, "'{number:?}'"),
-            (Cell::Real(number), Dialect::MySql(_)) => write!(out, "{number:e}"),
-            (Cell::Real(number), Dialect::Sqlite) => write_exact_float(*number, out),
-            (Cell::Decimal(digits), Dialect::Postgres) => write!(out, "'{digits}'"),
-            (Cell::Decimal(digits), _) => out.write_str(digits),
-            (Cell::Text(text), Dialect::Postgres) if text.contains('\\') => {
+            (TargetValue::Integer(number), Dialect::Postgres) => write!(out, "'{number}'"),
+            (TargetValue::Integer(number), _) => write!(out, "{number}"),
+            (TargetValue::Real(number), Dialect::Postgres) => write!(out, "'{number:?}'"),
+            (TargetValue::Real(number), Dialect::MySql(_)) => write!(out, "{number:e}"),
+            (TargetValue::Real(number), Dialect::Sqlite) => write_exact_float(*number, out),
+            (TargetValue::Decimal(digits), Dialect::Postgres) => write!(out, "'{digits}'"),
+            (TargetValue::Decimal(digits), _) => out.write_str(digits),
+            (TargetValue::Text(text), Dialect::Postgres) if text.contains('\\') => {
                 out.write_str(&quote::postgres_literal(text))
             }
-            (Cell::Text(text), Dialect::MySql(_)) if text.contains(['\\', '\0']) => {
+            (TargetValue::Text(text), Dialect::MySql(_)) if text.contains(['\\', '\0']) => {
                 write!(out, "_utf8mb4 X'{}'", hex::encode(text.as_bytes()))
             }
-            (Cell::Text(text), Dialect::Sqlite) if text.contains('\0') => {
+            (TargetValue::Text(text), Dialect::Sqlite) if text.contains('\0') => {
                 write!(out, "CAST({} AS TEXT)", SqliteBlob(text.as_bytes()))
             }
-            (Cell::Text(text), _) => out.write_str(&quote::literal(text)),
-            (Cell::InvalidText(bytes), _) => write!(out, "CAST({} AS TEXT)", SqliteBlob(bytes)),
-            (Cell::Bytes(bytes), Dialect::Postgres) => write!(out, "E'\\\\x{}'", hex::encode(bytes)),
-            (Cell::Bytes(bytes), Dialect::MySql(_)) if bytes.len() > 1 << 20 => {
+            (TargetValue::Text(text), _) => out.write_str(&quote::literal(text)),
+            (TargetValue::InvalidText(bytes), _) => write!(out, "CAST({} AS TEXT)", SqliteBlob(bytes)),
+            (TargetValue::Bytes(bytes), Dialect::Postgres) => write!(out, "E'\\\\x{}'", hex::encode(bytes)),
+            (TargetValue::Bytes(bytes), Dialect::MySql(_)) if bytes.len() > 1 << 20 => {
                 write!(out, "FROM_BASE64('{}')", STANDARD.encode(bytes))
             }
-            (Cell::Bytes(bytes), Dialect::MySql(_)) => write!(out, "X'{}'", hex::encode(bytes)),
-            (Cell::Bytes(bytes), Dialect::Sqlite) => write!(out, "{}", SqliteBlob(bytes)),
+            (TargetValue::Bytes(bytes), Dialect::MySql(_)) => write!(out, "X'{}'", hex::encode(bytes)),
+            (TargetValue::Bytes(bytes), Dialect::Sqlite) => write!(out, "{}", SqliteBlob(bytes)),
         };
     }
 }
 
 /// Writes a field of PostgreSQL's `COPY` text format.
-pub(super) fn write_copy_field(cell: &Cell<'_>, out: &mut String) {
+pub(super) fn write_copy_field(cell: &TargetValue<'_>, out: &mut String) {
     let _ = match cell {
-        Cell::Null => out.write_str("\\N"),
-        Cell::Integer(number) => write!(out, "{number}"),
-        Cell::Real(number) => write!(out, "{number:?}"),
-        Cell::Decimal(digits) => out.write_str(digits),
-        Cell::Bytes(bytes) | Cell::InvalidText(bytes) => write!(out, "\\\\x{}", hex::encode(bytes)),
-        Cell::Text(text) => {
+        TargetValue::Null => out.write_str("\\N"),
+        TargetValue::Integer(number) => write!(out, "{number}"),
+        TargetValue::Real(number) => write!(out, "{number:?}"),
+        TargetValue::Decimal(digits) => out.write_str(digits),
+        TargetValue::Bytes(bytes) | TargetValue::InvalidText(bytes) => write!(out, "\\\\x{}", hex::encode(bytes)),
+        TargetValue::Text(text) => {
             let mut start = 0;
             for (at, byte) in text.bytes().enumerate() {
                 let escape = match byte {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_sql::dialect::Dialect;
 
-use super::dialect::Engine;
-use super::session::{Fault, Session, flag, integer, text};
+use super::dialect::ServerProfile;
+use super::session::{StepFault, TargetSession, flag, integer, text};
 use super::tokens::{self, Token};
-use crate::table::Row;
+use crate::table::SourceRow;
 
 /// The comment on a table that litepost created. A table that the user has since replaced does not have it.
 pub(super) const MARKER: &str = "Replicated by litepost";
@@ -15,8 +15,8 @@ pub(super) const MARKER: &str = "Replicated by litepost";
 /// A table or another relation in the target.
 #[derive(Clone, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct Existing {
-    pub(super) columns: Vec<Present>,
+pub(super) struct ExistingTable {
+    pub(super) columns: Vec<ExistingColumn>,
     /// Whether it is a table whose changes can be rolled back.
     pub(super) is_table: bool,
     /// Whether PostgreSQL may apply a statement to other rows than it names: the table has inheriting tables, an `INSTEAD`
@@ -44,7 +44,7 @@ pub(super) struct Existing {
 /// A column in the target.
 #[derive(Clone, Debug, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct Present {
+pub(super) struct ExistingColumn {
     pub(super) name: String,
     pub(super) sql_type: String,
     pub(super) not_null: bool,
@@ -60,8 +60,8 @@ pub(super) struct Present {
     pub(super) labels: Option<Vec<String>>,
 }
 
-impl Existing {
-    pub(super) fn column(&self, engine: &Engine, name: &str) -> Option<&Present> {
+impl ExistingTable {
+    pub(super) fn column(&self, engine: &ServerProfile, name: &str) -> Option<&ExistingColumn> {
         self.columns.iter().find(|column| engine.same_column(&column.name, name))
     }
 }
@@ -102,7 +102,7 @@ const POSTGRES: [&str; 3] = [
      SELECT c.relname, x.relname FROM pg_class c JOIN pg_index i ON i.indrelid = c.oid JOIN pg_class x ON x.oid = i.indexrelid
      WHERE {here}",
 ];
-/// [`Present::sql_type`] of the attribute `a`, whose type is `t`.
+/// [`ExistingColumn::sql_type`] of the attribute `a`, whose type is `t`.
 pub(super) const POSTGRES_TYPE: &str = "CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END";
 const POSTGRES_HERE: &str =
     "c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) AND c.relname IN ({names})";
@@ -118,14 +118,14 @@ const MYSQL: [&str; 3] = [
 ];
 const MYSQL_HERE: &str = "table_schema = DATABASE() AND table_name IN ({names})";
 
-fn ask(session: &mut dyn Session, query: &str, names: &[&str]) -> Result<Vec<Row>, Fault> {
+fn ask(session: &mut dyn TargetSession, query: &str, names: &[&str]) -> Result<Vec<SourceRow>, StepFault> {
     let engine = session.engine();
     let here = if engine.dialect == Dialect::Postgres { POSTGRES_HERE } else { MYSQL_HERE };
     let names: Vec<String> = names.iter().map(|name| engine.text(&engine.fold_table(name))).collect();
     session.query(&query.replace("{type}", POSTGRES_TYPE).replace("{here}", here).replace("{names}", &names.join(", ")))
 }
 
-pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bool, Fault> {
+pub(super) fn has_tables(session: &mut dyn TargetSession, names: &[&str]) -> Result<bool, StepFault> {
     let rows = match session.engine().dialect {
         Dialect::Postgres => ask(session, "SELECT c.relname FROM pg_class c WHERE {here}", names)?,
         Dialect::MySql(_) => ask(session, MYSQL[0], names)?,
@@ -135,7 +135,10 @@ pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bo
 }
 
 /// Those of `names` that exist, by folded name.
-pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<String, Existing>, Fault> {
+pub(super) fn read(
+    session: &mut dyn TargetSession,
+    names: &[&str],
+) -> Result<BTreeMap<String, ExistingTable>, StepFault> {
     let engine = session.engine().clone();
     let [tables, columns, objects] = match engine.dialect {
         _ if names.is_empty() => return Ok(BTreeMap::new()),
@@ -145,7 +148,7 @@ pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap
     };
     let mut found = BTreeMap::new();
     for row in ask(session, tables, names)? {
-        let table = Existing {
+        let table = ExistingTable {
             is_table: flag(&row, 1),
             has_marker: text(&row, 2).contains(MARKER),
             has_unique: flag(&row, 3),
@@ -154,13 +157,13 @@ pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap
             id: integer(&row, 6),
             has_triggers: flag(&row, 7),
             diverts_writes: flag(&row, 8),
-            ..Existing::default()
+            ..ExistingTable::default()
         };
         found.insert(engine.fold_table(&text(&row, 0)), table);
     }
     for row in ask(session, columns, names)? {
         let Some(table) = found.get_mut(&engine.fold_table(&text(&row, 0))) else { continue };
-        table.columns.push(Present {
+        table.columns.push(ExistingColumn {
             name: text(&row, 1),
             sql_type: text(&row, 2),
             not_null: flag(&row, 3),
@@ -188,21 +191,21 @@ fn mysql_labels(sql_type: &str) -> Option<Vec<String>> {
     Some(labels.filter(|label| !label.contains('\\')).collect())
 }
 
-fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<String, Existing>, Fault> {
+fn read_sqlite(session: &mut dyn TargetSession, names: &[&str]) -> Result<BTreeMap<String, ExistingTable>, StepFault> {
     let objects = session.query("SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL")?;
     let mut found = BTreeMap::new();
     for name in names {
-        let is_named = |row: &&Row| text(row, 0) != "trigger" && text(row, 1).eq_ignore_ascii_case(name);
+        let is_named = |row: &&SourceRow| text(row, 0) != "trigger" && text(row, 1).eq_ignore_ascii_case(name);
         let Some(own) = objects.iter().find(is_named) else { continue };
         let definition = tokens::split(&text(own, 3));
-        let mut table = Existing {
+        let mut table = ExistingTable {
             is_table: definition.get(1).is_some_and(|token| token.is("table")),
             has_marker: definition.iter().any(|token| token.name() == Some(SQLITE_MARKER)),
             has_unique: definition.iter().any(|token| token.is("unique")),
             hides_rowid: definition.iter().any(|token| {
                 token.is("without") || token.name().is_some_and(|name| name.eq_ignore_ascii_case("_rowid_"))
             }),
-            ..Existing::default()
+            ..ExistingTable::default()
         };
         for row in objects.iter().filter(|row| text(row, 0) != "table" && text(row, 2).eq_ignore_ascii_case(name)) {
             table.has_unique |= tokens::split(&text(row, 3)).get(1).is_some_and(|token| token.is("unique"));
@@ -212,7 +215,7 @@ fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<Str
         if table.is_table {
             let folds = !table.has_marker && key_has_collation(session, name)?;
             for row in session.query(&format!("PRAGMA table_xinfo({})", session.engine().text(name)))? {
-                table.columns.push(Present {
+                table.columns.push(ExistingColumn {
                     name: text(&row, 1),
                     sql_type: text(&row, 2),
                     not_null: flag(&row, 3),
@@ -220,7 +223,7 @@ fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<Str
                     is_key: flag(&row, 5),
                     collation: if folds { "inexact".into() } else { String::new() },
                     has_default: flag(&row, 5) || !text(&row, 4).is_empty(),
-                    ..Present::default()
+                    ..ExistingColumn::default()
                 });
             }
         }
@@ -233,7 +236,7 @@ fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<Str
 /// primary key, which releases up to 0.1.3 used, when a column is added.
 pub(super) const SQLITE_MARKER: &str = "replicated_by_litepost";
 
-fn key_has_collation(session: &mut dyn Session, table: &str) -> Result<bool, Fault> {
+fn key_has_collation(session: &mut dyn TargetSession, table: &str) -> Result<bool, StepFault> {
     let indexes = session.query(&format!("PRAGMA index_list({})", session.engine().text(table)))?;
     let Some(key) = indexes.iter().find(|row| text(row, 3) == "pk") else { return Ok(false) };
     let parts = session.query(&format!("PRAGMA index_xinfo({})", session.engine().text(&text(key, 1))))?;

@@ -7,9 +7,9 @@ use rusqlite::{Connection, params};
 
 use crate::Error;
 
-pub(super) struct Held(Connection);
+pub(super) struct HeldRows(Connection);
 
-impl Held {
+impl HeldRows {
     pub(super) fn new() -> Result<Self, Error> {
         let db = Connection::open("").map_err(failed)?;
         let create =

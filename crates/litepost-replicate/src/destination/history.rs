@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::existing::Existing;
-use super::session::{Fault, Session, text};
-use crate::table::Row;
+use super::existing::ExistingTable;
+use super::session::{StepFault, TargetSession, text};
+use crate::table::SourceRow;
 
 /// A table of migrations.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct MigrationHistory {
     /// The sorted values of each column as text, by its name in lower case.
     pub(crate) columns: BTreeMap<String, Vec<String>>,
     pub(crate) rows: i64,
 }
 
-impl History {
-    pub(crate) fn new<'a>(names: impl Iterator<Item = &'a str>, rows: &[Row]) -> Self {
+impl MigrationHistory {
+    pub(crate) fn new<'a>(names: impl Iterator<Item = &'a str>, rows: &[SourceRow]) -> Self {
         let column = |(at, name): (usize, &str)| {
             let mut values: Vec<String> = rows.iter().map(|row| text(row, at)).collect();
             values.sort();
@@ -25,7 +25,7 @@ impl History {
     }
 
     /// Reads the target's table `name`.
-    pub(super) fn read(session: &mut dyn Session, name: &str, table: &Existing) -> Result<Self, Fault> {
+    pub(super) fn read(session: &mut dyn TargetSession, name: &str, table: &ExistingTable) -> Result<Self, StepFault> {
         let (engine, names) = (session.engine(), table.columns.iter().map(|column| column.name.as_str()));
         let sql = format!("SELECT {} FROM {}", engine.list(names.clone()), engine.table(name));
         Ok(Self::new(names, &session.query(&sql)?))

@@ -5,38 +5,38 @@ use std::collections::BTreeMap;
 use litepost_sql::dialect::{Dialect, MYSQL};
 
 use super::cutover::{self, AddedKey};
-use super::dialect::{Engine, digest};
-use super::existing::{self, Existing, Present};
-use super::ledger::Record;
-use super::ownership::{self, Holder, Refusal};
-use super::session::{Session, Step};
+use super::dialect::{ServerProfile, digest};
+use super::existing::{self, ExistingColumn, ExistingTable};
+use super::ledger::TableRecord;
+use super::ownership::{self, StartRefusal, TableOwnership};
+use super::session::{TargetSession, TransactionStep};
 use super::shared::{self, SourceTag};
 use super::type_map::TypeMap;
-use super::value::{Codec, Kind};
-use super::{Owner, Schema, refused};
+use super::value::{ColumnCodec, TypeKind};
+use super::{ReplicaOwner, ReplicaSchema, refused};
 use crate::table::{Column, ROWID_COLUMN, Table};
 use crate::{Error, TimeZones};
 
 /// How a source column is stored.
 #[derive(Clone, Debug)]
-pub(super) struct Field {
+pub(super) struct ColumnLayout {
     pub(super) name: String,
     pub(super) sql_type: String,
-    pub(super) codec: Codec,
+    pub(super) codec: ColumnCodec,
     pub(super) is_key: bool,
     /// Whether the target computes the value itself.
     pub(super) generated: bool,
-    pub(super) change: Change,
+    pub(super) change: ColumnChange,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Change {
+pub(super) enum ColumnChange {
     None,
     Add,
     Retype,
 }
 
-impl Field {
+impl ColumnLayout {
     /// Whether PostgreSQL must be asked what it stores for a value.
     pub(super) fn needs_round_trip(&self) -> bool {
         self.codec.needs_round_trip() && !self.generated
@@ -55,7 +55,7 @@ impl Field {
 /// How a source table is stored.
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     pub(super) source: Table,
     /// Its name in the target.
     pub(super) name: String,
@@ -64,16 +64,16 @@ pub(super) struct Layout {
     /// Set if other sources share the table.
     pub(super) tag: Option<SourceTag>,
     /// One for each of the source's columns.
-    pub(super) fields: Vec<Field>,
-    pub(super) existing: Option<Existing>,
+    pub(super) fields: Vec<ColumnLayout>,
+    pub(super) existing: Option<ExistingTable>,
     /// What is recorded once the table has been reset.
-    pub(super) record: Record,
+    pub(super) record: TableRecord,
     /// What is recorded now.
-    pub(super) recorded: Option<Record>,
+    pub(super) recorded: Option<TableRecord>,
     /// The record that the target has under the table's name, even if it is another source's or describes a dropped table.
-    pub(super) stored: Option<Record>,
+    pub(super) stored: Option<TableRecord>,
     /// The target's other columns that stay, and those that are dropped.
-    pub(super) kept: Vec<Present>,
+    pub(super) kept: Vec<ExistingColumn>,
     pub(super) dropped: Vec<String>,
     /// Whether it must be reset before it is written.
     pub(super) is_stale: bool,
@@ -85,7 +85,7 @@ pub(super) struct Layout {
     pub(super) may_clear: bool,
 }
 
-impl Layout {
+impl TableLayout {
     pub(super) fn key_names(&self) -> Vec<&str> {
         self.source.key.iter().map(|at| self.fields[*at].name.as_str()).collect()
     }
@@ -101,7 +101,7 @@ impl Layout {
     }
 
     /// What follows `FROM` in a statement about those of this source's rows that meet `condition`.
-    pub(super) fn own_rows(&self, engine: &Engine, condition: Option<String>) -> String {
+    pub(super) fn own_rows(&self, engine: &ServerProfile, condition: Option<String>) -> String {
         let conditions: Vec<String> = self.tag.iter().map(|tag| tag.filter(engine)).chain(condition).collect();
         if conditions.is_empty() {
             self.written.clone()
@@ -112,26 +112,26 @@ impl Layout {
 
     /// Whether a column must be created or get another type.
     pub(super) fn needs_columns(&self) -> bool {
-        self.fields.iter().any(|field| field.change != Change::None)
+        self.fields.iter().any(|field| field.change != ColumnChange::None)
     }
 
     /// The column with this name in the source, and its field.
-    pub(super) fn find(&self, name: &str) -> Option<(&Column, &Field)> {
+    pub(super) fn find(&self, name: &str) -> Option<(&Column, &ColumnLayout)> {
         self.source.columns.iter().zip(&self.fields).find(|(column, _)| column.name.eq_ignore_ascii_case(name))
     }
 
     /// Whether litepost must change the primary key that it gave the table.
-    pub(super) fn key_differs(&self, engine: &Engine) -> bool {
+    pub(super) fn key_differs(&self, engine: &ServerProfile) -> bool {
         self.record.created && self.lacks_source_key(engine)
     }
 
     /// Whether the application has given the table another primary key, or none. Rows are still found by the source's key.
-    pub(super) fn has_other_key(&self, engine: &Engine) -> bool {
+    pub(super) fn has_other_key(&self, engine: &ServerProfile) -> bool {
         !self.record.created && self.lacks_source_key(engine)
     }
 
     /// Whether a changed row is deleted and inserted again, because an upsert could fail.
-    pub(super) fn replaces_by_deleting(&self, engine: &Engine) -> bool {
+    pub(super) fn replaces_by_deleting(&self, engine: &ServerProfile) -> bool {
         self.existing.as_ref().is_some_and(|existing| existing.has_unique) || self.has_other_key(engine)
     }
 
@@ -143,18 +143,18 @@ impl Layout {
             .is_some_and(|existing| existing.foreign_keys > 0 || (is_adopted && existing.has_triggers))
     }
 
-    /// Takes the table for this source. Until [`Layout::record`] is saved, its record says that it must be copied.
-    pub(super) fn claim(&self, engine: &Engine) -> [Step; 2] {
+    /// Takes the table for this source. Until [`TableLayout::record`] is saved, its record says that it must be copied.
+    pub(super) fn claim(&self, engine: &ServerProfile) -> [TransactionStep; 2] {
         if self.tag.is_some() {
             return shared::ddl::hold(engine, self);
         }
         let known = self.recorded.as_ref().unwrap_or(&self.record);
-        let unfinished = Record { shape: String::new(), epoch: self.record.epoch, ..known.clone() };
+        let unfinished = TableRecord { shape: String::new(), epoch: self.record.epoch, ..known.clone() };
         unfinished.claim(engine, &self.name, self.stored.as_ref())
     }
 
     /// Keeps the table for this source until the transaction ends.
-    pub(super) fn hold(&self, engine: &Engine) -> Vec<Step> {
+    pub(super) fn hold(&self, engine: &ServerProfile) -> Vec<TransactionStep> {
         match &self.tag {
             Some(tag) => {
                 self.claim(engine).into_iter().chain([shared::copies::require_valid(engine, tag, self)]).collect()
@@ -165,8 +165,8 @@ impl Layout {
         }
     }
 
-    /// Saves [`Layout::record`].
-    pub(super) fn save(&self, engine: &Engine) -> Step {
+    /// Saves [`TableLayout::record`].
+    pub(super) fn save(&self, engine: &ServerProfile) -> TransactionStep {
         match &self.tag {
             Some(tag) => shared::copies::save(engine, tag, self),
             None => self.record.save(engine, &self.name),
@@ -178,7 +178,7 @@ impl Layout {
         self.recorded.as_ref().is_some_and(|own| !own.cut_over && own.epoch.is_some() && own.epoch != self.record.epoch)
     }
 
-    fn lacks_source_key(&self, engine: &Engine) -> bool {
+    fn lacks_source_key(&self, engine: &ServerProfile) -> bool {
         self.existing.as_ref().is_some_and(|existing| {
             let is_key = |name: &&str| existing.column(engine, name).is_some_and(|column| column.is_key);
             existing.columns.iter().filter(|column| column.is_key).count() != self.primary_key().len()
@@ -189,27 +189,27 @@ impl Layout {
 
 /// All tables of a replica.
 #[derive(Default)]
-pub(super) struct Layouts {
+pub(super) struct ReplicaLayout {
     /// By source name.
-    pub(super) tables: BTreeMap<String, Layout>,
+    pub(super) tables: BTreeMap<String, TableLayout>,
     /// The target's tables that are to be dropped.
-    pub(super) removed: Vec<(String, Record)>,
+    pub(super) removed: Vec<(String, TableRecord)>,
     /// The statements that delete this source's rows from the shared tables that it no longer has.
     pub(super) cleanup: Vec<String>,
     /// The target's tables that are no longer in the source, and stay.
     pub(super) obsolete: Vec<String>,
     /// The source's tables that are not copied, because the target has its own migration history in them.
     /// With the target's name and definition of each.
-    pub(super) histories: BTreeMap<String, (String, Existing)>,
+    pub(super) histories: BTreeMap<String, (String, ExistingTable)>,
     /// Says which rows `overwrite` replaces.
     pub(super) replaced: Vec<String>,
     /// Nothing may be written while there are any.
-    pub(super) refusals: Vec<Refusal>,
+    pub(super) refusals: Vec<StartRefusal>,
     /// The foreign keys that a cutover has added in PostgreSQL.
     pub(super) added_keys: Vec<AddedKey>,
 }
 
-impl Layouts {
+impl ReplicaLayout {
     /// Fails with the first refusal.
     pub(super) fn accepted(self) -> Result<Self, Error> {
         match self.refusals.first() {
@@ -231,15 +231,15 @@ impl Layouts {
     }
 
     /// The layout of the table with this name in the target.
-    pub(super) fn by_target_name(&self, name: &str) -> Option<&Layout> {
+    pub(super) fn by_target_name(&self, name: &str) -> Option<&TableLayout> {
         self.tables.values().find(|layout| layout.name == name)
     }
 }
 
-/// What the user has chosen beside the schema. See the setters of [`super::Target`].
+/// What the user has chosen beside the schema. See the setters of [`super::ReplicaTarget`].
 #[derive(Default)]
 #[allow(clippy::struct_excessive_bools, reason = "independent properties")]
-pub(super) struct Allowed {
+pub(super) struct LayoutOptions {
     pub(super) time_zones: TimeZones,
     pub(super) rounding: bool,
     pub(super) discarding: bool,
@@ -248,25 +248,25 @@ pub(super) struct Allowed {
     /// Whether this epoch of the source has committed a position in the target.
     pub(super) has_position: bool,
     /// Set if the source is one of many.
-    pub(super) sharing: Option<shared::Sharing>,
+    pub(super) sharing: Option<shared::SharedTableAccess>,
 }
 
 pub(super) fn read(
-    session: &mut dyn Session,
-    owner: &Owner,
-    schema: &Schema,
-    allowed: &Allowed,
-) -> Result<Layouts, Error> {
+    session: &mut dyn TargetSession,
+    owner: &ReplicaOwner,
+    schema: &ReplicaSchema,
+    allowed: &LayoutOptions,
+) -> Result<ReplicaLayout, Error> {
     if let Some(sharing) = &allowed.sharing {
         return shared::layout::read(session, &sharing.tag, owner, schema, allowed);
     }
     let (engine, origin) = (session.engine().clone(), owner.origin.as_str());
-    let records = Record::read_all(session)?;
+    let records = TableRecord::read_all(session)?;
     let gone = records.iter().filter(|(name, record)| {
         let is_replicated = schema.tables.iter().any(|table| engine.fold_table(engine.shorten(&table.name)) == **name);
         record.origin == origin && !record.cut_over && !is_replicated && schema.table_sql(&record.source).is_none()
     });
-    let gone: Vec<(&String, &Record)> = gone.collect();
+    let gone: Vec<(&String, &TableRecord)> = gone.collect();
     let mut names: Vec<&str> = schema.tables.iter().map(|table| engine.shorten(&table.name)).collect();
     check_distinct(&names, |one, other| engine.fold_table(one) == engine.fold_table(other), "tables")?;
     let lowered: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase()).collect();
@@ -278,7 +278,7 @@ pub(super) fn read(
         record.types.get(&engine.column_name(&column.name)).cloned()
     };
     let map = TypeMap { engine: &engine, schema, previous: &previous };
-    let (mut layouts, mut holders) = (Layouts::default(), Vec::new());
+    let (mut layouts, mut holders) = (ReplicaLayout::default(), Vec::new());
     for (table, lower) in schema.tables.iter().zip(&lowered) {
         let mut name = engine.shorten(&table.name);
         // PostgreSQL folds the names that the application has not quoted.
@@ -291,7 +291,7 @@ pub(super) fn read(
         let record = ownership::current(stored, found.as_ref(), origin);
         let holder = ownership::holder(session, name, found.as_ref(), record, owner, allowed.has_position)?;
         holders.push((name.to_owned(), holder));
-        if holder == Holder::MigrationHistory {
+        if holder == TableOwnership::MigrationHistory {
             layouts.histories.insert(table.name.clone(), (name.to_owned(), found.unwrap_or_default()));
             continue;
         }
@@ -300,14 +300,14 @@ pub(super) fn read(
         // Without a position, every table is copied anyway.
         layout.is_stale |= allowed.has_position && layout.has_other_epoch();
         freeze(&mut layout, schema.overwrite, allowed);
-        layout.may_clear |= schema.overwrite && holder != Holder::Free;
+        layout.may_clear |= schema.overwrite && holder != TableOwnership::Free;
         if allowed.rounding {
             layout.fields.iter_mut().for_each(|field| field.codec.allow_rounding());
         }
         layouts.refusals.extend((0..layout.fields.len()).filter_map(|at| unusable_type(&engine, &layout, at)));
         layouts.tables.insert(table.name.clone(), layout);
     }
-    let (refusals, replaced) = ownership::judge(&holders, schema, allowed.yields);
+    let (refusals, replaced) = ownership::check_tables(&holders, schema, allowed.yields);
     layouts.refusals.splice(0..0, refusals);
     layouts.replaced = replaced;
     for (name, record) in gone {
@@ -337,13 +337,13 @@ pub(super) fn start(
     map: &TypeMap<'_>,
     table: &Table,
     name: &str,
-    owner: &Owner,
-    existing: Option<Existing>,
-    record: Option<&Record>,
-) -> Layout {
+    owner: &ReplicaOwner,
+    existing: Option<ExistingTable>,
+    record: Option<&TableRecord>,
+) -> TableLayout {
     let (schema, own) = (map.schema, record.filter(|record| record.origin == owner.origin));
     let created = existing.as_ref().is_none_or(|existing| existing.has_marker);
-    let record = Record {
+    let record = TableRecord {
         origin: owner.origin.clone(),
         epoch: Some(owner.epoch),
         source: table.name.clone(),
@@ -351,9 +351,9 @@ pub(super) fn start(
         overwrote: schema.overwrite,
         types: record.map(|record| record.types.clone()).unwrap_or_default(),
         adopted: own.map_or(existing.as_ref().map(|existing| existing.id), |own| own.adopted).filter(|_| !created),
-        ..Record::default()
+        ..TableRecord::default()
     };
-    Layout {
+    TableLayout {
         source: table.clone(),
         name: name.to_owned(),
         written: map.engine.table(name),
@@ -372,7 +372,7 @@ pub(super) fn start(
     }
 }
 
-fn complete(mut layout: Layout, map: &TypeMap<'_>, zones: &TimeZones) -> Result<Layout, Error> {
+fn complete(mut layout: TableLayout, map: &TypeMap<'_>, zones: &TimeZones) -> Result<TableLayout, Error> {
     let engine = map.engine;
     for at in 0..layout.source.columns.len() {
         let field = field(&mut layout, at, map, zones)?;
@@ -402,7 +402,7 @@ fn complete(mut layout: Layout, map: &TypeMap<'_>, zones: &TimeZones) -> Result<
 }
 
 /// Leaves a table that was cut over to the application, unless the user has asked to replace its rows.
-fn freeze(layout: &mut Layout, overwrite: bool, allowed: &Allowed) {
+fn freeze(layout: &mut TableLayout, overwrite: bool, allowed: &LayoutOptions) {
     let Some(recorded) = layout.recorded.as_ref().filter(|recorded| recorded.cut_over) else { return };
     let mut names = layout.fields.iter().map(|field| &field.name).filter(|name| *name != ROWID_COLUMN);
     let is_retyped = recorded.zones != layout.record.zones
@@ -412,7 +412,7 @@ fn freeze(layout: &mut Layout, overwrite: bool, allowed: &Allowed) {
     layout.is_stale &= !layout.is_frozen || is_retyped || layout.source.has_primary_key();
 }
 
-fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -> Result<Field, Error> {
+fn field(layout: &mut TableLayout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -> Result<ColumnLayout, Error> {
     let (engine, table) = (map.engine, &layout.source);
     let mut name = engine.column_name(&table.columns[at].name);
     if let Some(existing) = layout.existing.as_ref().filter(|_| !layout.record.created)
@@ -424,30 +424,33 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>, zones: &TimeZones) -
     let wanted = map.choose(table, at)?;
     let previous = layout.record.types.insert(name.clone(), wanted.clone());
     let present = layout.existing.as_ref().and_then(|existing| existing.column(engine, &name));
-    let differs = |present: &Present| match &previous {
+    let differs = |present: &ExistingColumn| match &previous {
         Some(previous) => *previous != wanted,
-        None => Kind::of(&present.sql_type, engine) != Kind::of(&wanted, engine),
+        None => TypeKind::of(&present.sql_type, engine) != TypeKind::of(&wanted, engine),
     };
     let change = match present {
-        None => Change::Add,
-        Some(present) if layout.record.created && differs(present) => Change::Retype,
-        Some(_) => Change::None,
+        None => ColumnChange::Add,
+        Some(present) if layout.record.created && differs(present) => ColumnChange::Retype,
+        Some(_) => ColumnChange::None,
     };
     typed_field(layout, at, name, change, map, zones)
 }
 
-/// The field of the column `at`. With a `change`, it gets the type in [`Layout::record`].
+/// The field of the column `at`. With a `change`, it gets the type in [`TableLayout::record`].
 pub(super) fn typed_field(
-    layout: &mut Layout,
+    layout: &mut TableLayout,
     at: usize,
     name: String,
-    change: Change,
+    change: ColumnChange,
     map: &TypeMap<'_>,
     zones: &TimeZones,
-) -> Result<Field, Error> {
+) -> Result<ColumnLayout, Error> {
     let (engine, table) = (map.engine, &layout.source);
-    let present =
-        layout.existing.as_ref().and_then(|existing| existing.column(engine, &name)).filter(|_| change == Change::None);
+    let present = layout
+        .existing
+        .as_ref()
+        .and_then(|existing| existing.column(engine, &name))
+        .filter(|_| change == ColumnChange::None);
     let sql_type = present.map_or(&layout.record.types[&name], |present| &present.sql_type).clone();
     let (mut codec, is_key) = (map.codec(table, at, &sql_type), table.key.contains(&at));
     if codec.holds_instants()
@@ -473,26 +476,37 @@ pub(super) fn typed_field(
         codec.choose_form(layout.recorded.as_ref().and_then(|recorded| recorded.forms.get(&name)), samples);
         layout.record.forms.extend(codec.form.clone().map(|form| (name.clone(), form)));
     }
-    Ok(Field { name, sql_type, codec, is_key, generated: present.is_some_and(|present| present.generated), change })
+    Ok(ColumnLayout {
+        name,
+        sql_type,
+        codec,
+        is_key,
+        generated: present.is_some_and(|present| present.generated),
+        change,
+    })
 }
 
-pub(super) fn unusable_type(engine: &Engine, layout: &Layout, at: usize) -> Option<Refusal> {
+pub(super) fn unusable_type(engine: &ServerProfile, layout: &TableLayout, at: usize) -> Option<StartRefusal> {
     let (table, field) = (&layout.source, &layout.fields[at]);
     let present = layout.existing.as_ref().and_then(|existing| existing.column(engine, &field.name));
     let (column, kind) = (format!("{}.{}", table.name, table.columns[at].name), field.codec.kind);
-    if kind == Kind::Lossy || (field.is_key && !kind.can_be_key()) {
+    if kind == TypeKind::Lossy || (field.is_key && !kind.can_be_key()) {
         let message = format!("the type {} cannot hold {column} exactly", field.sql_type);
-        return Some(Refusal { message, hint: "choose another type for the column" });
+        return Some(StartRefusal { message, hint: "choose another type for the column" });
     }
     // MySQL has no cast with which to ask what it would store.
-    if kind == Kind::Other && engine.dialect == MYSQL && !field.codec.rounds && !field.generated {
+    if kind == TypeKind::Other && engine.dialect == MYSQL && !field.codec.rounds && !field.generated {
         let message = format!("litepost does not know whether the type {} holds {column} exactly", field.sql_type);
-        return Some(Refusal { message, hint: "choose another type for the column, or accept the risk with --round" });
+        return Some(StartRefusal {
+            message,
+            hint: "choose another type for the column, or accept the risk with --round",
+        });
     }
-    let collation = present.filter(|_| field.change == Change::None).map_or("", |present| present.collation.as_str());
+    let collation =
+        present.filter(|_| field.change == ColumnChange::None).map_or("", |present| present.collation.as_str());
     // In SQLite the same collation on both sides merges the same keys.
     let is_alike = engine.dialect == Dialect::Sqlite && table.key_collations.iter().any(|own| own != "BINARY");
-    (field.is_key && !collation.is_empty() && !collation.ends_with("_bin") && !is_alike).then(|| Refusal {
+    (field.is_key && !collation.is_empty() && !collation.ends_with("_bin") && !is_alike).then(|| StartRefusal {
         message: format!("the target's collation for {column} takes different keys for equal"),
         hint: "give the column a binary collation, or drop the table so that litepost creates it",
     })

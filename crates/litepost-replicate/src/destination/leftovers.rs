@@ -2,18 +2,18 @@
 //!
 //! Invariant: nothing is removed. The user gets the statement that does it.
 
-use super::layout::{Layout, Layouts};
-use super::ledger::{self, Record};
-use super::session::Session;
-use super::{Owner, Schema, existing, ownership};
+use super::layout::{ReplicaLayout, TableLayout};
+use super::ledger::{self, TableRecord};
+use super::session::TargetSession;
+use super::{ReplicaOwner, ReplicaSchema, existing, ownership};
 use crate::Error;
 
 /// A note for each such table and column.
 pub(super) fn find(
-    session: &mut dyn Session,
-    owner: &Owner,
-    schema: &Schema,
-    layouts: &Layouts,
+    session: &mut dyn TargetSession,
+    owner: &ReplicaOwner,
+    schema: &ReplicaSchema,
+    layouts: &ReplicaLayout,
 ) -> Result<Vec<String>, Error> {
     let mut notes = tables(session, owner, schema)?;
     for layout in layouts.tables.values().filter(|layout| !layout.is_frozen) {
@@ -22,8 +22,8 @@ pub(super) fn find(
     Ok(notes)
 }
 
-fn tables(session: &mut dyn Session, owner: &Owner, schema: &Schema) -> Result<Vec<String>, Error> {
-    let mut records = Record::read_all(session)?;
+fn tables(session: &mut dyn TargetSession, owner: &ReplicaOwner, schema: &ReplicaSchema) -> Result<Vec<String>, Error> {
+    let mut records = TableRecord::read_all(session)?;
     records.retain(|_, record| {
         let is_left_out = schema.table_sql(&record.source).is_some() && schema.table(&record.source).is_none();
         is_left_out && record.origin == owner.origin && !record.cut_over
@@ -45,7 +45,11 @@ fn tables(session: &mut dyn Session, owner: &Owner, schema: &Schema) -> Result<V
     Ok(notes)
 }
 
-fn columns(session: &mut dyn Session, schema: &Schema, layout: &Layout) -> Result<Vec<String>, Error> {
+fn columns(
+    session: &mut dyn TargetSession,
+    schema: &ReplicaSchema,
+    layout: &TableLayout,
+) -> Result<Vec<String>, Error> {
     let (engine, table, mut notes) = (session.engine().clone(), &layout.written, Vec::new());
     for column in layout.kept.iter().filter(|column| layout.record.types.contains_key(&column.name)) {
         let name = engine.quote(&column.name);

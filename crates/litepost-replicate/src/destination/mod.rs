@@ -34,21 +34,21 @@ mod writer;
 
 use std::collections::BTreeMap;
 
-pub use self::address::Address;
-pub use self::history::History;
+pub use self::address::TargetAddress;
+pub use self::history::MigrationHistory;
 pub(crate) use self::notes::NOT_COMPARED;
-pub use self::schema::Schema;
+pub use self::schema::ReplicaSchema;
 pub use self::shared::SourceTag;
 pub use self::shared::names::KnownSource;
-use crate::table::{Key, Row};
+use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
 /// Whose replica a target holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Owner {
+pub struct ReplicaOwner {
     /// The identity of the source's outbox. Tables belong to an origin.
     pub origin: String,
-    /// The epoch of its log. Each epoch has its own [`Position`].
+    /// The epoch of its log. Each epoch has its own [`ReplicaPosition`].
     pub epoch: i64,
     /// The destination's name.
     pub destination: String,
@@ -56,7 +56,7 @@ pub struct Owner {
 
 /// How far a replica is, as recorded in the target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Position {
+pub struct ReplicaPosition {
     /// The newest log position that has been applied.
     pub seq: i64,
     /// The hash of the event at `seq`, at most 64 characters; may be empty.
@@ -65,10 +65,10 @@ pub struct Position {
     pub state: String,
 }
 
-/// What a target needs in order to hold a [`Schema`].
+/// What a target needs in order to hold a [`ReplicaSchema`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
-    /// The tables that are missing or have another shape. Each must be passed to [`Target::begin`] and copied again.
+pub struct TargetPlan {
+    /// The tables that are missing or have another shape. Each must be passed to [`ReplicaTarget::begin`] and copied again.
     pub copy: Vec<String>,
     /// The statements that create and alter them, and that drop removed tables.
     pub statements: Vec<String>,
@@ -85,7 +85,7 @@ pub struct Plan {
 /// Something in the source that the target would not accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
-pub struct Problem {
+pub struct CompatibilityProblem {
     /// The table; empty if the problem is not about rows.
     pub table: String,
     /// The column, or several with commas between them.
@@ -101,11 +101,11 @@ pub struct Problem {
 }
 
 /// Returns some of the rows of a source table that follow a key; none at the end of the table.
-pub type NextRows<'a> = &'a mut dyn FnMut(&str, Option<&Key>) -> Result<Vec<Row>, Error>;
+pub type NextRows<'a> = &'a mut dyn FnMut(&str, Option<&RowKey>) -> Result<Vec<SourceRow>, Error>;
 
 /// How a source row differs from the target's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Difference {
+pub enum RowDifference {
     /// The target has no row with its key.
     Missing,
     /// These columns have other values.
@@ -114,7 +114,7 @@ pub enum Difference {
 
 /// What a cutover does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cutover {
+pub struct CutoverReport {
     /// The statements, in order.
     pub statements: Vec<String>,
     /// Everything in the source's schema that the target does not get, each with the reason.
@@ -129,7 +129,7 @@ pub struct Cutover {
     pub is_final: bool,
 }
 
-impl Cutover {
+impl CutoverReport {
     /// Fails if the application could repeat the numbers of a sequence.
     pub fn require_sequences(&self) -> Result<(), Error> {
         if self.unset_sequences.is_empty() {
@@ -145,22 +145,22 @@ impl Cutover {
 
 /// A connection to a target. Every call blocks, so it must not be made on a thread that runs asynchronous tasks.
 ///
-/// Tables are named as in the last [`Schema`] given to [`Target::plan`]. After any error, drop the target and connect
-/// again; an open transaction is rolled back. Only an error of [`Target::commit`] leaves its outcome unknown.
-pub trait Target: Send {
+/// Tables are named as in the last [`ReplicaSchema`] given to [`ReplicaTarget::plan`]. After any error, drop the target and connect
+/// again; an open transaction is rolled back. Only an error of [`ReplicaTarget::commit`] leaves its outcome unknown.
+pub trait ReplicaTarget: Send {
     /// The recorded position. Changes nothing.
-    fn position(&mut self) -> Result<Option<Position>, Error>;
+    fn position(&mut self) -> Result<Option<ReplicaPosition>, Error>;
 
     /// Creates the ledger if necessary, waits for any transaction of an earlier connection, and makes all later ones
     /// fail. Fails with `UnavailableKind::Fenced` if a higher token has been recorded.
-    fn claim(&mut self, token: i64) -> Result<Option<Position>, Error>;
+    fn claim(&mut self, token: i64) -> Result<Option<ReplicaPosition>, Error>;
 
-    /// Like [`Target::claim`], but keeps the recorded token and disturbs no other connection. Of two connections that
+    /// Like [`ReplicaTarget::claim`], but keeps the recorded token and disturbs no other connection. Of two connections that
     /// start from the same position, only the first can commit; the other fails with `UnavailableKind::Busy`.
-    fn join(&mut self) -> Result<Option<Position>, Error>;
+    fn join(&mut self) -> Result<Option<ReplicaPosition>, Error>;
 
     /// Compares `schema` with the target and uses it from now on. Changes nothing. Not allowed inside a transaction.
-    fn plan(&mut self, schema: &Schema) -> Result<Plan, Error>;
+    fn plan(&mut self, schema: &ReplicaSchema) -> Result<TargetPlan, Error>;
 
     /// Describes the values that were copied before their table or column was left out. Needs a plan, and may read whole tables.
     fn leftovers(&mut self) -> Result<Vec<String>, Error>;
@@ -178,7 +178,7 @@ pub trait Target: Send {
     fn allow_discarding(&mut self) {}
 
     /// Checks every row of `schema`'s tables against the target. Changes nothing. Not allowed inside a transaction.
-    fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error>;
+    fn scan(&mut self, schema: &ReplicaSchema, next: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error>;
 
     /// Starts a transaction in which the tables in `reset` are created or altered as planned, and are empty.
     fn begin(&mut self, reset: &[String]) -> Result<(), Error>;
@@ -187,40 +187,40 @@ pub trait Target: Send {
     fn set_timeout_factor(&mut self, factor: u32) -> Result<(), Error>;
 
     /// Adds rows whose keys are not in the table. This is the fast path for copies.
-    fn append(&mut self, table: &str, rows: &[Row]) -> Result<(), Error>;
+    fn append(&mut self, table: &str, rows: &[SourceRow]) -> Result<(), Error>;
 
     /// Adds or replaces rows. No key may occur twice in one call.
-    fn upsert(&mut self, table: &str, rows: &[Row]) -> Result<(), Error>;
+    fn upsert(&mut self, table: &str, rows: &[SourceRow]) -> Result<(), Error>;
 
     /// Deletes the rows with these keys, if they exist.
-    fn delete(&mut self, table: &str, keys: &[Key]) -> Result<(), Error>;
+    fn delete(&mut self, table: &str, keys: &[RowKey]) -> Result<(), Error>;
 
     /// Records `position` and commits, unless another connection has claimed the replica.
-    fn commit(&mut self, position: &Position) -> Result<(), Error>;
+    fn commit(&mut self, position: &ReplicaPosition) -> Result<(), Error>;
 
     /// Compares source rows with the target's. Returns those that differ, by index into `rows`.
-    fn compare(&mut self, table: &str, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error>;
+    fn compare(&mut self, table: &str, rows: &[SourceRow]) -> Result<Vec<(usize, RowDifference)>, Error>;
 
     /// Compares all of a table's rows with the target's by their values, for a table whose key the cutover has removed.
     /// Returns how many the target lacks, and how many only it has.
-    fn compare_all(&mut self, table: &str, rows: &[Row]) -> Result<(u64, u64), Error>;
+    fn compare_all(&mut self, table: &str, rows: &[SourceRow]) -> Result<(u64, u64), Error>;
 
-    /// The target's own rows in one of [`Plan::histories`]. Not allowed inside a transaction.
-    fn history(&mut self, table: &str) -> Result<History, Error>;
+    /// The target's own rows in one of [`TargetPlan::histories`]. Not allowed inside a transaction.
+    fn history(&mut self, table: &str) -> Result<MigrationHistory, Error>;
 
     /// The number of rows in a table. Not allowed inside a transaction.
     fn count(&mut self, table: &str) -> Result<i64, Error>;
 
     /// Up to `limit` keys that follow `after` in the target's own order, as the source would store them.
-    fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error>;
+    fn keys(&mut self, table: &str, after: Option<&RowKey>, limit: usize) -> Result<Vec<RowKey>, Error>;
 
-    /// Fails if [`Target::cutover`] could not set every sequence. Changes nothing.
+    /// Fails if [`ReplicaTarget::cutover`] could not set every sequence. Changes nothing.
     fn require_sequences(&mut self, sequences: &BTreeMap<String, i64>) -> Result<(), Error>;
 
     /// Adds indexes, constraints, defaults and sequences, and hands the tables over to the application: later attempts to
-    /// write them are refused unless `overwrite` is set. Can be repeated. `sequences` comes from [`Schema::sequences`].
-    /// Needs [`Target::claim`] or [`Target::join`] unless `dry_run` is set.
-    fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<Cutover, Error>;
+    /// write them are refused unless `overwrite` is set. Can be repeated. `sequences` comes from [`ReplicaSchema::sequences`].
+    /// Needs [`ReplicaTarget::claim`] or [`ReplicaTarget::join`] unless `dry_run` is set.
+    fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<CutoverReport, Error>;
 }
 
 fn refused(message: impl Into<String>, hint: impl Into<String>) -> Error {

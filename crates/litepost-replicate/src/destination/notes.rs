@@ -2,19 +2,19 @@
 
 use litepost_sql::dialect::Dialect;
 
-use super::Schema;
-use super::dialect::Engine;
-use super::layout::{Change, Layout, Layouts};
-use super::value::Kind;
+use super::ReplicaSchema;
+use super::dialect::ServerProfile;
+use super::layout::{ColumnChange, ReplicaLayout, TableLayout};
+use super::value::TypeKind;
 use crate::table::ROWID_COLUMN;
 
 /// Ends the note about a column that a comparison leaves out.
 pub(crate) const NOT_COMPARED: &str = "is generated in the target, and is not compared";
 
 /// The notes for the start of a replica.
-pub(super) fn at_start(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Vec<String> {
+pub(super) fn at_start(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
     let mut notes = layouts.replaced.clone();
-    let is_adopted = |layout: &&Layout| layout.recorded.is_none() && !layout.record.created;
+    let is_adopted = |layout: &&TableLayout| layout.recorded.is_none() && !layout.record.created;
     let adopted = layouts.tables.values().filter(is_adopted).count();
     if adopted > 0 {
         let total = layouts.tables.len();
@@ -31,7 +31,7 @@ pub(super) fn at_start(layouts: &Layouts, engine: &Engine, schema: &Schema) -> V
 }
 
 /// The notes that still matter at the cutover.
-pub(super) fn lasting(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Vec<String> {
+pub(super) fn lasting(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> Vec<String> {
     const STALE: &str =
         "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
     let history = |name| format!("table {name} is not copied, because it lists the migrations of the target's schema");
@@ -52,7 +52,7 @@ pub(super) fn lasting(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Ve
     notes
 }
 
-fn about_table(layout: &Layout, engine: &Engine, notes: &mut Vec<String>) {
+fn about_table(layout: &TableLayout, engine: &ServerProfile, notes: &mut Vec<String>) {
     let table = &layout.source.name;
     if !layout.name.eq_ignore_ascii_case(table) {
         notes.push(format!("table {table} is named {} in the target", layout.name));
@@ -61,7 +61,7 @@ fn about_table(layout: &Layout, engine: &Engine, notes: &mut Vec<String>) {
         if !column.name.eq_ignore_ascii_case(&field.name) {
             notes.push(format!("column {table}.{} is named {} in the target", column.name, field.name));
         }
-        if field.change == Change::Add && !layout.record.created && field.name != ROWID_COLUMN {
+        if field.change == ColumnChange::Add && !layout.record.created && field.name != ROWID_COLUMN {
             notes.push(format!("column {table}.{} is not in the target's table, and is added", column.name));
         }
     }
@@ -73,7 +73,7 @@ fn about_table(layout: &Layout, engine: &Engine, notes: &mut Vec<String>) {
 }
 
 /// Django's tables in SQLite tell neither a duration from a `bigint`, nor how many places a decimal has.
-fn about_django(layout: &Layout, engine: &Engine, notes: &mut Vec<String>) {
+fn about_django(layout: &TableLayout, engine: &ServerProfile, notes: &mut Vec<String>) {
     let table = &layout.source;
     for (column, field) in table.columns.iter().zip(&layout.fields) {
         if column.target_type.is_some() || table.foreign_keys.iter().any(|key| key.columns.contains(&column.name)) {
@@ -84,14 +84,14 @@ fn about_django(layout: &Layout, engine: &Engine, notes: &mut Vec<String>) {
             if layout.is_frozen { after.to_owned() } else { format!("replicate with {before} before the cutover") }
         };
         match (column.declared.to_ascii_lowercase().as_str(), field.codec.kind) {
-            ("bigint", Kind::Integer { .. }) if engine.dialect == Dialect::Postgres && !field.is_key => {
+            ("bigint", TypeKind::Integer { .. }) if engine.dialect == Dialect::Postgres && !field.is_key => {
                 let remedy = remedy(
                     "alter its type to interval in the target, multiplying its values by interval '1 microsecond'",
                     format!("--type {name}=interval"),
                 );
                 notes.push(format!("if {name} is a DurationField, Django cannot use it as bigint: {remedy}"));
             }
-            ("decimal", Kind::Decimal(_) | Kind::Double) => {
+            ("decimal", TypeKind::Decimal(_) | TypeKind::Double) => {
                 let remedy = remedy(
                     "alter its type to numeric(MAX_DIGITS,DECIMAL_PLACES) in the target",
                     format!("--round --type '{name}=numeric(MAX_DIGITS,DECIMAL_PLACES)'"),

@@ -2,27 +2,26 @@
 //!
 //! Invariant: `--overwrite` is never suggested for a table that another source fills, unless that has taken it from this one.
 
-use super::existing::Existing;
-use super::layout::Layout;
-use super::ledger::Record;
-use super::session::{Fault, Session};
-use super::{Owner, Schema, refused};
+use super::existing::ExistingTable;
+use super::layout::TableLayout;
+use super::ledger::TableRecord;
+use super::session::{StepFault, TargetSession};
+use super::{ReplicaOwner, ReplicaSchema, refused};
 use crate::Error;
 
 /// Why a replica cannot start.
 #[derive(Clone, Debug)]
-pub(super) struct Refusal {
+pub(super) struct StartRefusal {
     pub(super) message: String,
     pub(super) hint: &'static str,
 }
 
-/// Whose a table in the target is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Holder {
+pub(super) enum TableOwnership {
     /// It is missing or empty, or this replica fills it already.
     Free,
     NotATable,
-    /// See [`Existing::diverts_writes`].
+    /// See [`ExistingTable::diverts_writes`].
     Diverted,
     OtherSource,
     /// It has a source column.
@@ -35,7 +34,11 @@ pub(super) enum Holder {
 
 /// `record`, unless the table that it describes has been dropped or replaced since. A cutover of `origin` lasts
 /// even then, because the application's migrations may have rebuilt the table.
-pub(super) fn current<'a>(record: Option<&'a Record>, existing: Option<&Existing>, origin: &str) -> Option<&'a Record> {
+pub(super) fn current<'a>(
+    record: Option<&'a TableRecord>,
+    existing: Option<&ExistingTable>,
+    origin: &str,
+) -> Option<&'a TableRecord> {
     let (record, existing) = record.zip(existing)?;
     let is_same = match record.adopted {
         Some(id) => id == existing.id || (record.cut_over && record.origin == origin),
@@ -45,28 +48,30 @@ pub(super) fn current<'a>(record: Option<&'a Record>, existing: Option<&Existing
 }
 
 pub(super) fn holder(
-    session: &mut dyn Session,
+    session: &mut dyn TargetSession,
     name: &str,
-    existing: Option<&Existing>,
-    record: Option<&Record>,
-    owner: &Owner,
+    existing: Option<&ExistingTable>,
+    record: Option<&TableRecord>,
+    owner: &ReplicaOwner,
     has_position: bool,
-) -> Result<Holder, Fault> {
-    let Some(existing) = existing else { return Ok(Holder::Free) };
+) -> Result<TableOwnership, StepFault> {
+    let Some(existing) = existing else { return Ok(TableOwnership::Free) };
     let any_row = format!("SELECT 1 FROM {} LIMIT 1", session.engine().table(name));
     // Another SQLite database has the same history as the source.
     let is_server = session.engine().dialect != litepost_sql::dialect::Dialect::Sqlite;
     Ok(match record {
-        _ if !existing.is_table => Holder::NotATable,
-        _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => Holder::Diverted,
-        Some(record) if record.source_column.is_some() => Holder::ManySources,
+        _ if !existing.is_table => TableOwnership::NotATable,
+        _ if existing.diverts_writes && record.is_none_or(|record| !record.cut_over) => TableOwnership::Diverted,
+        Some(record) if record.source_column.is_some() => TableOwnership::ManySources,
         // A copy of this source was adopted, and has filled the table since.
-        Some(record) if has_position && record.epoch > Some(owner.epoch) && !record.cut_over => Holder::OtherSource,
-        Some(record) if record.origin == owner.origin => Holder::Free,
-        Some(_) => Holder::OtherSource,
-        None if session.query(&any_row)?.is_empty() => Holder::Free,
-        None if is_server && !existing.has_marker && is_migration_history(name) => Holder::MigrationHistory,
-        None => Holder::Application,
+        Some(record) if has_position && record.epoch > Some(owner.epoch) && !record.cut_over => {
+            TableOwnership::OtherSource
+        }
+        Some(record) if record.origin == owner.origin => TableOwnership::Free,
+        Some(_) => TableOwnership::OtherSource,
+        None if session.query(&any_row)?.is_empty() => TableOwnership::Free,
+        None if is_server && !existing.has_marker && is_migration_history(name) => TableOwnership::MigrationHistory,
+        None => TableOwnership::Application,
     })
 }
 
@@ -89,33 +94,38 @@ fn is_migration_history(name: &str) -> bool {
 }
 
 /// The refusals for the target's tables, given with their holders, and the notes on what `--overwrite` replaces.
-pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) -> (Vec<Refusal>, Vec<String>) {
-    let named = |wanted: Holder, one: &str, many: &str| {
+pub(super) fn check_tables(
+    tables: &[(String, TableOwnership)],
+    schema: &ReplicaSchema,
+    yields: bool,
+) -> (Vec<StartRefusal>, Vec<String>) {
+    let named = |wanted: TableOwnership, one: &str, many: &str| {
         let names: Vec<&str> =
             tables.iter().filter(|(_, holder)| *holder == wanted).map(|(name, _)| name.as_str()).collect();
         let (noun, rest) = if names.len() == 1 { ("table", one) } else { ("tables", many) };
         (!names.is_empty()).then(|| format!("the target's {noun} {} {rest}", names.join(", ")))
     };
     let others =
-        named(Holder::OtherSource, "is the replica of another database", "are the replica of another database");
+        named(TableOwnership::OtherSource, "is the replica of another database", "are the replica of another database");
     let filled = named(
-        Holder::Application,
+        TableOwnership::Application,
         "has rows, and litepost did not create it",
         "have rows, and litepost did not create them",
     );
-    let unusable = named(Holder::NotATable, "is not a table with transactions", "are not tables with transactions");
+    let unusable =
+        named(TableOwnership::NotATable, "is not a table with transactions", "are not tables with transactions");
     let hint = "drop it, leave the table out, or in MySQL convert it to InnoDB";
-    let mut refusals = Vec::from_iter(unusable.map(|message| Refusal { message, hint }));
+    let mut refusals = Vec::from_iter(unusable.map(|message| StartRefusal { message, hint }));
     let diverted = named(
-        Holder::Diverted,
+        TableOwnership::Diverted,
         "has inheriting tables, an INSTEAD rule or row-level security, so a write could miss its row or reach another",
         "have inheriting tables, INSTEAD rules or row-level security, so a write could miss its row or reach another",
     );
     let hint = "until the cutover, use NO INHERIT, DISABLE RULE, or a role that the policies do not restrict; or leave the table out";
-    refusals.extend(diverted.map(|message| Refusal { message, hint }));
-    let shared = named(Holder::ManySources, "holds the rows of many sources", "hold the rows of many sources");
+    refusals.extend(diverted.map(|message| StartRefusal { message, hint }));
+    let shared = named(TableOwnership::ManySources, "holds the rows of many sources", "hold the rows of many sources");
     let hint = "add this file as one of them with --source-column and --source, or use another database or schema";
-    refusals.extend(shared.map(|message| Refusal { message, hint }));
+    refusals.extend(shared.map(|message| StartRefusal { message, hint }));
     if schema.overwrite && !(yields && others.is_some()) {
         return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
     }
@@ -129,13 +139,13 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema, yields: bool) 
         "if these are seed rows of a new schema, replace them with --overwrite; otherwise use another database, or leave these tables out"
     };
     refusals.extend(
-        others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| Refusal { message, hint }),
+        others.into_iter().chain(filled.filter(|_| !schema.overwrite)).map(|message| StartRefusal { message, hint }),
     );
     (refusals, Vec::new())
 }
 
 /// Why a table that the cutover has handed to the application is not written.
-pub(super) fn handed_over(layout: &Layout) -> Error {
+pub(super) fn handed_over(layout: &TableLayout) -> Error {
     let (table, recorded) = (&layout.source.name, layout.recorded.clone().unwrap_or_default());
     let again = match (recorded.overwrote, recorded.created) {
         (true, false) => "use a new database or schema",

@@ -1,12 +1,13 @@
 //! Describes what a target needs, from the layouts of its tables.
 
-use super::dialect::Engine;
-use super::layout::Layouts;
-use super::{Plan, Schema, ddl, notes, shared};
+use super::dialect::ServerProfile;
+use super::layout::ReplicaLayout;
+use super::{ReplicaSchema, TargetPlan, ddl, notes, shared};
 
-pub(super) fn of(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Plan {
+pub(super) fn of(layouts: &ReplicaLayout, engine: &ServerProfile, schema: &ReplicaSchema) -> TargetPlan {
     let notes = notes::at_start(layouts, engine, schema);
-    let mut plan = Plan { notes, histories: layouts.histories.keys().cloned().collect(), ..Plan::default() };
+    let mut plan =
+        TargetPlan { notes, histories: layouts.histories.keys().cloned().collect(), ..TargetPlan::default() };
     // The first copy is committed in parts only if it includes every table.
     if !layouts.tables.is_empty() && layouts.tables.values().all(|layout| layout.recorded.is_none()) {
         plan.copy.clone_from(&plan.histories);

@@ -1,72 +1,79 @@
-//! The one implementation of [`Target`], over any session.
+//! The one implementation of [`ReplicaTarget`], over any session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use litepost_sql::dialect::MYSQL;
 
-use super::batch::{Template, encode_row, key_batches, key_literals, key_text};
-use super::dialect::Engine;
-use super::failure::{Stop, blamed_columns};
-use super::held::Held;
-use super::layout::{self, Allowed, Change, Layout, Layouts};
-use super::ledger::{Ledger, Mark, Record, fenced};
-use super::session::{Fault, Session, Step, integer};
-use super::shared::{self, Sharing};
-use super::writer::{Failed, Writer};
-use super::{Cutover, Difference, History, NextRows, Owner, Plan, Position, Problem, Schema, Target};
+use super::batch::{StatementTemplate, encode_row, key_batches, key_literals, key_text};
+use super::dialect::ServerProfile;
+use super::failure::{OperationFailure, blamed_columns};
+use super::held::HeldRows;
+use super::layout::{self, ColumnChange, LayoutOptions, ReplicaLayout, TableLayout};
+use super::ledger::{ReplicaLedgerRow, ReplicaLedgerSql, TableRecord, fenced};
+use super::session::{StepFault, TargetSession, TransactionStep, integer};
+use super::shared::{self, SharedTableAccess};
+use super::writer::{TargetWriter, WriteFailure};
+use super::{
+    CompatibilityProblem, CutoverReport, MigrationHistory, NextRows, ReplicaOwner, ReplicaPosition, ReplicaSchema,
+    ReplicaTarget, RowDifference, TargetPlan,
+};
 use super::{constraints, cutover, ddl, leftovers, notes, ownership, plan, refused, round_trip, scan, verify};
-use crate::table::{Key, Row};
+use crate::table::{RowKey, SourceRow};
 use crate::{Error, TimeZones};
 
 /// Fewer rows than this are not worth the round trips of `COPY`.
 const COPY_ROWS_MIN: usize = 50;
 
-pub(super) struct Replica {
-    engine: Engine,
-    owner: Owner,
-    writer: Writer,
-    ledger: Ledger,
+pub(super) struct SqlReplica {
+    engine: ServerProfile,
+    owner: ReplicaOwner,
+    writer: TargetWriter,
+    ledger: ReplicaLedgerSql,
     /// `None` until the replica has been claimed or joined.
-    mark: Option<Mark>,
-    schema: Schema,
-    allowed: Allowed,
-    layouts: Layouts,
-    transaction: Option<Transaction>,
+    mark: Option<ReplicaLedgerRow>,
+    schema: ReplicaSchema,
+    allowed: LayoutOptions,
+    layouts: ReplicaLayout,
+    transaction: Option<ReplicaTransaction>,
 }
 
-struct Transaction {
+struct ReplicaTransaction {
     /// The mark before the transaction, and the one that its first step sets.
-    from: Mark,
-    locked: Mark,
+    from: ReplicaLedgerRow,
+    locked: ReplicaLedgerRow,
     /// The tables that it resets.
-    resets: BTreeMap<String, ddl::Reset>,
+    resets: BTreeMap<String, ddl::TableResetSql>,
     /// The newest statement for loading rows, so that consecutive calls share a `COPY`.
-    loading: Option<Arc<Template>>,
-    held: Option<Held>,
+    loading: Option<Arc<StatementTemplate>>,
+    held: Option<HeldRows>,
     /// The tables whose foreign keys and triggers it has suspended.
     suspended: BTreeSet<String>,
     /// The tables whose records it has locked.
     owned: BTreeSet<String>,
 }
 
-impl Replica {
-    pub(super) fn new(session: Box<dyn Session>, owner: Owner, sharing: Option<Sharing>) -> Self {
+impl SqlReplica {
+    pub(super) fn new(
+        session: Box<dyn TargetSession>,
+        owner: ReplicaOwner,
+        sharing: Option<SharedTableAccess>,
+    ) -> Self {
         let engine = session.engine().clone();
         Self {
-            ledger: Ledger::new(&engine, &owner),
+            ledger: ReplicaLedgerSql::new(&engine, &owner),
             engine,
             owner,
-            writer: Writer::new(session),
+            writer: TargetWriter::new(session),
             mark: None,
-            schema: Schema::default(),
-            allowed: Allowed { sharing, ..Allowed::default() },
-            layouts: Layouts::default(),
+            schema: ReplicaSchema::default(),
+            allowed: LayoutOptions { sharing, ..LayoutOptions::default() },
+            layouts: ReplicaLayout::default(),
             transaction: None,
         }
     }
 
-    fn take_mark(&mut self, token: Option<i64>) -> Result<Option<Position>, Error> {
+    fn take_mark(&mut self, token: Option<i64>) -> Result<Option<ReplicaPosition>, Error> {
         if let Some(sharing) = &self.allowed.sharing {
             shared::names::bind(self.writer.session()?, &sharing.tag.name, &self.owner)?;
         }
@@ -81,11 +88,14 @@ impl Replica {
     }
 
     /// Ends the connection if `work` fails, so that a transaction with a gap cannot be committed.
-    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Error> {
+    fn disconnect_on_error<T>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, OperationFailure>,
+    ) -> Result<T, Error> {
         work(self).map_err(|stop| {
             let error = match stop {
-                Stop::Error(error) => error,
-                Stop::Failed(failed) => self.explain(failed),
+                OperationFailure::Error(error) => error,
+                OperationFailure::Failed(failed) => self.explain(failed),
             };
             self.transaction = None;
             self.writer.close();
@@ -93,9 +103,9 @@ impl Replica {
         })
     }
 
-    fn explain(&mut self, Failed { fault, row }: Failed) -> Error {
+    fn explain(&mut self, WriteFailure { fault, row }: WriteFailure) -> Error {
         match (fault, row) {
-            (Fault::Rejected { code, message, context }, Some((table, key))) => {
+            (StepFault::Rejected { code, message, context }, Some((table, key))) => {
                 let column = self
                     .layouts
                     .tables
@@ -104,40 +114,40 @@ impl Replica {
                     .unwrap_or_default();
                 Error::Unfit { table, key, column, reason: format!("the target refused the row: {message} ({code})") }
             }
-            (fault @ Fault::Rejected { .. }, None) => refused(
+            (fault @ StepFault::Rejected { .. }, None) => refused(
                 Error::from(fault).to_string(),
                 "check the role's privileges and the statements of --dry-run; --tables, --exclude and --type change them",
             ),
-            (Fault::Moved, _) => {
+            (StepFault::Moved, _) => {
                 let now = self.writer.session().and_then(|session| self.ledger.read(session)).ok().flatten();
                 let is_taken = now.zip(self.mark.as_ref()).is_some_and(|(now, own)| now.token > own.token);
                 match self.read_layouts() {
                     _ if is_taken => fenced(),
                     Err(refusal @ Error::Refused { .. }) => refusal,
-                    _ => Fault::Moved.into(),
+                    _ => StepFault::Moved.into(),
                 }
             }
             (fault, _) => fault.into(),
         }
     }
 
-    fn with_notes(&self, mut cutover: Cutover) -> Cutover {
+    fn with_notes(&self, mut cutover: CutoverReport) -> CutoverReport {
         cutover.notes.extend(notes::lasting(&self.layouts, &self.engine, &self.schema));
         cutover
     }
 
-    fn current_mark(&self) -> Result<Mark, Error> {
+    fn current_mark(&self) -> Result<ReplicaLedgerRow, Error> {
         self.mark.clone().ok_or_else(|| misuse("the replica has not been claimed"))
     }
 
     /// Commits `steps` in a transaction of their own that leaves the position unchanged.
-    fn run_alone(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<(), Stop> {
+    fn run_alone(&mut self, steps: impl IntoIterator<Item = TransactionStep>) -> Result<(), OperationFailure> {
         let from = self.current_mark()?;
         let to = from.next(None);
-        let steps: Vec<Step> = [self.ledger.advance(&from, &to)].into_iter().chain(steps).collect();
+        let steps: Vec<TransactionStep> = [self.ledger.advance(&from, &to)].into_iter().chain(steps).collect();
         let session = self.writer.session()?;
         if let Err(fault) = session.run(&steps, true) {
-            if matches!(fault, Fault::Moved) {
+            if matches!(fault, StepFault::Moved) {
                 session.rollback()?;
             }
             return Err(fault.into());
@@ -146,16 +156,17 @@ impl Replica {
         Ok(())
     }
 
-    fn start(&mut self, reset: &[String]) -> Result<(), Stop> {
+    fn start(&mut self, reset: &[String]) -> Result<(), OperationFailure> {
         self.writer.session()?;
         if reset.iter().any(|name| self.layouts.tables.get(name).is_some_and(|layout| layout.was_reset)) {
             self.read_layouts()?;
         }
-        if let Some(Sharing { tag, ddl }) = &self.allowed.sharing
-            && self.layouts.tables.values().any(Layout::needs_columns)
+        if let Some(SharedTableAccess { tag, ddl }) = &self.allowed.sharing
+            && self.layouts.tables.values().any(TableLayout::needs_columns)
         {
-            let read =
-                |session: &mut dyn Session| layout::read(session, &self.owner, &self.schema, &self.allowed)?.accepted();
+            let read = |session: &mut dyn TargetSession| {
+                layout::read(session, &self.owner, &self.schema, &self.allowed)?.accepted()
+            };
             self.layouts = ddl.apply(self.writer.session()?, tag, read)?;
         }
         let mut resets = BTreeMap::new();
@@ -165,7 +176,7 @@ impl Replica {
             if !reset.before.is_empty() {
                 // If the transaction does not follow, the record says that the table must still be copied.
                 let first = (layout.may_clear || layout.existing.is_none()).then(|| layout.claim(&self.engine));
-                let steps = first.into_iter().flatten().chain(reset.before.iter().cloned().map(Step::Slow));
+                let steps = first.into_iter().flatten().chain(reset.before.iter().cloned().map(TransactionStep::Slow));
                 self.run_alone(steps).map_err(|stop| stop.about(name))?;
             }
             resets.insert(name.clone(), reset);
@@ -176,7 +187,7 @@ impl Replica {
         if let Some(sharing) = &self.allowed.sharing {
             self.writer.push(shared::names::hold(&self.engine, &sharing.tag.name, &self.owner));
         }
-        self.transaction = Some(Transaction {
+        self.transaction = Some(ReplicaTransaction {
             from,
             locked,
             resets: BTreeMap::new(),
@@ -190,7 +201,7 @@ impl Replica {
                 layout.claim(&self.engine).into_iter().for_each(|step| self.writer.push(step));
                 (layout.is_stale, layout.was_reset) = (false, true);
                 layout.written = reset.shadow.clone().unwrap_or_else(|| self.engine.table(&layout.name));
-                layout.fields.iter_mut().for_each(|field| field.change = Change::None);
+                layout.fields.iter_mut().for_each(|field| field.change = ColumnChange::None);
             }
             self.prepare_to_write(&name)?;
             reset.setup.drain(..).for_each(|sql| self.writer.push_setup(sql));
@@ -216,7 +227,7 @@ impl Replica {
         Ok(())
     }
 
-    fn write(&mut self, table: &str, rows: &[Row], replace: bool) -> Result<(), Stop> {
+    fn write(&mut self, table: &str, rows: &[SourceRow], replace: bool) -> Result<(), OperationFailure> {
         if rows.is_empty() || self.layouts.histories.contains_key(table) {
             return Ok(());
         }
@@ -224,12 +235,14 @@ impl Replica {
         let (engine, layout, transaction) = (&self.engine, usable(&self.layouts, table)?, open(&mut self.transaction)?);
         let holds = layout.replaces_by_deleting(engine);
         let template = match &transaction.loading {
-            _ if !holds && (replace || rows.len() < COPY_ROWS_MIN) => Template::insert(engine, layout, replace),
+            _ if !holds && (replace || rows.len() < COPY_ROWS_MIN) => {
+                StatementTemplate::insert(engine, layout, replace)
+            }
             Some(loading) if loading.table == table => Arc::clone(loading),
-            _ => Arc::clone(transaction.loading.insert(Template::load(engine, layout))),
+            _ => Arc::clone(transaction.loading.insert(StatementTemplate::load(engine, layout))),
         };
         if holds && transaction.held.is_none() {
-            transaction.held = Some(Held::new()?);
+            transaction.held = Some(HeldRows::new()?);
         }
         let keys = rows.iter().map(|row| layout.source.key.iter().map(move |at| &row[*at]));
         let mut encoded = String::new();
@@ -244,14 +257,14 @@ impl Replica {
         }
         round_trip::require_exact(&mut self.writer, engine, layout, rows)?;
         if holds && replace {
-            for batch in key_batches(engine, layout, &Template::by_key(engine, layout, "DELETE"), keys) {
-                self.writer.push(Step::Rows(batch));
+            for batch in key_batches(engine, layout, &StatementTemplate::by_key(engine, layout, "DELETE"), keys) {
+                self.writer.push(TransactionStep::Rows(batch));
             }
         }
         Ok(self.writer.send_if_full()?)
     }
 
-    fn remove(&mut self, table: &str, keys: &[Key]) -> Result<(), Stop> {
+    fn remove(&mut self, table: &str, keys: &[RowKey]) -> Result<(), OperationFailure> {
         if keys.is_empty() || self.layouts.histories.contains_key(table) {
             return Ok(());
         }
@@ -260,28 +273,31 @@ impl Replica {
         if let Some(held) = &open(&mut self.transaction)?.held {
             keys.iter().try_for_each(|key| held.remove(table, &held_id(key_literals(engine, layout, key.iter()))))?;
         }
-        for batch in
-            key_batches(engine, layout, &Template::by_key(engine, layout, "DELETE"), keys.iter().map(|key| key.iter()))
-        {
-            self.writer.push(Step::Rows(batch));
+        for batch in key_batches(
+            engine,
+            layout,
+            &StatementTemplate::by_key(engine, layout, "DELETE"),
+            keys.iter().map(|key| key.iter()),
+        ) {
+            self.writer.push(TransactionStep::Rows(batch));
             self.writer.send_if_full()?;
         }
         Ok(())
     }
 
-    fn release(&mut self, held: &Held) -> Result<(), Stop> {
-        let mut template: Option<Arc<Template>> = None;
+    fn release(&mut self, held: &HeldRows) -> Result<(), OperationFailure> {
+        let mut template: Option<Arc<StatementTemplate>> = None;
         held.each(|table, encoded, key| {
             let current = match template.take().filter(|template| template.table == table) {
                 Some(template) => template,
-                None => Template::load(&self.engine, usable(&self.layouts, &table)?),
+                None => StatementTemplate::load(&self.engine, usable(&self.layouts, &table)?),
             };
             Ok(self.writer.push_row(template.insert(current), &encoded, key)?)
         })
     }
 
-    fn finish(&mut self, position: &Position) -> Result<(), Stop> {
-        let Transaction { from, locked, resets, held, suspended, .. } =
+    fn finish(&mut self, position: &ReplicaPosition) -> Result<(), OperationFailure> {
+        let ReplicaTransaction { from, locked, resets, held, suspended, .. } =
             self.transaction.take().ok_or_else(|| misuse(NO_TRANSACTION))?;
         if let Some(held) = held {
             self.release(&held)?;
@@ -290,21 +306,22 @@ impl Replica {
         for (name, reset) in resets {
             let Some(layout) = self.layouts.tables.get_mut(&name) else { continue };
             layout.written = self.engine.table(&layout.name);
-            reset.finish.into_iter().for_each(|sql| self.writer.push(Step::Slow(sql)));
+            reset.finish.into_iter().for_each(|sql| self.writer.push(TransactionStep::Slow(sql)));
             let record = layout.save(&self.engine);
             if reset.after.is_empty() {
                 self.writer.push(record);
             } else {
-                after.extend(reset.after.into_iter().map(Step::Slow).chain([record]));
+                after.extend(reset.after.into_iter().map(TransactionStep::Slow).chain([record]));
             }
         }
         if !suspended.is_empty() {
-            self.writer.push(Step::Sql(constraints::RESTORE.into()));
+            self.writer.push(TransactionStep::Sql(constraints::RESTORE.into()));
         }
-        self.layouts.cleanup.drain(..).for_each(|sql| self.writer.push(Step::Slow(sql)));
+        self.layouts.cleanup.drain(..).for_each(|sql| self.writer.push(TransactionStep::Slow(sql)));
         for (name, record) in std::mem::take(&mut self.layouts.removed) {
             self.writer.push(record.hold(&self.engine, &name));
-            let steps = [Step::Slow(ddl::drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
+            let steps =
+                [TransactionStep::Slow(ddl::drop_table(&self.engine, &name)), TableRecord::forget(&self.engine, &name)];
             if self.engine.dialect == MYSQL {
                 after.extend(steps);
             } else {
@@ -323,22 +340,22 @@ impl Replica {
     }
 }
 
-impl Target for Replica {
-    fn position(&mut self) -> Result<Option<Position>, Error> {
+impl ReplicaTarget for SqlReplica {
+    fn position(&mut self) -> Result<Option<ReplicaPosition>, Error> {
         let position = self.ledger.read(self.writer.session()?)?.and_then(|mark| mark.position);
         self.allowed.has_position = position.is_some();
         Ok(position)
     }
 
-    fn claim(&mut self, token: i64) -> Result<Option<Position>, Error> {
+    fn claim(&mut self, token: i64) -> Result<Option<ReplicaPosition>, Error> {
         self.take_mark(Some(token))
     }
 
-    fn join(&mut self) -> Result<Option<Position>, Error> {
+    fn join(&mut self) -> Result<Option<ReplicaPosition>, Error> {
         self.take_mark(None)
     }
 
-    fn plan(&mut self, schema: &Schema) -> Result<Plan, Error> {
+    fn plan(&mut self, schema: &ReplicaSchema) -> Result<TargetPlan, Error> {
         self.schema = schema.clone();
         self.read_layouts()?;
         Ok(plan::of(&self.layouts, &self.engine, schema))
@@ -367,14 +384,14 @@ impl Target for Replica {
         self.allowed.discarding = true;
     }
 
-    fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
+    fn scan(&mut self, schema: &ReplicaSchema, next: NextRows<'_>) -> Result<Vec<CompatibilityProblem>, Error> {
         let session = self.writer.session()?;
         let layouts = layout::read(session, &self.owner, schema, &self.allowed)?;
         scan::run(session, &layouts, next)
     }
 
     fn begin(&mut self, reset: &[String]) -> Result<(), Error> {
-        self.guarded(|replica| replica.start(reset))
+        self.disconnect_on_error(|replica| replica.start(reset))
     }
 
     fn set_timeout_factor(&mut self, factor: u32) -> Result<(), Error> {
@@ -382,36 +399,36 @@ impl Target for Replica {
         Ok(())
     }
 
-    fn append(&mut self, table: &str, rows: &[Row]) -> Result<(), Error> {
-        self.guarded(|replica| replica.write(table, rows, false))
+    fn append(&mut self, table: &str, rows: &[SourceRow]) -> Result<(), Error> {
+        self.disconnect_on_error(|replica| replica.write(table, rows, false))
     }
 
-    fn upsert(&mut self, table: &str, rows: &[Row]) -> Result<(), Error> {
-        self.guarded(|replica| replica.write(table, rows, true))
+    fn upsert(&mut self, table: &str, rows: &[SourceRow]) -> Result<(), Error> {
+        self.disconnect_on_error(|replica| replica.write(table, rows, true))
     }
 
-    fn delete(&mut self, table: &str, keys: &[Key]) -> Result<(), Error> {
-        self.guarded(|replica| replica.remove(table, keys))
+    fn delete(&mut self, table: &str, keys: &[RowKey]) -> Result<(), Error> {
+        self.disconnect_on_error(|replica| replica.remove(table, keys))
     }
 
-    fn commit(&mut self, position: &Position) -> Result<(), Error> {
-        self.guarded(|replica| replica.finish(position))
+    fn commit(&mut self, position: &ReplicaPosition) -> Result<(), Error> {
+        self.disconnect_on_error(|replica| replica.finish(position))
     }
 
-    fn compare(&mut self, table: &str, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error> {
+    fn compare(&mut self, table: &str, rows: &[SourceRow]) -> Result<Vec<(usize, RowDifference)>, Error> {
         if self.layouts.histories.contains_key(table) {
             return Ok(Vec::new());
         }
         verify::compare(self.writer.session()?, planned(&self.layouts, table)?, rows)
     }
 
-    fn compare_all(&mut self, table: &str, rows: &[Row]) -> Result<(u64, u64), Error> {
+    fn compare_all(&mut self, table: &str, rows: &[SourceRow]) -> Result<(u64, u64), Error> {
         verify::compare_all(self.writer.session()?, planned(&self.layouts, table)?, rows)
     }
 
-    fn history(&mut self, table: &str) -> Result<History, Error> {
-        let Some((name, existing)) = self.layouts.histories.get(table) else { return Ok(History::default()) };
-        Ok(History::read(self.writer.session()?, name, existing)?)
+    fn history(&mut self, table: &str) -> Result<MigrationHistory, Error> {
+        let Some((name, existing)) = self.layouts.histories.get(table) else { return Ok(MigrationHistory::default()) };
+        Ok(MigrationHistory::read(self.writer.session()?, name, existing)?)
     }
 
     fn count(&mut self, table: &str) -> Result<i64, Error> {
@@ -419,7 +436,7 @@ impl Target for Replica {
         Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer(row, 0)))
     }
 
-    fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error> {
+    fn keys(&mut self, table: &str, after: Option<&RowKey>, limit: usize) -> Result<Vec<RowKey>, Error> {
         if self.layouts.histories.contains_key(table) {
             return Ok(Vec::new());
         }
@@ -432,8 +449,8 @@ impl Target for Replica {
         work.describe().require_sequences()
     }
 
-    fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<Cutover, Error> {
-        self.guarded(|replica| {
+    fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<CutoverReport, Error> {
+        self.disconnect_on_error(|replica| {
             replica.read_layouts()?;
             let mut work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
             work.require_in_range()?;
@@ -448,10 +465,10 @@ impl Target for Replica {
             let records = replica.layouts.tables.values().flat_map(|layout| {
                 let recorded = layout.recorded.clone().unwrap_or_default();
                 let overwrote = recorded.overwrote || replica.schema.overwrite;
-                let record = Record { cut_over: true, overwrote, ..recorded };
+                let record = TableRecord { cut_over: true, overwrote, ..recorded };
                 record.claim(&replica.engine, &layout.name, layout.stored.as_ref())
             });
-            let records: Vec<Step> = records.collect();
+            let records: Vec<TransactionStep> = records.collect();
             let from = replica.current_mark()?;
             let (locked, session) = (from.next(None), replica.writer.session()?);
             let to = locked.next(None);
@@ -461,7 +478,7 @@ impl Target for Replica {
             replica.read_layouts()?;
             let mut records = replica.layouts.tables.values().filter_map(|layout| layout.recorded.as_ref());
             let is_final = records.any(|record| record.overwrote);
-            Ok(replica.with_notes(Cutover { is_final, ..done }))
+            Ok(replica.with_notes(CutoverReport { is_final, ..done }))
         })
     }
 }
@@ -472,16 +489,16 @@ fn misuse(message: &str) -> Error {
     refused(message, "start replication again")
 }
 
-fn open(transaction: &mut Option<Transaction>) -> Result<&mut Transaction, Error> {
+fn open(transaction: &mut Option<ReplicaTransaction>) -> Result<&mut ReplicaTransaction, Error> {
     transaction.as_mut().ok_or_else(|| misuse(NO_TRANSACTION))
 }
 
-fn planned<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
+fn planned<'a>(layouts: &'a ReplicaLayout, table: &str) -> Result<&'a TableLayout, Error> {
     layouts.tables.get(table).ok_or_else(|| misuse(&format!("table {table} is not part of the replica")))
 }
 
 /// The layout of a table that may be written.
-fn usable<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
+fn usable<'a>(layouts: &'a ReplicaLayout, table: &str) -> Result<&'a TableLayout, Error> {
     let layout = planned(layouts, table)?;
     if layout.is_frozen { Err(ownership::handed_over(layout)) } else { Ok(layout) }
 }

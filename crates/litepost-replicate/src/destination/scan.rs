@@ -6,16 +6,16 @@ use litepost_sql::dialect::Dialect;
 use rusqlite::{Connection, params};
 
 use super::batch::{explain_misfit, key_text};
-use super::conditions::{self, Condition, Verdict};
-use super::constraints::{self, Columns};
-use super::dialect::Engine;
+use super::conditions::{self, ConstraintVerdict, TargetConstraint};
+use super::constraints::{self, TableColumns};
+use super::dialect::ServerProfile;
 use super::held::failed;
-use super::layout::{Layout, Layouts};
-use super::session::{Fault, Session};
-use super::value::{Cell, show_key};
-use super::{NextRows, Problem, round_trip};
+use super::layout::{ReplicaLayout, TableLayout};
+use super::session::{StepFault, TargetSession};
+use super::value::{TargetValue, show_key};
+use super::{CompatibilityProblem, NextRows, round_trip};
 use crate::Error;
-use crate::table::{Row, Value};
+use crate::table::{SourceRow, SourceValue};
 
 /// The distinct values that the server is asked about at once. Each unreadable one costs queries of its own, so a column's
 /// check also ends after this many of those.
@@ -24,20 +24,20 @@ const SERVER_CHECKS: usize = 2_000;
 const REMEMBER: &str = "INSERT INTO seen VALUES (?1, ?2, ?3, 1) ON CONFLICT DO UPDATE SET copies = copies + 1";
 
 /// The values that some columns have together, kept in a temporary database.
-struct Group<'a> {
-    layout: &'a Layout,
+struct ColumnGroup<'a> {
+    layout: &'a TableLayout,
     columns: Vec<usize>,
-    rule: Rule,
+    rule: ScanRule,
 }
 
-impl Group<'_> {
+impl ColumnGroup<'_> {
     fn names(&self) -> String {
         self.columns.iter().map(|at| self.layout.source.columns[*at].name.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Rule {
+enum ScanRule {
     /// They are only referred to.
     Parent,
     Unique,
@@ -49,33 +49,38 @@ enum Rule {
     Condition(usize),
 }
 
-struct Scan<'a> {
-    engine: Engine,
-    groups: Vec<Group<'a>>,
-    conditions: Vec<Condition<'a>>,
+struct CompatibilityScan<'a> {
+    engine: ServerProfile,
+    groups: Vec<ColumnGroup<'a>>,
+    conditions: Vec<TargetConstraint<'a>>,
     /// The conditions whose expression has failed for a row.
     failed: BTreeSet<usize>,
     values: Connection,
-    problems: Vec<Problem>,
+    problems: Vec<CompatibilityProblem>,
 }
 
-pub(super) fn run(session: &mut dyn Session, layouts: &Layouts, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
+pub(super) fn run(
+    session: &mut dyn TargetSession,
+    layouts: &ReplicaLayout,
+    next: NextRows<'_>,
+) -> Result<Vec<CompatibilityProblem>, Error> {
     let values = Connection::open("").map_err(failed)?;
     let create = "PRAGMA journal_mode = OFF; BEGIN;
         CREATE TABLE seen (grp, value, key, copies, PRIMARY KEY (grp, value)) WITHOUT ROWID;
         CREATE TABLE inexact (grp, value, is_readable)";
     values.execute_batch(create).map_err(failed)?;
-    let refusals = layouts.refusals.iter().map(|refusal| Problem {
+    let refusals = layouts.refusals.iter().map(|refusal| CompatibilityProblem {
         reason: format!("{}; {}", refusal.message, refusal.hint),
         stops_replication: true,
-        ..Problem::default()
+        ..CompatibilityProblem::default()
     });
     let (engine, mut groups) = (session.engine().clone(), groups(session, layouts)?);
     let conditions = conditions::read(session, layouts)?;
-    for (at, Condition { layout, columns, .. }) in conditions.iter().enumerate() {
-        groups.push(Group { layout, columns: columns.clone(), rule: Rule::Condition(at) });
+    for (at, TargetConstraint { layout, columns, .. }) in conditions.iter().enumerate() {
+        groups.push(ColumnGroup { layout, columns: columns.clone(), rule: ScanRule::Condition(at) });
     }
-    let mut scan = Scan { engine, groups, conditions, failed: BTreeSet::new(), values, problems: refusals.collect() };
+    let mut scan =
+        CompatibilityScan { engine, groups, conditions, failed: BTreeSet::new(), values, problems: refusals.collect() };
     for layout in layouts.tables.values() {
         scan.table(session, layout, next)?;
     }
@@ -85,20 +90,20 @@ pub(super) fn run(session: &mut dyn Session, layouts: &Layouts, next: NextRows<'
     Ok(scan.problems)
 }
 
-fn groups<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Result<Vec<Group<'a>>, Fault> {
-    let find = |columns: &Columns| {
+fn groups<'a>(session: &mut dyn TargetSession, layouts: &'a ReplicaLayout) -> Result<Vec<ColumnGroup<'a>>, StepFault> {
+    let find = |columns: &TableColumns| {
         let layout = layouts.by_target_name(&columns.table)?;
         let at = |name: &String| layout.fields.iter().position(|field| field.name == *name);
         Some((layout, columns.names.iter().map(at).collect::<Option<Vec<_>>>()?))
     };
-    let in_source = |layout: &'a Layout, names: &[String]| {
+    let in_source = |layout: &'a TableLayout, names: &[String]| {
         let at = |name: &String| layout.source.columns.iter().position(|column| column.name == *name);
         Some((layout, names.iter().map(at).collect::<Option<Vec<_>>>()?))
     };
     let mut groups = Vec::new();
     for (layout, columns) in constraints::unique_indexes(session)?.iter().filter_map(find) {
         if !layout.source.key.iter().all(|at| columns.contains(at)) && !layout.record.created {
-            groups.push(Group { layout, columns, rule: Rule::Unique });
+            groups.push(ColumnGroup { layout, columns, rule: ScanRule::Unique });
         }
     }
     let mut links: Vec<_> =
@@ -111,32 +116,37 @@ fn groups<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Result<Vec<Gro
         }
         for (at, field) in layout.fields.iter().enumerate() {
             if field.needs_round_trip() {
-                groups.push(Group { layout, columns: vec![at], rule: Rule::RoundTrip });
+                groups.push(ColumnGroup { layout, columns: vec![at], rule: ScanRule::RoundTrip });
             }
         }
     }
     for ((child, own), (layout, columns)) in links {
-        let is_same = |group: &Group<'_>| {
-            group.rule == Rule::Parent && group.layout.name == layout.name && group.columns == columns
+        let is_same = |group: &ColumnGroup<'_>| {
+            group.rule == ScanRule::Parent && group.layout.name == layout.name && group.columns == columns
         };
         let parent = groups.iter().position(is_same).unwrap_or(groups.len());
         if parent == groups.len() {
-            groups.push(Group { layout, columns, rule: Rule::Parent });
+            groups.push(ColumnGroup { layout, columns, rule: ScanRule::Parent });
         }
-        groups.push(Group { layout: child, columns: own, rule: Rule::ChildOf(parent) });
+        groups.push(ColumnGroup { layout: child, columns: own, rule: ScanRule::ChildOf(parent) });
     }
     Ok(groups)
 }
 
-impl Scan<'_> {
-    fn table(&mut self, session: &mut dyn Session, layout: &Layout, next: NextRows<'_>) -> Result<(), Error> {
+impl CompatibilityScan<'_> {
+    fn table(
+        &mut self,
+        session: &mut dyn TargetSession,
+        layout: &TableLayout,
+        next: NextRows<'_>,
+    ) -> Result<(), Error> {
         let table = &layout.source;
         let is_required = |name: &str| {
             let present = layout.existing.as_ref().and_then(|existing| existing.column(&self.engine, name));
             present.is_some_and(|present| present.not_null && !present.generated)
         };
         let required: Vec<bool> = layout.fields.iter().map(|field| is_required(&field.name)).collect();
-        let (mut found, mut after, mut total) = (BTreeMap::<(usize, String), Problem>::new(), None, 0);
+        let (mut found, mut after, mut total) = (BTreeMap::<(usize, String), CompatibilityProblem>::new(), None, 0);
         loop {
             let rows = match next(&table.name, after.as_ref()) {
                 Err(Error::Unfit { key, column, reason, .. }) => {
@@ -152,7 +162,9 @@ impl Scan<'_> {
                 for (at, (field, value)) in layout.fields.iter().zip(row).enumerate() {
                     let reason = match field.codec.encode(value) {
                         _ if field.generated => continue,
-                        Ok(Cell::Null) if required[at] => "the value is NULL, which the target does not allow".into(),
+                        Ok(TargetValue::Null) if required[at] => {
+                            "the value is NULL, which the target does not allow".into()
+                        }
                         Ok(_) => continue,
                         Err(reason) => explain_misfit(&self.engine, layout, at, value, &reason),
                     };
@@ -177,13 +189,15 @@ impl Scan<'_> {
     }
 
     /// Adds the values of `rows` to the table's groups. No constraint applies to NULL.
-    fn remember(&self, layout: &Layout, rows: &[Row]) -> rusqlite::Result<()> {
+    fn remember(&self, layout: &TableLayout, rows: &[SourceRow]) -> rusqlite::Result<()> {
         let mut insert = self.values.prepare_cached(REMEMBER)?;
-        let is_own = |group: &Group<'_>| group.layout.name == layout.name && !matches!(group.rule, Rule::Condition(_));
+        let is_own =
+            |group: &ColumnGroup<'_>| group.layout.name == layout.name && !matches!(group.rule, ScanRule::Condition(_));
         for (id, group) in (0_i64..).zip(&self.groups).filter(|(_, group)| is_own(group)) {
             for row in rows {
                 let literal = |at: &usize| {
-                    let cell = layout.fields[*at].codec.encode(&row[*at]).ok().filter(|_| row[*at] != Value::Null)?;
+                    let cell =
+                        layout.fields[*at].codec.encode(&row[*at]).ok().filter(|_| row[*at] != SourceValue::Null)?;
                     Some(self.engine.literal(&cell))
                 };
                 if let Some(literals) = group.columns.iter().map(literal).collect::<Option<Vec<_>>>() {
@@ -195,20 +209,25 @@ impl Scan<'_> {
     }
 
     /// Adds what the server finds in `rows` to the groups of the table's conditions.
-    fn evaluate(&mut self, session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<(), Error> {
+    fn evaluate(
+        &mut self,
+        session: &mut dyn TargetSession,
+        layout: &TableLayout,
+        rows: &[SourceRow],
+    ) -> Result<(), Error> {
         for (id, group) in (0_i64..).zip(&self.groups).filter(|(_, group)| group.layout.name == layout.name) {
-            let Rule::Condition(at) = group.rule else { continue };
+            let ScanRule::Condition(at) = group.rule else { continue };
             if self.failed.contains(&at) {
                 continue;
             }
             match self.conditions[at].evaluate(session, rows)? {
-                Verdict::Rows(found) => {
+                ConstraintVerdict::Rows(found) => {
                     let mut insert = self.values.prepare_cached(REMEMBER).map_err(failed)?;
                     for (key, value) in found {
                         insert.execute(params![id, value, key]).map_err(failed)?;
                     }
                 }
-                Verdict::Failed(key, error) => {
+                ConstraintVerdict::Failed(key, error) => {
                     let name = &self.conditions[at].name;
                     let reason = format!("the target cannot evaluate {name}: {error}; it was not checked for all rows");
                     self.problems.push(problem(layout, group.names(), 1, reason, Some(format!("key {key}"))));
@@ -224,8 +243,10 @@ impl Scan<'_> {
         let name = &condition.name;
         if !condition.can_be_evaluated() {
             let reason = format!("{name} was not checked, because it uses a value that the target assigns");
-            self.problems
-                .push(Problem { stops_replication: false, ..problem(group.layout, group.names(), 0, reason, None) });
+            self.problems.push(CompatibilityProblem {
+                stops_replication: false,
+                ..problem(group.layout, group.names(), 0, reason, None)
+            });
             Ok(())
         } else if condition.is_index {
             self.report(at, "copies > 1", format!("the values are not unique, which the index {name} requires"), true)
@@ -234,23 +255,23 @@ impl Scan<'_> {
         }
     }
 
-    fn group(&mut self, session: &mut dyn Session, at: usize) -> Result<(), Error> {
+    fn group(&mut self, session: &mut dyn TargetSession, at: usize) -> Result<(), Error> {
         match self.groups[at].rule {
-            Rule::Parent => Ok(()),
-            Rule::Unique => {
+            ScanRule::Parent => Ok(()),
+            ScanRule::Unique => {
                 self.report(at, "copies > 1", "the values are not unique, which the target requires".to_owned(), true)
             }
-            Rule::ChildOf(parent) => {
+            ScanRule::ChildOf(parent) => {
                 let name = &self.groups[parent].layout.name;
                 let reason = format!("no row of {name} matches, so the foreign key cannot be validated");
                 self.report(at, &format!("value NOT IN (SELECT value FROM seen WHERE grp = {parent})"), reason, false)
             }
-            Rule::RoundTrip => self.round_trip(session, at),
-            Rule::Condition(condition) => self.condition(at, condition),
+            ScanRule::RoundTrip => self.round_trip(session, at),
+            ScanRule::Condition(condition) => self.condition(at, condition),
         }
     }
 
-    fn round_trip(&mut self, session: &mut dyn Session, at: usize) -> Result<(), Error> {
+    fn round_trip(&mut self, session: &mut dyn TargetSession, at: usize) -> Result<(), Error> {
         let layout = self.groups[at].layout;
         let field = &layout.fields[self.groups[at].columns[0]];
         let next = format!("SELECT value FROM seen WHERE grp = {at} AND value > ?1 ORDER BY 1 LIMIT {SERVER_CHECKS}");
@@ -291,12 +312,18 @@ impl Scan<'_> {
         if let Some(((rows, value), key)) = rows.zip(value).zip(key) {
             let example = Some(format!("key {key}: {}", super::dialect::cut(&value, 100)));
             let found = problem(group.layout, group.names(), rows.unsigned_abs(), reason, example);
-            self.problems.push(Problem { stops_replication, ..found });
+            self.problems.push(CompatibilityProblem { stops_replication, ..found });
         }
         Ok(())
     }
 }
 
-fn problem(layout: &Layout, column: String, rows: u64, reason: String, example: Option<String>) -> Problem {
-    Problem { table: layout.source.name.clone(), column, rows, reason, example, stops_replication: true }
+fn problem(
+    layout: &TableLayout,
+    column: String,
+    rows: u64,
+    reason: String,
+    example: Option<String>,
+) -> CompatibilityProblem {
+    CompatibilityProblem { table: layout.source.name.clone(), column, rows, reason, example, stops_replication: true }
 }

@@ -4,47 +4,47 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::Connection;
 
-use super::dialect::Engine;
+use super::dialect::ServerProfile;
 use super::session::stored;
 use super::type_map;
 use crate::catalog::quote;
-use crate::table::{Column, Table, Value};
-use crate::{Error, Options};
+use crate::table::{Column, SourceValue, Table};
+use crate::{Error, ReplicationOptions};
 
 /// The replicated tables, and the facts about the source that decide how they look in a target.
 #[derive(Clone, Debug, Default)]
-pub struct Schema {
+pub struct ReplicaSchema {
     pub(super) tables: Vec<Table>,
     pub(super) overwrite: bool,
     pub(super) drop_removed: bool,
-    /// See [`Options::exclude`].
+    /// See [`ReplicationOptions::exclude`].
     pub(super) exclude: BTreeSet<String>,
     /// See [`crate::Replication::with_sequences`].
     pub(crate) chosen_sequences: Vec<(String, String)>,
     /// All tables, views and triggers of the application, replicated or not.
-    pub(super) objects: Vec<Object>,
+    pub(super) objects: Vec<SchemaObject>,
     /// Some values of each column whose values decide its target type or their conversion, by table and column.
-    samples: BTreeMap<(String, String), Vec<Value>>,
+    samples: BTreeMap<(String, String), Vec<SourceValue>>,
 }
 
 /// A row of `sqlite_schema`.
 #[derive(Clone, Debug)]
-pub(super) struct Object {
+pub(super) struct SchemaObject {
     pub(super) kind: String,
     pub(super) name: String,
     pub(super) table: String,
     pub(super) sql: String,
 }
 
-impl Schema {
+impl ReplicaSchema {
     /// Describes `tables`, which are in `source`. Reads a bounded number of rows.
-    pub fn read(source: &Connection, tables: Vec<Table>, options: &Options) -> Result<Self, Error> {
+    pub fn read(source: &Connection, tables: Vec<Table>, options: &ReplicationOptions) -> Result<Self, Error> {
         const OBJECTS: &str = "SELECT type, name, tbl_name, coalesce(sql, '') FROM main.sqlite_master
             WHERE type <> 'index' AND name NOT LIKE 'litepost\\_%' ESCAPE '\\' ORDER BY name";
         let objects = source
             .prepare(OBJECTS)?
             .query_map([], |row| {
-                Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
+                Ok(SchemaObject { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
             })?
             .collect::<Result<_, _>>()?;
         let mut samples = BTreeMap::new();
@@ -59,7 +59,7 @@ impl Schema {
                 samples.insert((table.name.clone(), column.name.clone()), sample(source, &table.name, &column.name)?);
             }
         }
-        let Options { overwrite, drop_removed, .. } = *options;
+        let ReplicationOptions { overwrite, drop_removed, .. } = *options;
         let exclude = options.exclude.clone();
         Ok(Self { tables, overwrite, drop_removed, exclude, objects, samples, ..Self::default() })
     }
@@ -90,7 +90,7 @@ impl Schema {
                 continue;
             };
             if select.column_count() == 1
-                && let [Value::Integer(last)] =
+                && let [SourceValue::Integer(last)] =
                     select.query_map([], |row| row.get_ref(0).map(stored))?.collect::<Result<Vec<_>, _>>()?[..]
             {
                 sequences.insert(object.name.clone(), last);
@@ -110,12 +110,12 @@ impl Schema {
     }
 
     /// Whether the column that `engine` calls `column` is excluded from the source's `table`.
-    pub(super) fn excludes(&self, engine: &Engine, table: &str, column: &str) -> bool {
+    pub(super) fn excludes(&self, engine: &ServerProfile, table: &str, column: &str) -> bool {
         let mut names = self.exclude.iter().filter_map(|path| crate::catalog::column_part(path, table));
         names.any(|name| engine.column_name(name).eq_ignore_ascii_case(column))
     }
 
-    pub(super) fn samples(&self, table: &Table, at: usize) -> &[Value] {
+    pub(super) fn samples(&self, table: &Table, at: usize) -> &[SourceValue] {
         self.samples.get(&(table.name.clone(), table.columns[at].name.clone())).map_or(&[], Vec::as_slice)
     }
 
@@ -133,7 +133,7 @@ impl Schema {
 }
 
 /// Long values are cut, because only their storage class matters.
-fn sample(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<Value>> {
+fn sample(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<SourceValue>> {
     let sql = format!(
         "SELECT CASE typeof(v) WHEN 'text' THEN substr(v, 1, 64) WHEN 'blob' THEN coalesce(substr(v, 1, 64), v) ELSE v END
          FROM (SELECT {} COLLATE BINARY AS v FROM main.{} LIMIT 10000) WHERE v IS NOT NULL LIMIT 200",

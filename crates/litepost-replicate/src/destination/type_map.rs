@@ -5,10 +5,10 @@
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
-use super::dialect::Engine;
+use super::dialect::ServerProfile;
 use super::tokens::{self, Token};
-use super::value::{Affinity, Codec, Kind, Unit, split_type};
-use super::{Schema, refused};
+use super::value::{Affinity, ColumnCodec, TimeUnit, TypeKind, split_type};
+use super::{ReplicaSchema, refused};
 use crate::Error;
 use crate::table::{Column, Table};
 
@@ -19,7 +19,7 @@ const PARENTS_MAX: usize = 8;
 
 /// What a declared type is used for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Family {
+enum TypeFamily {
     Boolean,
     Integer,
     Real,
@@ -35,31 +35,34 @@ enum Family {
     Unknown,
 }
 
-fn family(declared: &str) -> Family {
+fn family(declared: &str) -> TypeFamily {
     match split_type(declared).0.as_str() {
-        "bool" | "boolean" => Family::Boolean,
-        "decimal" | "numeric" | "dec" | "number" | "money" => Family::Decimal,
-        "date" => Family::Date,
-        "time" => Family::Time,
-        "json" | "jsonb" => Family::Json,
-        "uuid" | "guid" => Family::Uuid,
-        "" | "any" => Family::Untyped,
-        "bytea" | "binary" | "varbinary" => Family::Blob,
-        "point" | "interval" => Family::Unknown,
-        name if name.starts_with("datetime") || name.starts_with("timestamp") => Family::Timestamp,
+        "bool" | "boolean" => TypeFamily::Boolean,
+        "decimal" | "numeric" | "dec" | "number" | "money" => TypeFamily::Decimal,
+        "date" => TypeFamily::Date,
+        "time" => TypeFamily::Time,
+        "json" | "jsonb" => TypeFamily::Json,
+        "uuid" | "guid" => TypeFamily::Uuid,
+        "" | "any" => TypeFamily::Untyped,
+        "bytea" | "binary" | "varbinary" => TypeFamily::Blob,
+        "point" | "interval" => TypeFamily::Unknown,
+        name if name.starts_with("datetime") || name.starts_with("timestamp") => TypeFamily::Timestamp,
         _ => match Affinity::of(declared) {
-            Affinity::Integer => Family::Integer,
-            Affinity::Text => Family::Text,
-            Affinity::None => Family::Blob,
-            Affinity::Real => Family::Real,
-            Affinity::Numeric => Family::Unknown,
+            Affinity::Integer => TypeFamily::Integer,
+            Affinity::Text => TypeFamily::Text,
+            Affinity::None => TypeFamily::Blob,
+            Affinity::Real => TypeFamily::Real,
+            Affinity::Numeric => TypeFamily::Unknown,
         },
     }
 }
 
 /// Whether existing values take part in the choice.
 pub(super) fn depends_on_values(column: &Column) -> bool {
-    !matches!(family(&column.declared), Family::Boolean | Family::Integer | Family::Real | Family::Text | Family::Json)
+    !matches!(
+        family(&column.declared),
+        TypeFamily::Boolean | TypeFamily::Integer | TypeFamily::Real | TypeFamily::Text | TypeFamily::Json
+    )
 }
 
 /// Whether `text` can only be read as the name of a type.
@@ -86,8 +89,8 @@ pub(super) fn is_type_name(text: &str) -> bool {
 
 /// The type map for one source and one target.
 pub(super) struct TypeMap<'a> {
-    pub(super) engine: &'a Engine,
-    pub(super) schema: &'a Schema,
+    pub(super) engine: &'a ServerProfile,
+    pub(super) schema: &'a ReplicaSchema,
     /// The type that was chosen earlier for a table's column.
     pub(super) previous: &'a dyn Fn(&Table, &Column) -> Option<String>,
 }
@@ -97,20 +100,22 @@ impl TypeMap<'_> {
         self.follow(table, at, PARENTS_MAX)
     }
 
-    pub(super) fn codec(&self, table: &Table, at: usize, sql_type: &str) -> Codec {
-        let mut codec = Codec::new(self.engine, &table.columns[at], table.key.contains(&at), sql_type);
-        if matches!(codec.kind, Kind::Timestamp { .. }) && (self.schema.is_prisma() || table.inbox_time() == Some(at)) {
-            codec.unit.get_or_insert(Unit::Millis);
+    pub(super) fn codec(&self, table: &Table, at: usize, sql_type: &str) -> ColumnCodec {
+        let mut codec = ColumnCodec::new(self.engine, &table.columns[at], table.key.contains(&at), sql_type);
+        if matches!(codec.kind, TypeKind::Timestamp { .. })
+            && (self.schema.is_prisma() || table.inbox_time() == Some(at))
+        {
+            codec.unit.get_or_insert(TimeUnit::Millis);
         }
         codec.ties_to_even = self.schema.is_django();
-        codec.is_django_decimal = codec.ties_to_even && family(&table.columns[at].declared) == Family::Decimal;
+        codec.is_django_decimal = codec.ties_to_even && family(&table.columns[at].declared) == TypeFamily::Decimal;
         codec
     }
 
     fn follow(&self, table: &Table, at: usize, parents: usize) -> Result<String, Error> {
         let column = &table.columns[at];
         if let Some(chosen) = &column.target_type {
-            let chosen = Unit::split(chosen).0;
+            let chosen = TimeUnit::split(chosen).0;
             let element = chosen.strip_suffix("[]").filter(|_| self.engine.dialect == Dialect::Postgres);
             if !is_type_name(element.unwrap_or(chosen)) {
                 let message = format!("the type chosen for {}.{} is not a type name", table.name, column.name);
@@ -138,7 +143,7 @@ impl TypeMap<'_> {
             let mut codec = self.codec(table, at, sql_type);
             codec.converts &= may_convert;
             // No other type would hold a time with nanoseconds any better.
-            if matches!(codec.kind, Kind::Time(_) | Kind::Timestamp { .. }) {
+            if matches!(codec.kind, TypeKind::Time(_) | TypeKind::Timestamp { .. }) {
                 codec.allow_rounding();
             }
             samples.iter().all(|value| codec.encode(value).is_ok())
@@ -156,7 +161,7 @@ impl TypeMap<'_> {
             let (parent, name) = (self.schema.table(&key.parent)?, key.parent_columns.get(place)?);
             let at = parent.columns.iter().position(|other| other.name.eq_ignore_ascii_case(name))?;
             let own = family(&column.declared);
-            (own == Family::Untyped || own == family(&parent.columns[at].declared)).then_some((parent, at))
+            (own == TypeFamily::Untyped || own == family(&parent.columns[at].declared)).then_some((parent, at))
         })
     }
 
@@ -183,42 +188,44 @@ impl TypeMap<'_> {
         let (name, numbers) = split_type(&column.declared);
         let (django, is_key) = (self.schema.is_django(), table.key.contains(&at));
         let names: &[&str] = match (family(&column.declared), &numbers[..]) {
-            (Family::Boolean, _) => &["boolean"],
-            (Family::Integer, _) if table.inbox_time() == Some(at) => &["timestamptz"],
-            (Family::Integer, _) => &["bigint"],
-            (Family::Real, _) => &[DOUBLE],
-            (Family::Decimal, &[precision @ 1..=1000, scale]) if scale <= precision => {
+            (TypeFamily::Boolean, _) => &["boolean"],
+            (TypeFamily::Integer, _) if table.inbox_time() == Some(at) => &["timestamptz"],
+            (TypeFamily::Integer, _) => &["bigint"],
+            (TypeFamily::Real, _) => &[DOUBLE],
+            (TypeFamily::Decimal, &[precision @ 1..=1000, scale]) if scale <= precision => {
                 return vec![format!("numeric({precision},{scale})")];
             }
-            (Family::Decimal, _) => &["numeric"],
-            (Family::Text, [32]) if django && name == "char" => &["uuid"],
-            (Family::Text, [15 | 39]) if django && name == "char" => &["inet"],
-            (Family::Text, &[length @ 1..=10_000_000]) if django => return vec![format!("varchar({length})")],
-            (Family::Text, _) if django && !is_key && table.checks.iter().any(|check| is_json_check(check, column)) => {
+            (TypeFamily::Decimal, _) => &["numeric"],
+            (TypeFamily::Text, [32]) if django && name == "char" => &["uuid"],
+            (TypeFamily::Text, [15 | 39]) if django && name == "char" => &["inet"],
+            (TypeFamily::Text, &[length @ 1..=10_000_000]) if django => return vec![format!("varchar({length})")],
+            (TypeFamily::Text, _)
+                if django && !is_key && table.checks.iter().any(|check| is_json_check(check, column)) =>
+            {
                 &["jsonb"]
             }
-            (Family::Json, _) if !is_key => {
+            (TypeFamily::Json, _) if !is_key => {
                 if name == "jsonb" {
                     &["jsonb"]
                 } else {
                     &["json"]
                 }
             }
-            (Family::Text | Family::Json, _) => &["text"],
-            (Family::Blob, _) => &["bytea", "text"],
-            (Family::Date, _) => &["date", "timestamp", "bigint"],
-            (Family::Time, _) if django => &["time"],
-            (Family::Timestamp, _) if django => &["timestamptz"],
+            (TypeFamily::Text | TypeFamily::Json, _) => &["text"],
+            (TypeFamily::Blob, _) => &["bytea", "text"],
+            (TypeFamily::Date, _) => &["date", "timestamp", "bigint"],
+            (TypeFamily::Time, _) if django => &["time"],
+            (TypeFamily::Timestamp, _) if django => &["timestamptz"],
             // One instant has many spellings, which are different keys in SQLite.
-            (Family::Time | Family::Timestamp, _) if is_key => &["text", "bigint", DOUBLE],
-            (Family::Time, _) => &["time", "bigint"],
-            (Family::Timestamp, _) if name.ends_with("tz") || name.ends_with("with time zone") => {
+            (TypeFamily::Time | TypeFamily::Timestamp, _) if is_key => &["text", "bigint", DOUBLE],
+            (TypeFamily::Time, _) => &["time", "bigint"],
+            (TypeFamily::Timestamp, _) if name.ends_with("tz") || name.ends_with("with time zone") => {
                 &["timestamptz", "bigint", DOUBLE]
             }
-            (Family::Timestamp, _) => &["timestamp", "timestamptz", "bigint", DOUBLE],
-            (Family::Uuid, _) if is_key => &["uuid", "bytea", "text"],
-            (Family::Uuid, _) => &["uuid"],
-            (Family::Untyped | Family::Unknown, _) => &["text", "bigint", DOUBLE, "bytea"],
+            (TypeFamily::Timestamp, _) => &["timestamp", "timestamptz", "bigint", DOUBLE],
+            (TypeFamily::Uuid, _) if is_key => &["uuid", "bytea", "text"],
+            (TypeFamily::Uuid, _) => &["uuid"],
+            (TypeFamily::Untyped | TypeFamily::Unknown, _) => &["text", "bigint", DOUBLE, "bytea"],
         };
         names.iter().map(|name| (*name).to_owned()).collect()
     }
@@ -240,21 +247,21 @@ impl TypeMap<'_> {
             _ => ("longtext".to_owned(), "longblob".to_owned()),
         };
         let names: &[&str] = match (family(&column.declared), &numbers[..]) {
-            (Family::Boolean, _) => &["boolean"],
-            (Family::Integer, _) => &["bigint"],
-            (Family::Real, _) => &["double"],
-            (Family::Decimal, &[precision @ 1..=65, scale @ 0..=30]) if scale <= precision => {
+            (TypeFamily::Boolean, _) => &["boolean"],
+            (TypeFamily::Integer, _) => &["bigint"],
+            (TypeFamily::Real, _) => &["double"],
+            (TypeFamily::Decimal, &[precision @ 1..=65, scale @ 0..=30]) if scale <= precision => {
                 return vec![format!("decimal({precision},{scale})")];
             }
-            (Family::Decimal, _) => &["decimal(65,30)", "double"],
-            (Family::Text | Family::Json, _) => &[&text],
-            (Family::Blob, _) => &[&bytes, &text],
-            (Family::Uuid, _) => &["varchar(36)", "varbinary(16)"],
-            (Family::Date, _) => &["date", "datetime(6)", "bigint"],
-            (Family::Time | Family::Timestamp, _) if is_key && !django => &["varchar(64)", "bigint", "double"],
-            (Family::Time, _) => &["time(6)", "bigint"],
-            (Family::Timestamp, _) => &["datetime(6)", "bigint", "double"],
-            (Family::Untyped | Family::Unknown, _) => &[&text, "bigint", "double", &bytes],
+            (TypeFamily::Decimal, _) => &["decimal(65,30)", "double"],
+            (TypeFamily::Text | TypeFamily::Json, _) => &[&text],
+            (TypeFamily::Blob, _) => &[&bytes, &text],
+            (TypeFamily::Uuid, _) => &["varchar(36)", "varbinary(16)"],
+            (TypeFamily::Date, _) => &["date", "datetime(6)", "bigint"],
+            (TypeFamily::Time | TypeFamily::Timestamp, _) if is_key && !django => &["varchar(64)", "bigint", "double"],
+            (TypeFamily::Time, _) => &["time(6)", "bigint"],
+            (TypeFamily::Timestamp, _) => &["datetime(6)", "bigint", "double"],
+            (TypeFamily::Untyped | TypeFamily::Unknown, _) => &[&text, "bigint", "double", &bytes],
         };
         names.iter().map(|name| (*name).to_owned()).collect()
     }
@@ -262,8 +269,9 @@ impl TypeMap<'_> {
 
 /// The characters that each text column of a MySQL key may have.
 fn key_share(table: &Table) -> usize {
-    let is_small =
-        |at: &&usize| matches!(family(&table.columns[**at].declared), Family::Boolean | Family::Integer | Family::Real);
+    let is_small = |at: &&usize| {
+        matches!(family(&table.columns[**at].declared), TypeFamily::Boolean | TypeFamily::Integer | TypeFamily::Real)
+    };
     let small = table.key.iter().filter(is_small).count();
     MYSQL_KEY_CHARS.saturating_sub(2 * small) / (table.key.len() - small).max(1)
 }

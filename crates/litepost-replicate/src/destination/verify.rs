@@ -4,38 +4,40 @@ use std::collections::{HashMap, VecDeque};
 
 use litepost_sql::dialect::MYSQL;
 
-use super::batch::{Template, key_batches, key_literals};
-use super::dialect::Engine;
-use super::layout::{Change, Field, Layout};
-use super::session::Session;
-use super::value::{Kind, show_key};
-use super::{Difference, refused, round_trip};
+use super::batch::{StatementTemplate, key_batches, key_literals};
+use super::dialect::ServerProfile;
+use super::layout::{ColumnChange, ColumnLayout, TableLayout};
+use super::session::TargetSession;
+use super::value::{TypeKind, show_key};
+use super::{RowDifference, refused, round_trip};
 use crate::Error;
-use crate::table::{Key, ROWID_COLUMN, Row, Value};
+use crate::table::{ROWID_COLUMN, RowKey, SourceRow, SourceValue};
 
 /// The source bytes whose rows are fetched together. libSQL limits the size of an answer.
 const FETCH_BYTES: usize = 1 << 20;
 
-fn selected(engine: &Engine, field: &Field) -> String {
+fn selected(engine: &ServerProfile, field: &ColumnLayout) -> String {
     let name = engine.quote(&field.name);
     match field.codec.kind {
-        _ if field.change != Change::None || !field.is_compared() => "NULL".into(),
-        Kind::Interval => format!("(extract(epoch FROM {name}) * 1000000)::bigint AS litepost_microseconds"),
+        _ if field.change != ColumnChange::None || !field.is_compared() => "NULL".into(),
+        TypeKind::Interval => format!("(extract(epoch FROM {name}) * 1000000)::bigint AS litepost_microseconds"),
         _ => name,
     }
 }
 
 /// Whether rows can be found by the source's key.
-fn has_key(layout: &Layout, engine: &Engine) -> bool {
+fn has_key(layout: &TableLayout, engine: &ServerProfile) -> bool {
     layout.existing.is_some() && super::ddl::keeps_values(layout, engine) || layout.was_reset
 }
 
 pub(super) fn compare(
-    session: &mut dyn Session,
-    layout: &Layout,
-    rows: &[Row],
-) -> Result<Vec<(usize, Difference)>, Error> {
-    let size = |value: &Value| if let Value::Text(bytes) | Value::Blob(bytes) = value { bytes.len() } else { 40 };
+    session: &mut dyn TargetSession,
+    layout: &TableLayout,
+    rows: &[SourceRow],
+) -> Result<Vec<(usize, RowDifference)>, Error> {
+    let size = |value: &SourceValue| {
+        if let SourceValue::Text(bytes) | SourceValue::Blob(bytes) = value { bytes.len() } else { 40 }
+    };
     let (mut differences, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (at, row) in rows.iter().enumerate() {
         bytes += row.iter().map(size).sum::<usize>();
@@ -48,18 +50,23 @@ pub(super) fn compare(
     Ok(differences)
 }
 
-fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error> {
+fn compare_part(
+    session: &mut dyn TargetSession,
+    layout: &TableLayout,
+    rows: &[SourceRow],
+) -> Result<Vec<(usize, RowDifference)>, Error> {
     let (engine, table) = (session.engine().clone(), &layout.source);
     let rows = round_trip::rounded(session, layout, rows)?;
-    let mut stored: HashMap<Vec<String>, Row> = HashMap::new();
+    let mut stored: HashMap<Vec<String>, SourceRow> = HashMap::new();
     if has_key(layout, &engine) {
         let columns: Vec<String> = layout.fields.iter().map(|field| selected(&engine, field)).collect();
-        let template = Template::by_key(&engine, layout, &format!("SELECT {}", columns.join(", ")));
+        let template = StatementTemplate::by_key(&engine, layout, &format!("SELECT {}", columns.join(", ")));
         for batch in
             key_batches(&engine, layout, &template, rows.iter().map(|row| table.key.iter().map(move |at| &row[*at])))
         {
             for row in session.query(&batch.sql())? {
-                let key: Key = table.key.iter().map(|at| layout.fields[*at].codec.decode(row[*at].clone())).collect();
+                let key: RowKey =
+                    table.key.iter().map(|at| layout.fields[*at].codec.decode(row[*at].clone())).collect();
                 stored.extend(key_literals(&engine, layout, key.iter()).map(|key| (key, row)));
             }
         }
@@ -68,7 +75,7 @@ fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Res
     for (at, row) in rows.iter().enumerate() {
         let key = key_literals(&engine, layout, table.key.iter().map(|at| &row[*at]));
         let Some(found) = key.and_then(|key| stored.remove(&key)) else {
-            differences.push((at, Difference::Missing));
+            differences.push((at, RowDifference::Missing));
             continue;
         };
         let columns = table.columns.iter().zip(&layout.fields).zip(row.iter().zip(found));
@@ -77,32 +84,39 @@ fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Res
         });
         let differing: Vec<String> = differing.collect();
         if !differing.is_empty() {
-            differences.push((at, Difference::Columns(differing)));
+            differences.push((at, RowDifference::Columns(differing)));
         }
     }
     Ok(differences)
 }
 
 /// The number of `rows` that the target lacks, and of rows that only the target has.
-pub(super) fn compare_all(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<(u64, u64), Error> {
+pub(super) fn compare_all(
+    session: &mut dyn TargetSession,
+    layout: &TableLayout,
+    rows: &[SourceRow],
+) -> Result<(u64, u64), Error> {
     let (engine, rows) = (session.engine().clone(), round_trip::rounded(session, layout, rows)?);
     let fields = &layout.fields[..layout.fields.iter().take_while(|field| field.name != ROWID_COLUMN).count()];
     // Rows that match agree in these values, which have one spelling.
-    let group = |value: &dyn Fn(usize) -> Value| -> Vec<Option<String>> {
+    let group = |value: &dyn Fn(usize) -> SourceValue| -> Vec<Option<String>> {
         let plain = fields.iter().enumerate().filter(|(_, field)| {
             field.is_compared()
-                && matches!(field.codec.kind, Kind::Integer { .. } | Kind::Text { padded: false, .. } | Kind::Native(_))
+                && matches!(
+                    field.codec.kind,
+                    TypeKind::Integer { .. } | TypeKind::Text { padded: false, .. } | TypeKind::Native(_)
+                )
         });
         plain.map(|(at, field)| field.codec.encode(&value(at)).ok().map(|cell| engine.literal(&cell))).collect()
     };
-    let mut unmatched: HashMap<_, VecDeque<&Row>> = HashMap::new();
+    let mut unmatched: HashMap<_, VecDeque<&SourceRow>> = HashMap::new();
     for row in &*rows {
         unmatched.entry(group(&|at| row[at].clone())).or_default().push_back(row);
     }
     let columns: Vec<String> = fields.iter().map(|field| selected(&engine, field)).collect();
     let (mut missing, mut extra) = (rows.len() as u64, 0);
     for found in session.query(&format!("SELECT {} FROM {}", columns.join(", "), layout.written))? {
-        let is_equal = |row: &&Row| {
+        let is_equal = |row: &&SourceRow| {
             fields
                 .iter()
                 .zip(row.iter().zip(&found))
@@ -118,16 +132,16 @@ pub(super) fn compare_all(session: &mut dyn Session, layout: &Layout, rows: &[Ro
 }
 
 pub(super) fn keys(
-    session: &mut dyn Session,
-    layout: &Layout,
-    after: Option<&Key>,
+    session: &mut dyn TargetSession,
+    layout: &TableLayout,
+    after: Option<&RowKey>,
     limit: usize,
-) -> Result<Vec<Key>, Error> {
+) -> Result<Vec<RowKey>, Error> {
     let engine = session.engine().clone();
     if !has_key(layout, &engine) {
         return Ok(Vec::new());
     }
-    let fields: Vec<&Field> = layout.source.key.iter().map(|at| &layout.fields[*at]).collect();
+    let fields: Vec<&ColumnLayout> = layout.source.key.iter().map(|at| &layout.fields[*at]).collect();
     let names = engine.list(layout.key_names());
     let filter = match after.map(|key| key_literals(&engine, layout, key.iter())) {
         None => None,
@@ -149,15 +163,16 @@ pub(super) fn keys(
         columns.join(", "),
         layout.own_rows(&engine, filter)
     ))?;
-    let decode = |row: Row| -> Key { fields.iter().zip(row).map(|(field, value)| field.codec.decode(value)).collect() };
-    let keys: Vec<Key> = rows.into_iter().map(decode).collect();
+    let decode =
+        |row: SourceRow| -> RowKey { fields.iter().zip(row).map(|(field, value)| field.codec.decode(value)).collect() };
+    let keys: Vec<RowKey> = rows.into_iter().map(decode).collect();
     match keys.iter().find(|key| key_literals(&engine, layout, key.iter()).is_none()) {
         Some(key) => Err(foreign_key(layout, key)),
         None => Ok(keys),
     }
 }
 
-fn foreign_key(layout: &Layout, key: &[Value]) -> Error {
+fn foreign_key(layout: &TableLayout, key: &[SourceValue]) -> Error {
     let message = format!(
         "the target's table {} has the key {}, which cannot come from SQLite",
         layout.name,

@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 
 use litepost_core::UnavailableKind;
 
-use super::batch::{Batch, Template};
-use super::dialect::Engine;
-use super::session::{Fault, Session, Step, unavailable};
+use super::batch::{RowBatch, StatementTemplate};
+use super::dialect::ServerProfile;
+use super::session::{StepFault, TargetSession, TransactionStep, unavailable};
 
 /// The number of queued bytes at which they are sent.
 const PART_BYTES: usize = 2 << 20;
@@ -19,33 +19,33 @@ const PART_BYTES: usize = 2 << 20;
 pub(super) const TOO_BIG: &str = "SQLITE_TOOBIG";
 
 /// A failure, with the table and key of the row that caused it if that is known.
-pub(super) struct Failed {
-    pub(super) fault: Fault,
+pub(super) struct WriteFailure {
+    pub(super) fault: StepFault,
     pub(super) row: Option<(String, String)>,
 }
 
-impl From<Fault> for Failed {
-    fn from(fault: Fault) -> Self {
+impl From<StepFault> for WriteFailure {
+    fn from(fault: StepFault) -> Self {
         Self { fault, row: None }
     }
 }
 
-type Sent = (Box<dyn Session>, Vec<Step>, Result<(), Fault>);
+type SendResult = (Box<dyn TargetSession>, Vec<TransactionStep>, Result<(), StepFault>);
 
-pub(super) struct Writer {
-    engine: Engine,
+pub(super) struct TargetWriter {
+    engine: ServerProfile,
     /// `None` while a part is being sent, and after a failure.
-    session: Option<Box<dyn Session>>,
-    sending: Option<JoinHandle<Sent>>,
-    queue: Vec<Step>,
+    session: Option<Box<dyn TargetSession>>,
+    sending: Option<JoinHandle<SendResult>>,
+    queue: Vec<TransactionStep>,
     queued_bytes: usize,
     has_sent: bool,
     /// The statements that this transaction's rows depend on.
     setup: Vec<String>,
 }
 
-impl Writer {
-    pub(super) fn new(session: Box<dyn Session>) -> Self {
+impl TargetWriter {
+    pub(super) fn new(session: Box<dyn TargetSession>) -> Self {
         let engine = session.engine().clone();
         Self {
             engine,
@@ -59,7 +59,7 @@ impl Writer {
     }
 
     /// The session, between transactions.
-    pub(super) fn session(&mut self) -> Result<&mut dyn Session, Fault> {
+    pub(super) fn session(&mut self) -> Result<&mut dyn TargetSession, StepFault> {
         match &mut self.session {
             Some(session) if self.queue.is_empty() && !self.has_sent => Ok(session.as_mut()),
             _ => Err(unusable()),
@@ -75,8 +75,8 @@ impl Writer {
         }
     }
 
-    pub(super) fn push(&mut self, step: Step) {
-        if let Step::Rows(batch) = &step {
+    pub(super) fn push(&mut self, step: TransactionStep) {
+        if let TransactionStep::Rows(batch) = &step {
             self.queued_bytes += batch.body.len() + 64 * batch.rows.len();
         }
         self.queue.push(step);
@@ -84,29 +84,34 @@ impl Writer {
 
     pub(super) fn push_setup(&mut self, sql: String) {
         self.setup.push(sql.clone());
-        self.push(Step::Slow(sql));
+        self.push(TransactionStep::Slow(sql));
     }
 
     /// Adds a row to the last statement if that was made from the same template and has room.
-    pub(super) fn push_row(&mut self, template: &Arc<Template>, encoded: &str, key: String) -> Result<(), Failed> {
+    pub(super) fn push_row(
+        &mut self,
+        template: &Arc<StatementTemplate>,
+        encoded: &str,
+        key: String,
+    ) -> Result<(), WriteFailure> {
         self.send_if_full()?;
         match self.queue.last_mut() {
-            Some(Step::Rows(batch))
+            Some(TransactionStep::Rows(batch))
                 if Arc::ptr_eq(&batch.template, template) && batch.has_room(encoded.len(), &self.engine) =>
             {
                 batch.push(encoded, key);
             }
             _ => {
-                let mut batch = Batch::new(template);
+                let mut batch = RowBatch::new(template);
                 batch.push(encoded, key);
-                self.queue.push(Step::Rows(batch));
+                self.queue.push(TransactionStep::Rows(batch));
             }
         }
         self.queued_bytes += encoded.len() + 64;
         Ok(())
     }
 
-    pub(super) fn send_if_full(&mut self) -> Result<(), Failed> {
+    pub(super) fn send_if_full(&mut self) -> Result<(), WriteFailure> {
         if self.queued_bytes < PART_BYTES {
             return Ok(());
         }
@@ -122,7 +127,7 @@ impl Writer {
     }
 
     /// Commits. If nothing has been sent yet, `first` replaces the transaction's first step; otherwise `last` is added.
-    pub(super) fn commit(&mut self, first: Step, last: Step) -> Result<(), Failed> {
+    pub(super) fn commit(&mut self, first: TransactionStep, last: TransactionStep) -> Result<(), WriteFailure> {
         match self.queue.first_mut() {
             Some(step) if !self.has_sent => *step = first,
             _ => self.queue.push(last),
@@ -136,22 +141,22 @@ impl Writer {
         Ok(())
     }
 
-    fn wait(&mut self) -> Result<Box<dyn Session>, Failed> {
+    fn wait(&mut self) -> Result<Box<dyn TargetSession>, WriteFailure> {
         match self.sending.take() {
             Some(thread) => self.check(thread.join().map_err(|_| unusable())?),
             None => Ok(self.session.take().ok_or_else(unusable)?),
         }
     }
 
-    fn check(&mut self, (mut session, steps, result): Sent) -> Result<Box<dyn Session>, Failed> {
+    fn check(&mut self, (mut session, steps, result): SendResult) -> Result<Box<dyn TargetSession>, WriteFailure> {
         let Err(fault) = result else { return Ok(session) };
-        if matches!(fault, Fault::Moved) && session.rollback().is_ok() {
+        if matches!(fault, StepFault::Moved) && session.rollback().is_ok() {
             // The caller reads the ledger to learn who has moved it.
             (self.queue, self.has_sent, self.session) = (Vec::new(), false, Some(session));
             return Err(fault.into());
         }
         let mut row = None;
-        if let Fault::Rejected { code, .. } = &fault
+        if let StepFault::Rejected { code, .. } = &fault
             && session.rollback().is_ok()
         {
             // libSQL has no transaction that spans requests, in which the statements could be tried.
@@ -163,33 +168,33 @@ impl Writer {
             // The connection is dropped next, which has the same effect.
             let _ = session.rollback();
         }
-        Err(Failed { fault, row })
+        Err(WriteFailure { fault, row })
     }
 
     /// Repeats the statements in a transaction that is never committed, and bisects the one that fails with `code`.
     fn find_row(
         &self,
-        session: &mut dyn Session,
-        steps: &[Step],
+        session: &mut dyn TargetSession,
+        steps: &[TransactionStep],
         code: &str,
-    ) -> Result<Option<(String, String)>, Fault> {
-        let sql = |sql: &str| [Step::Sql(sql.into())];
-        session.run(&self.setup.iter().cloned().map(Step::Slow).collect::<Vec<_>>(), false)?;
+    ) -> Result<Option<(String, String)>, StepFault> {
+        let sql = |sql: &str| [TransactionStep::Sql(sql.into())];
+        session.run(&self.setup.iter().cloned().map(TransactionStep::Slow).collect::<Vec<_>>(), false)?;
         for step in steps {
-            let Step::Rows(batch) = step else { continue };
+            let TransactionStep::Rows(batch) = step else { continue };
             session.run(&sql("SAVEPOINT litepost"), false)?;
             match session.run(std::slice::from_ref(step), false) {
                 Ok(()) => continue,
-                Err(Fault::Rejected { code: again, .. }) if again == code && is_about_values(code) => {}
+                Err(StepFault::Rejected { code: again, .. }) if again == code && is_about_values(code) => {}
                 Err(_) => return Ok(None),
             }
             let (mut good, mut bad) = (0, batch.rows.len());
             while bad - good > 1 {
                 let middle = good.midpoint(bad);
                 session.run(&sql("ROLLBACK TO SAVEPOINT litepost"), false)?;
-                match session.run(&[Step::Rows(batch.first(middle))], false) {
+                match session.run(&[TransactionStep::Rows(batch.first(middle))], false) {
                     Ok(()) => good = middle,
-                    Err(Fault::Rejected { .. }) => bad = middle,
+                    Err(StepFault::Rejected { .. }) => bad = middle,
                     Err(fault) => return Err(fault),
                 }
             }
@@ -199,14 +204,15 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for TargetWriter {
     fn drop(&mut self) {
         self.close();
     }
 }
 
-fn largest_row(steps: &[Step]) -> Option<(String, String)> {
-    let batches = steps.iter().filter_map(|step| if let Step::Rows(batch) = step { Some(batch) } else { None });
+fn largest_row(steps: &[TransactionStep]) -> Option<(String, String)> {
+    let batches =
+        steps.iter().filter_map(|step| if let TransactionStep::Rows(batch) = step { Some(batch) } else { None });
     let rows = batches.flat_map(|batch| batch.rows.iter().map(move |row| (&batch.template.table, row)));
     rows.max_by_key(|(_, (place, _))| place.len()).map(|(table, (_, key))| (table.clone(), key.clone()))
 }
@@ -217,6 +223,6 @@ fn is_about_values(code: &str) -> bool {
     !is_access && !["0A000", "1146", "1054", "1142", "1143", "SQLITE_ERROR"].contains(&code)
 }
 
-fn unusable() -> Fault {
+fn unusable() -> StepFault {
     unavailable(UnavailableKind::Connect, "the connection to the target has failed or is in a transaction")
 }

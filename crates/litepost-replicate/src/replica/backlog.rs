@@ -61,12 +61,12 @@ fn cursor(source: &Connection, destination: &str) -> Result<Option<(i64, Option<
 
 /// The backlogs of all replicas of one database.
 #[derive(Debug)]
-pub struct Backlogs {
+pub struct ReplicaBacklogs {
     database: PathBuf,
     source: Connection,
 }
 
-impl Backlogs {
+impl ReplicaBacklogs {
     /// A shorter log need not be checked.
     pub const EVENTS_MIN: i64 = 1_000;
 

@@ -10,15 +10,15 @@ use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::identity::{self, Choice};
-use super::key::Encoding;
-use super::quiet::Quiet;
-use super::triggers::{self, FUNNEL, PREFIX, Trigger};
+use super::identity::{self, StoredKeyChoice};
+use super::key::TextEncoding;
+use super::quiet::QuietPeriodWait;
+use super::triggers::{self, FUNNEL, PREFIX, TriggerDefinition};
 use super::{log, settings};
-use crate::audit::{self, Audit};
+use crate::audit::{self, SchemaAudit};
 use crate::catalog::{self, quote};
-use crate::table::{Identity, Table};
-use crate::{Error, Options};
+use crate::table::{RowIdentity, Table};
+use crate::{Error, ReplicationOptions};
 
 /// A trigger that never runs and is created after all others. One of ours that follows it in `sqlite_schema` was put back
 /// by a tool that rebuilt its table. VACUUM keeps the order of triggers, but closes the gap in the rowids of
@@ -31,12 +31,12 @@ const FORMAT: u32 = 1;
 
 /// Watches one database for schema changes. It need not have a replica or an outbox.
 #[derive(Debug, Default)]
-pub struct Capture {
+pub struct SchemaWatcher {
     checked: Option<i64>,
-    quiet: Quiet,
+    quiet: QuietPeriodWait,
 }
 
-impl Capture {
+impl SchemaWatcher {
     /// Whether the schema has changed since the triggers were checked. Only reads.
     pub fn is_outdated(connection: &Connection) -> Result<bool, Error> {
         Ok(!is_current(&*connection.unchecked_transaction()?)?)
@@ -68,7 +68,7 @@ impl Capture {
 
 /// The captured tables at one version of the schema.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Captured {
+pub(super) struct CapturedSchema {
     pub(super) version: i64,
     /// The audit's count of suspicions; `None` from a release without one.
     #[serde(default)]
@@ -93,11 +93,11 @@ pub(super) struct CapturedTable {
     #[serde(default)]
     pub(super) installation: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) choice: Option<Choice>,
+    pub(super) choice: Option<StoredKeyChoice>,
 }
 
 /// A row of `sqlite_schema`.
-struct Object {
+struct SchemaObject {
     rowid: i64,
     kind: String,
     name: String,
@@ -105,7 +105,7 @@ struct Object {
     sql: String,
 }
 
-impl Object {
+impl SchemaObject {
     fn is_ours(&self) -> bool {
         self.kind == "trigger" && self.name.starts_with(PREFIX)
     }
@@ -144,7 +144,7 @@ pub(super) fn copy_again(connection: &Connection, tables: &BTreeSet<String>) -> 
 /// Stops using the unique index of `table` as its key if that can hold NULL.
 pub(super) fn avoid_null_keys(connection: &Connection, table: &str) -> Result<(), Error> {
     let tx = litepost::write_lock::begin(connection)?;
-    let mut captured: Captured = settings::get(&tx, meta::REPLICA_CAPTURE)?.unwrap_or_default();
+    let mut captured: CapturedSchema = settings::get(&tx, meta::REPLICA_CAPTURE)?.unwrap_or_default();
     if let Some(choice) = captured.tables.get_mut(table).and_then(|known| known.choice.as_mut()) {
         choice.had_null = true;
         settings::set(&tx, meta::REPLICA_CAPTURE, &captured)?;
@@ -156,10 +156,10 @@ pub(super) fn avoid_null_keys(connection: &Connection, table: &str) -> Result<()
 /// Whether the triggers have been checked against the present schema.
 pub(super) fn is_current(snapshot: &Connection) -> Result<bool, Error> {
     if !is_wanted(snapshot)? {
-        return Ok(!objects(snapshot)?.iter().any(Object::is_ours));
+        return Ok(!objects(snapshot)?.iter().any(SchemaObject::is_ours));
     }
     let version = schema_version(snapshot)?;
-    let captured: Option<Captured> = settings::get(snapshot, meta::REPLICA_CAPTURE)?;
+    let captured: Option<CapturedSchema> = settings::get(snapshot, meta::REPLICA_CAPTURE)?;
     Ok(captured.is_some_and(|captured| (captured.version, captured.format) == (version, FORMAT)))
 }
 
@@ -171,7 +171,7 @@ fn is_wanted(snapshot: &Connection) -> Result<bool, Error> {
 /// Makes the triggers those that the stored replicas need, and appends a marker. The tables in `again` get a new
 /// generation in any case. Needs a write transaction.
 pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), Error> {
-    let audit = settings::has_table(tx, "litepost_meta")?.then(|| Audit::read(tx)).transpose()?;
+    let audit = settings::has_table(tx, "litepost_meta")?.then(|| SchemaAudit::read(tx)).transpose()?;
     let found = objects(tx)?;
     if is_wanted(tx)? {
         update(tx, &found, again, audit.as_ref().map_or(0, |audit| audit.suspicions))?;
@@ -183,12 +183,12 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
     audit.map_or(Ok(()), |audit| audit.save(tx))
 }
 
-fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicions: i64) -> Result<(), Error> {
-    let before: Captured = settings::get(tx, meta::REPLICA_CAPTURE)?.unwrap_or_default();
+fn update(tx: &Connection, found: &[SchemaObject], again: &BTreeSet<String>, suspicions: i64) -> Result<(), Error> {
+    let before: CapturedSchema = settings::get(tx, meta::REPLICA_CAPTURE)?.unwrap_or_default();
     let (replicas, fenced) = replicas(tx)?;
     let mut tables = identity::catalog(tx, &before, &replicas, false)?.tables;
     tables.retain(|table| replicas.iter().any(|options| options.takes(&table.name)));
-    let (encoding, mut triggers) = (Encoding::of(tx)?, Replacement::new(found));
+    let (encoding, mut triggers) = (TextEncoding::of(tx)?, TriggerReplacement::new(found));
     let has_funnel = triggers.want(FUNNEL, &triggers::of_funnel(), true) || before.format == 0;
     let may_be_vacuumed = before.may_be_vacuumed(tx)?;
     let statements = schema_version(tx)? - before.version;
@@ -209,8 +209,8 @@ fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicion
         }
         let definition = definition(&own, wanted.iter().map(|trigger| &trigger.sql));
         triggers.want(&table.name, &wanted, is_intact);
-        let choice = Choice::of(table, known.and_then(|known| known.choice.as_ref()), &replicas);
-        let is_renumbered = may_be_vacuumed && matches!(table.identity, Identity::Rowid(_));
+        let choice = StoredKeyChoice::of(table, known.and_then(|known| known.choice.as_ref()), &replicas);
+        let is_renumbered = may_be_vacuumed && matches!(table.identity, RowIdentity::Rowid(_));
         let is_logged = is_intact && has_funnel && !is_renumbered && !may_be_put_back && !again.contains(&table.name);
         let is_complete = is_logged && !(is_suspect && may_have_lost_last_column(tx, table)?);
         let generation = match known {
@@ -221,14 +221,15 @@ fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicion
         after.insert(table.name.clone(), CapturedTable { definition, generation, installation, choice });
     }
     triggers.execute(tx, may_be_vacuumed)?;
-    let (version, seal) = (schema_version(tx)?, Replacement::new(&objects(tx)?).seal);
-    let captured = Captured { version, suspicions: Some(suspicions), format: FORMAT, seal, tables: after, ..before };
+    let (version, seal) = (schema_version(tx)?, TriggerReplacement::new(&objects(tx)?).seal);
+    let captured =
+        CapturedSchema { version, suspicions: Some(suspicions), format: FORMAT, seal, tables: after, ..before };
     settings::set(tx, meta::REPLICA_CAPTURE, &captured)?;
     log::append_marker(tx).map(drop)
 }
 
 /// The options of all replicas, and of those whose tables are fenced.
-fn replicas(tx: &Connection) -> Result<(Vec<Options>, Vec<Options>), Error> {
+fn replicas(tx: &Connection) -> Result<(Vec<ReplicationOptions>, Vec<ReplicationOptions>), Error> {
     let (mut all, mut fenced) = (Vec::new(), Vec::new());
     for (destination, options) in settings::replicas(tx)? {
         fenced.extend(settings::text(tx, &meta::replica_fence(&destination))?.map(|_| options.clone()));
@@ -238,28 +239,28 @@ fn replicas(tx: &Connection) -> Result<(Vec<Options>, Vec<Options>), Error> {
 }
 
 /// The triggers to drop and to create.
-struct Replacement<'a> {
-    found: &'a [Object],
+struct TriggerReplacement<'a> {
+    found: &'a [SchemaObject],
     /// The rowid of [`SEAL`]; 0 without one.
     seal: i64,
     stale: BTreeSet<&'a str>,
-    missing: Vec<Trigger>,
+    missing: Vec<TriggerDefinition>,
 }
 
-impl<'a> Replacement<'a> {
-    fn new(found: &'a [Object]) -> Self {
+impl<'a> TriggerReplacement<'a> {
+    fn new(found: &'a [SchemaObject]) -> Self {
         let seal = found.iter().find(|object| object.name == SEAL).map_or(0, |object| object.rowid);
         let stale = found.iter().filter(|object| object.is_ours()).map(|object| object.name.as_str()).collect();
         Self { found, seal, stale, missing: Vec::new() }
     }
 
     /// A table, and its indexes and triggers.
-    fn on(&self, table: &str) -> Vec<&'a Object> {
+    fn on(&self, table: &str) -> Vec<&'a SchemaObject> {
         self.found.iter().filter(|object| object.table.eq_ignore_ascii_case(table)).collect()
     }
 
     /// Makes `wanted` the triggers of `table`. Returns whether the installed ones are kept.
-    fn want(&mut self, table: &str, wanted: &[Trigger], may_keep: bool) -> bool {
+    fn want(&mut self, table: &str, wanted: &[TriggerDefinition], may_keep: bool) -> bool {
         let installed = self.on(table).into_iter().filter(|object| object.is_ours() && object.rowid < self.seal);
         let keeps = may_keep && installed.map(|object| &object.sql).eq(wanted.iter().map(|trigger| &trigger.sql));
         if keeps {
@@ -292,13 +293,13 @@ impl<'a> Replacement<'a> {
 /// The newest trigger runs first, so counting the application's here has ours created again after them.
 ///
 /// Indexes do not count. Rows that REPLACE deleted before a new one had its probe are found by counting the rows.
-fn definition<'a>(objects: &[&'a Object], ours: impl Iterator<Item = &'a String>) -> String {
-    let matters = |object: &&&Object| object.kind == "table" || object.is_theirs();
+fn definition<'a>(objects: &[&'a SchemaObject], ours: impl Iterator<Item = &'a String>) -> String {
+    let matters = |object: &&&SchemaObject| object.kind == "table" || object.is_theirs();
     let theirs = objects.iter().filter(matters).map(|object| object.sql.as_bytes());
     log::digest(theirs.chain(ours.map(String::as_bytes)))
 }
 
-impl Captured {
+impl CapturedSchema {
     /// Whether rowids may have been renumbered since. See [`SEAL`].
     pub(super) fn may_be_vacuumed(&self, snapshot: &Connection) -> Result<bool, Error> {
         let sql = "SELECT rowid, name FROM main.sqlite_schema WHERE rowid IN (?1 - 1, ?1)";
@@ -322,14 +323,14 @@ fn may_have_lost_last_column(tx: &Connection, table: &Table) -> Result<bool, Err
     tx.prepare(&sql).map_or(Ok(false), |mut statement| Ok(statement.query_row([], |row| row.get(0))?))
 }
 
-fn objects(connection: &Connection) -> Result<Vec<Object>, Error> {
+fn objects(connection: &Connection) -> Result<Vec<SchemaObject>, Error> {
     let sql = "SELECT rowid, type, name, tbl_name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid";
     let mut statement = connection.prepare_cached(sql)?;
     let objects = statement.query_map([], |row| {
         let text = |at: usize| -> rusqlite::Result<String> {
             Ok(String::from_utf8_lossy(row.get_ref(at)?.as_bytes()?).into_owned())
         };
-        Ok(Object { rowid: row.get(0)?, kind: text(1)?, name: text(2)?, table: text(3)?, sql: text(4)? })
+        Ok(SchemaObject { rowid: row.get(0)?, kind: text(1)?, name: text(2)?, table: text(3)?, sql: text(4)? })
     })?;
     Ok(objects.collect::<Result<_, _>>()?)
 }

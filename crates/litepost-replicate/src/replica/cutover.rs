@@ -7,17 +7,17 @@ use std::ops::ControlFlow;
 use litepost::connection::AccessMode;
 use rusqlite::Connection;
 
-use super::log::Followed;
-use super::state::State;
+use super::log::FollowOutcome;
+use super::state::ReplicaState;
 use super::{Replication, capture, fence, history, lease, omissions, verify};
-use crate::destination::{Cutover, Plan};
+use crate::destination::{CutoverReport, TargetPlan};
 use crate::{Error, changes};
 
 impl Replication {
     /// Catches up, compares every row, and adds indexes, constraints and sequence values. The application must have stopped.
     ///
     /// From then on, the source refuses writes to the replica's tables, until the replica is removed.
-    pub fn cutover(&self, dry_run: bool) -> Result<Cutover, Error> {
+    pub fn cutover(&self, dry_run: bool) -> Result<CutoverReport, Error> {
         if self.member.is_some() {
             return Err(Error::Refused {
                 message: "tables that many sources share cannot be cut over".to_owned(),
@@ -36,7 +36,7 @@ impl Replication {
         if dry_run { self.hand_over(true) } else { fence::around(self, &source, || self.hand_over(false)) }
     }
 
-    fn hand_over(&self, dry_run: bool) -> Result<Cutover, Error> {
+    fn hand_over(&self, dry_run: bool) -> Result<CutoverReport, Error> {
         let source = self.open_started(if dry_run { AccessMode::ReadOnly } else { AccessMode::ReadWrite })?;
         if !dry_run {
             capture::refresh(&source)?;
@@ -46,7 +46,7 @@ impl Replication {
         }
         let mut target = self.connect(&source)?;
         let position = if dry_run { target.position()? } else { target.join()? };
-        let state = State::from_ledger(position.as_ref());
+        let state = ReplicaState::from_ledger(position.as_ref());
         let mut shape = self.stored_shape(&source)?;
         shape.schema.chosen_sequences.clone_from(&self.sequences);
         let plan = target.plan(&shape.schema)?;
@@ -90,7 +90,12 @@ impl Replication {
     }
 
     /// What can still be corrected before the cutover, and what its dry run could not see.
-    fn last_warnings(&self, source: &Connection, plan: &Plan, state: &State) -> Result<Vec<String>, Error> {
+    fn last_warnings(
+        &self,
+        source: &Connection,
+        plan: &TargetPlan,
+        state: &ReplicaState,
+    ) -> Result<Vec<String>, Error> {
         let is_undecided = |table: &String| self.time_zones.default.is_none() && !plan.cut_over.contains(table);
         let mut notes = self.local_times(source, plan, is_undecided)?;
         if matches!(self.target.kind(), "postgres" | "mysql") && self.has_changed(source, state)? {
@@ -100,7 +105,7 @@ impl Replication {
     }
 
     /// Fails if a replicated table has changed since `state`.
-    fn require_unchanged(&self, source: &Connection, state: &State, hint: &str) -> Result<(), Error> {
+    fn require_unchanged(&self, source: &Connection, state: &ReplicaState, hint: &str) -> Result<(), Error> {
         if self.has_changed(source, state)? {
             let message = "the source is still being written to".to_owned();
             return Err(Error::Refused { message, hint: hint.to_owned() });
@@ -108,11 +113,11 @@ impl Replication {
         Ok(())
     }
 
-    fn has_changed(&self, source: &Connection, state: &State) -> Result<bool, Error> {
+    fn has_changed(&self, source: &Connection, state: &ReplicaState) -> Result<bool, Error> {
         let (shape, mut place) = (self.stored_shape(source)?, state.place.clone());
         let mut has_changed = !shape.tables.iter().all(|table| state.has_copy(table));
-        let mut followed = Followed::Partly;
-        while followed != Followed::End && !has_changed {
+        let mut followed = FollowOutcome::Partly;
+        while followed != FollowOutcome::End && !has_changed {
             followed = place.follow(&*source.unchecked_transaction()?, |_, table, _| {
                 has_changed |= shape.find(table).is_some();
                 Ok(ControlFlow::Continue(()))

@@ -10,10 +10,10 @@ use rusqlite::Connection;
 
 use super::{Replication, capture, lease, settings};
 use crate::Error;
-use crate::catalog::Skipped;
+use crate::catalog::SkippedTable;
 
 /// Fails if the target would lack one of the selected tables.
-pub(super) fn require_followed(skipped: &[Skipped]) -> Result<(), Error> {
+pub(super) fn require_followed(skipped: &[SkippedTable]) -> Result<(), Error> {
     if skipped.is_empty() {
         return Ok(());
     }

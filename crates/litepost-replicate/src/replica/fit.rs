@@ -3,10 +3,10 @@
 use litepost::connection::{self, AccessMode};
 use litepost_store::meta;
 
-use super::rows::Budget;
+use super::rows::ReadBudget;
 use super::{Replication, settings};
 use crate::Error;
-use crate::destination::Problem;
+use crate::destination::CompatibilityProblem;
 
 const PAGE_ROWS: usize = 5_000;
 
@@ -27,15 +27,15 @@ impl Replication {
     }
 
     /// Reads every replicated row, and returns all that the target would not accept. Changes neither side.
-    pub fn scan(&self) -> Result<Vec<Problem>, Error> {
+    pub fn scan(&self) -> Result<Vec<CompatibilityProblem>, Error> {
         let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         self.select(&source)?;
         let snapshot = source.unchecked_transaction()?;
-        let shape = super::Shape::read(&snapshot, &super::capture::Captured::default(), self)?;
+        let shape = super::SourceShape::read(&snapshot, &super::capture::CapturedSchema::default(), self)?;
         drop(snapshot);
         self.connect(&source)?.scan(&shape.schema, &mut |table, after| {
             let Some(at) = shape.find(table) else { return Ok(Vec::new()) };
-            shape.tables[at].reader.range(&source, after.map(Vec::as_slice), &mut Budget::new(PAGE_ROWS))
+            shape.tables[at].reader.range(&source, after.map(Vec::as_slice), &mut ReadBudget::new(PAGE_ROWS))
         })
     }
 }

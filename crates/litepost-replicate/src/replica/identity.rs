@@ -7,32 +7,32 @@ use litepost_store::meta;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::capture::Captured;
+use super::capture::CapturedSchema;
 use super::{member, settings};
-use crate::catalog::{self, Catalog, Skipped, quote};
-use crate::table::{Identity, Table};
-use crate::{Error, Options};
+use crate::catalog::{self, Catalog, SkippedTable, quote};
+use crate::table::{RowIdentity, Table};
+use crate::{Error, ReplicationOptions};
 
 /// Why a table is skipped whose rows cannot be looked up at all.
 pub(super) const UNREADABLE_KEY: &str = "its key has a collation of the application, and it has no rowid";
 
 /// What is stored about the key of a table without a primary key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Choice {
+pub(super) struct StoredKeyChoice {
     /// The columns of the unique index that is the key; empty if the rowid is.
     pub(super) columns: Vec<String>,
     /// Whether a NULL was found in such an index. Only one on NOT NULL columns is used from then on.
     pub(super) had_null: bool,
 }
 
-impl Choice {
+impl StoredKeyChoice {
     /// The choice that `table` results from.
-    pub(super) fn of(table: &Table, before: Option<&Self>, replicas: &[Options]) -> Option<Self> {
+    pub(super) fn of(table: &Table, before: Option<&Self>, replicas: &[ReplicationOptions]) -> Option<Self> {
         let had_null = before.is_some_and(|before| before.had_null);
         match table.identity {
-            Identity::PrimaryKey => None,
-            Identity::UniqueIndex => Some(Self { columns: names(table, &table.key), had_null }),
-            Identity::Rowid(_) => {
+            RowIdentity::PrimaryKey => None,
+            RowIdentity::UniqueIndex => Some(Self { columns: names(table, &table.key), had_null }),
+            RowIdentity::Rowid(_) => {
                 Some(Self { columns: Vec::new(), had_null: had_null || catalog::best_index(table, replicas).is_some() })
             }
         }
@@ -40,8 +40,13 @@ impl Choice {
 }
 
 /// The source's catalog as a replica with `options` sees it, whether or not that replica has been started.
-pub(super) fn catalog_for(snapshot: &Connection, options: &Options, is_shared: bool) -> Result<Catalog, Error> {
-    let mut replicas: Vec<Options> = settings::replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
+pub(super) fn catalog_for(
+    snapshot: &Connection,
+    options: &ReplicationOptions,
+    is_shared: bool,
+) -> Result<Catalog, Error> {
+    let mut replicas: Vec<ReplicationOptions> =
+        settings::replicas(snapshot)?.into_iter().map(|(_, options)| options).collect();
     let captured = if replicas.is_empty() { None } else { settings::get(snapshot, meta::REPLICA_CAPTURE)? };
     replicas.push(options.clone());
     catalog(snapshot, &captured.unwrap_or_default(), &replicas, is_shared)
@@ -53,8 +58,8 @@ pub(super) fn catalog_for(snapshot: &Connection, options: &Options, is_shared: b
 /// `is_shared` stands for such a replica that is not stored yet.
 pub(super) fn catalog(
     snapshot: &Connection,
-    captured: &Captured,
-    replicas: &[Options],
+    captured: &CapturedSchema,
+    replicas: &[ReplicationOptions],
     is_shared: bool,
 ) -> Result<Catalog, Error> {
     let is_shared = is_shared || member::is_any(snapshot)?;
@@ -73,7 +78,7 @@ pub(super) fn catalog(
         if let Some(table) = keyed {
             whole.tables.push(table);
         } else {
-            whole.skipped.push(Skipped { name, reason: "it has no key, and its columns hide the rowid".into() });
+            whole.skipped.push(SkippedTable { name, reason: "it has no key, and its columns hide the rowid".into() });
         }
     }
     let is_unreadable = |table: &mut Table| table.key_collations.iter().any(|name| catalog::is_own_collation(name));
@@ -81,14 +86,19 @@ pub(super) fn catalog(
         let name = table.name.clone();
         match catalog::by_rowid(catalog::without_key(table)) {
             Some(table) => whole.tables.push(table),
-            None => whole.skipped.push(Skipped { name, reason: UNREADABLE_KEY.into() }),
+            None => whole.skipped.push(SkippedTable { name, reason: UNREADABLE_KEY.into() }),
         }
     }
     whole.tables.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(whole)
 }
 
-fn may_have_null(snapshot: &Connection, table: &Table, key: &[usize], known: Option<&Choice>) -> Result<bool, Error> {
+fn may_have_null(
+    snapshot: &Connection,
+    table: &Table,
+    key: &[usize],
+    known: Option<&StoredKeyChoice>,
+) -> Result<bool, Error> {
     let nullable = key.iter().map(|at| &table.columns[*at]).filter(|column| !column.not_null);
     let tests: Vec<String> = nullable.map(|column| format!("{} IS NULL", quote(&column.name))).collect();
     match known {

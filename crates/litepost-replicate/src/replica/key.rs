@@ -7,13 +7,13 @@
 use rusqlite::Connection;
 
 use crate::Error;
-use crate::table::{Identity, Key, Table, Value};
+use crate::table::{RowIdentity, RowKey, SourceValue, Table};
 
 /// How a database stores text, which is what `hex()` shows.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Encoding(char);
+pub(super) struct TextEncoding(char);
 
-impl Encoding {
+impl TextEncoding {
     pub(super) fn of(connection: &Connection) -> Result<Self, Error> {
         let name: String = connection.query_row("PRAGMA main.encoding", [], |row| row.get(0))?;
         Ok(Self(match name.as_str() {
@@ -25,7 +25,7 @@ impl Encoding {
 }
 
 /// SQL for the encoded key of a row of `table`. `row` is `NEW.`, `OLD.` or empty.
-pub(super) fn sql(table: &Table, row: &str, Encoding(text): Encoding) -> String {
+pub(super) fn sql(table: &Table, row: &str, TextEncoding(text): TextEncoding) -> String {
     let part = |column: &usize| {
         let (value, column) = (format!("{row}{}", table.source_name(*column)), &table.columns[*column]);
         if is_rowid(table) {
@@ -49,7 +49,7 @@ pub(super) fn sql(table: &Table, row: &str, Encoding(text): Encoding) -> String 
 
 /// Whether the key is the rowid, with or without an alias.
 pub(super) fn is_rowid(table: &Table) -> bool {
-    table.key_is_rowid || matches!(table.identity, Identity::Rowid(_))
+    table.key_is_rowid || matches!(table.identity, RowIdentity::Rowid(_))
 }
 
 /// `hex()` rounds a float. Such a key does not decode, and its table is copied again.
@@ -78,42 +78,42 @@ fn real_sql(value: &str) -> String {
 }
 
 /// The text of `key`. Equal keys have equal texts.
-pub(super) fn encode(key: &[Value]) -> String {
-    let part = |value: &Value| match value {
-        Value::Null => "n".to_owned(),
-        Value::Integer(number) => number.to_string(),
+pub(super) fn encode(key: &[SourceValue]) -> String {
+    let part = |value: &SourceValue| match value {
+        SourceValue::Null => "n".to_owned(),
+        SourceValue::Integer(number) => number.to_string(),
         // Adding zero removes the sign of a negative zero, which a trigger cannot see.
-        Value::Real(number) => format!("r{:e}", number + 0.0),
-        Value::Text(bytes) => format!("t{}", hex::encode_upper(bytes)),
-        Value::Blob(bytes) => format!("b{}", hex::encode_upper(bytes)),
+        SourceValue::Real(number) => format!("r{:e}", number + 0.0),
+        SourceValue::Text(bytes) => format!("t{}", hex::encode_upper(bytes)),
+        SourceValue::Blob(bytes) => format!("b{}", hex::encode_upper(bytes)),
     };
     key.iter().map(part).collect::<Vec<_>>().join(",")
 }
 
 /// Reads what [`encode`] or a trigger wrote.
-pub(super) fn decode(text: &str) -> Option<Key> {
+pub(super) fn decode(text: &str) -> Option<RowKey> {
     text.split(',').map(decode_value).collect()
 }
 
-fn decode_value(text: &str) -> Option<Value> {
+fn decode_value(text: &str) -> Option<SourceValue> {
     let (kind, digits) = text.split_at(text.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(text.len()));
     let bytes = || hex::decode(digits).ok();
     match kind {
-        "null" => return Some(Value::Null),
-        "integer" => return String::from_utf8(bytes()?).ok()?.parse().ok().map(Value::Integer),
-        "text" => return bytes().map(Value::Text),
-        "blob" => return bytes().map(Value::Blob),
+        "null" => return Some(SourceValue::Null),
+        "integer" => return String::from_utf8(bytes()?).ok()?.parse().ok().map(SourceValue::Integer),
+        "text" => return bytes().map(SourceValue::Text),
+        "blob" => return bytes().map(SourceValue::Blob),
         "real" => return None,
         _ => {}
     }
     Some(match text.split_at_checked(1)? {
-        ("n", "") => Value::Null,
-        ("r", number) => Value::Real(decode_real(number)?),
-        ("b", digits) => Value::Blob(hex::decode(digits).ok()?),
-        ("t", digits) => Value::Text(hex::decode(digits).ok()?),
-        ("l", digits) => Value::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_le_bytes)),
-        ("m", digits) => Value::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_be_bytes)),
-        _ => Value::Integer(text.parse().ok()?),
+        ("n", "") => SourceValue::Null,
+        ("r", number) => SourceValue::Real(decode_real(number)?),
+        ("b", digits) => SourceValue::Blob(hex::decode(digits).ok()?),
+        ("t", digits) => SourceValue::Text(hex::decode(digits).ok()?),
+        ("l", digits) => SourceValue::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_le_bytes)),
+        ("m", digits) => SourceValue::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_be_bytes)),
+        _ => SourceValue::Integer(text.parse().ok()?),
     })
 }
 
@@ -131,16 +131,16 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
 }
 
 /// `key` as SQL literals, for messages.
-pub(super) fn describe(key: &[Value]) -> String {
-    let literal = |value: &Value| match value {
-        Value::Null => "NULL".to_owned(),
-        Value::Integer(number) => number.to_string(),
-        Value::Real(number) => format!("{number:?}"),
-        Value::Text(bytes) => match std::str::from_utf8(bytes) {
+pub(super) fn describe(key: &[SourceValue]) -> String {
+    let literal = |value: &SourceValue| match value {
+        SourceValue::Null => "NULL".to_owned(),
+        SourceValue::Integer(number) => number.to_string(),
+        SourceValue::Real(number) => format!("{number:?}"),
+        SourceValue::Text(bytes) => match std::str::from_utf8(bytes) {
             Ok(text) if !text.contains(char::is_control) => crate::catalog::literal(text),
             _ => format!("CAST(x'{}' AS TEXT)", hex::encode_upper(bytes)),
         },
-        Value::Blob(bytes) => format!("x'{}'", hex::encode_upper(bytes)),
+        SourceValue::Blob(bytes) => format!("x'{}'", hex::encode_upper(bytes)),
     };
     let literals = key.iter().map(literal).collect::<Vec<_>>().join(", ");
     if key.len() == 1 { literals } else { format!("({literals})") }

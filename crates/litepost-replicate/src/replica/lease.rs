@@ -7,10 +7,10 @@ use litepost_store::clock;
 use rusqlite::{Connection, OptionalExtension as _};
 use tokio_util::sync::CancellationToken;
 
-use super::state::State;
+use super::state::ReplicaState;
 use super::{Replication, Replicator, capture, log};
 use crate::Error;
-use crate::destination::Target;
+use crate::destination::ReplicaTarget;
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -26,7 +26,7 @@ pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result
     let mut target = replication.connect(source)?;
     let mut heartbeat = None;
     loop {
-        let state = State::from_ledger(target.position()?.as_ref());
+        let state = ReplicaState::from_ledger(target.position()?.as_ref());
         state.place.require_same_log(source)?;
         if state.is_complete() && state.place.seq >= goal {
             return Ok(());
@@ -46,7 +46,11 @@ pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result
 
 /// Returns whether the target gets everything that the source has now, without help. Waits as long as a relay works on
 /// that, but not for a first copy.
-pub(super) fn arrives(replication: &Replication, source: &Connection, target: &mut dyn Target) -> Result<bool, Error> {
+pub(super) fn arrives(
+    replication: &Replication,
+    source: &Connection,
+    target: &mut dyn ReplicaTarget,
+) -> Result<bool, Error> {
     let (mut goal, mut heartbeat) = (None, None);
     loop {
         let is_working = has_working_relay(source, &replication.destination, &mut heartbeat)?;
@@ -54,7 +58,7 @@ pub(super) fn arrives(replication: &Replication, source: &Connection, target: &m
         if goal.is_none() && (!is_working || capture::is_current(&*source.unchecked_transaction()?)?) {
             goal = Some(log::newest_change(source)?);
         }
-        let state = State::from_ledger(target.position()?.as_ref());
+        let state = ReplicaState::from_ledger(target.position()?.as_ref());
         let has_arrived = goal.is_some_and(|goal| state.place.seq >= goal);
         if has_arrived || !is_working || !state.is_live {
             return Ok(has_arrived);

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 
 use super::{Replication, settings};
 use crate::catalog::quote;
-use crate::destination::Plan;
+use crate::destination::TargetPlan;
 use crate::{Error, TimeZones};
 
 /// The rows of a column that are searched for a time without an offset.
@@ -51,7 +51,7 @@ impl Replication {
     pub(super) fn local_times(
         &self,
         source: &Connection,
-        plan: &Plan,
+        plan: &TargetPlan,
         is_wanted: impl Fn(&String) -> bool,
     ) -> Result<Vec<String>, Error> {
         let mut by_zone = std::collections::BTreeMap::<&str, Vec<String>>::new();

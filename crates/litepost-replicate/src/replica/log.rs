@@ -20,7 +20,7 @@ pub(super) const APPEND: &str = "INSERT INTO litepost_outbox (id, topic, type, s
 /// An event's id, much cheaper than the default. It only has to tell events at the same position apart, after a restore.
 pub(super) const NEW_ID: &str = "hex(randomblob(6))";
 
-/// Events that one call of [`Place::follow`] reads.
+/// Events that one call of [`LogPosition::follow`] reads.
 const EVENTS_MAX: i64 = 100_000;
 
 /// Appends a marker and returns its position.
@@ -62,7 +62,7 @@ pub(super) fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
 
 /// A position in the log, with the evidence that the log is still the same.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct LogPosition {
     pub(super) seq: i64,
     /// The digest of the id of the event at `seq`; empty if unknown.
     pub(super) id: String,
@@ -70,9 +70,9 @@ pub(super) struct Place {
     pub(super) seen: i64,
 }
 
-/// Where [`Place::follow`] stopped.
+/// Where [`LogPosition::follow`] stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Followed {
+pub(super) enum FollowOutcome {
     /// At the end of the log, which is always a commit boundary.
     End,
     /// Before the end.
@@ -81,7 +81,7 @@ pub(super) enum Followed {
     Gap,
 }
 
-impl Place {
+impl LogPosition {
     /// Fails if the log no longer leads through this place.
     pub(super) fn require_same_log(&self, snapshot: &Connection) -> Result<(), Error> {
         let is_same = match id_at(snapshot, self.seq)? {
@@ -99,7 +99,7 @@ impl Place {
         &mut self,
         snapshot: &Connection,
         mut visit: impl FnMut(i64, &str, &str) -> Result<ControlFlow<()>, Error>,
-    ) -> Result<Followed, Error> {
+    ) -> Result<FollowOutcome, Error> {
         self.require_same_log(snapshot)?;
         let (start, head) = (self.seq, head(snapshot)?);
         // `source` is stored after the payload, which may be large in other events.
@@ -111,7 +111,7 @@ impl Place {
         while let Some(row) = rows.next()? {
             let seq: i64 = row.get(0)?;
             if seq != self.seq + 1 && !self.skip_to(snapshot, seq)? {
-                return Ok(Followed::Gap);
+                return Ok(FollowOutcome::Gap);
             }
             self.seq = seq;
             self.seen += row.get::<_, i64>(1)?;
@@ -128,7 +128,7 @@ impl Place {
         if self.seq != start {
             self.id = id_at(snapshot, self.seq)?.unwrap_or_default();
         }
-        Ok(if self.seq == head { Followed::End } else { Followed::Partly })
+        Ok(if self.seq == head { FollowOutcome::End } else { FollowOutcome::Partly })
     }
 
     /// Moves to just before `next`. Returns whether only pruned events of other topics are in between, which is normal.

@@ -12,10 +12,10 @@ use super::{Replication, log, settings};
 use crate::Error;
 use crate::destination::SourceTag;
 
-/// One of many sources.
+/// One of several sources that write to the same tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Member {
+pub struct SharedTableSource {
     /// What marks its rows.
     #[serde(flatten)]
     pub tag: SourceTag,
@@ -23,12 +23,12 @@ pub struct Member {
     pub matched: Option<PathBuf>,
 }
 
-pub(super) fn stored(source: &Connection, destination: &str) -> Result<Option<Member>, Error> {
+pub(super) fn stored(source: &Connection, destination: &str) -> Result<Option<SharedTableSource>, Error> {
     settings::get_if_installed(source, &meta::replica_member(destination))
 }
 
 /// Needs a write transaction.
-pub(super) fn store(tx: &Connection, destination: &str, member: Option<&Member>) -> Result<(), Error> {
+pub(super) fn store(tx: &Connection, destination: &str, member: Option<&SharedTableSource>) -> Result<(), Error> {
     let Some(member) = member else { return settings::delete(tx, &meta::replica_member(destination)).map(drop) };
     if settings::text(tx, meta::REPLICA_FILE_ID)?.is_none() {
         settings::set(tx, meta::REPLICA_FILE_ID, &super::capture::random(tx)?)?;
@@ -42,7 +42,7 @@ pub(super) fn is_any(source: &Connection) -> Result<bool, Error> {
     replicas.try_fold(false, |found, (destination, _)| Ok(found || stored(source, &destination)?.is_some()))
 }
 
-impl Member {
+impl SharedTableSource {
     pub(super) fn new(column: &str, name: &str, matched: Option<&Path>) -> Self {
         // JSON holds only UTF-8.
         let matched = matched.map(|path| litepost::location::real(path).display().to_string().into());
@@ -61,14 +61,14 @@ impl Replication {
     #[doc(hidden)]
     #[must_use]
     pub fn with_source(self, column: &str, name: &str) -> Self {
-        Self { member: Some(Member::new(column, name, None)), ..self }
+        Self { member: Some(SharedTableSource::new(column, name, None)), ..self }
     }
 
     /// Gives the source's name to this file, whose next transaction then replaces the name's rows. Returns false if the file
     /// could use the name anyway.
     #[doc(hidden)]
     pub fn take_over(&self) -> Result<bool, Error> {
-        let Some(Member { tag, matched }) = &self.member else { return Ok(false) };
+        let Some(SharedTableSource { tag, matched }) = &self.member else { return Ok(false) };
         // A target that cannot be reached must leave the file unchanged.
         self.target.sources()?;
         self.prepare()?;

@@ -48,23 +48,23 @@ use rusqlite::Connection;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-pub use self::backlog::{Backlogs, MaxBacklog, stored_max_backlog};
-pub use self::capture::Capture;
+pub use self::backlog::{MaxBacklog, ReplicaBacklogs, stored_max_backlog};
+pub use self::capture::SchemaWatcher;
 pub use self::fit::stored_rounding;
-use self::key::Encoding;
+use self::key::TextEncoding;
 pub use self::local_times::stored_time_zones;
 pub use self::log::TOPIC;
-pub use self::member::Member;
-pub use self::progress::{Progress, Summary, progress, summaries};
+pub use self::member::SharedTableSource;
+pub use self::progress::{ReplicaProgress, ReplicaSummary, progress, summaries};
 pub use self::replicator::Replicator;
-use self::shape::Shape;
-use self::state::State;
-pub use self::uninstall::{Uninstalled, uninstall};
-pub use self::verify::{Comparison, TableComparison};
-use crate::catalog::{self, Skipped};
-use crate::destination::{Address, Owner, Target};
+use self::shape::SourceShape;
+use self::state::ReplicaState;
+pub use self::uninstall::{UninstallOutcome, uninstall};
+pub use self::verify::{ReplicaComparison, TableComparison};
+use crate::catalog::{self, SkippedTable};
+use crate::destination::{ReplicaOwner, ReplicaTarget, TargetAddress};
 use crate::table::Table;
-use crate::{Error, Options, TimeZones};
+use crate::{Error, ReplicationOptions, TimeZones};
 
 /// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
 const RETRY_WITHIN_MS: i64 = 5_000;
@@ -78,62 +78,62 @@ pub const OLD_SQLITE: &str = "litepost adds STRICT tables to the source; a progr
 pub struct Replication {
     database: PathBuf,
     destination: String,
-    target: Address,
-    options: Options,
+    target: TargetAddress,
+    options: ReplicationOptions,
     /// Set if other sources share the target's tables.
-    member: Option<Member>,
+    member: Option<SharedTableSource>,
     rounds: bool,
     time_zones: TimeZones,
     max_backlog: Option<MaxBacklog>,
     is_repairing: bool,
     sequences: Vec<(String, String)>,
-    shared: Arc<Shared>,
+    shared: Arc<ReplicationState>,
 }
 
-/// What outlives a connection.
+/// State that outlives a connection.
 #[derive(Debug, Default)]
-struct Shared {
+struct ReplicationState {
     /// How far the target's timeout is extended for the current transaction.
     timeout_factor: AtomicU32,
     commit_size: commit_size::CommitSize,
-    notices: Arc<notices::Notices>,
+    notices: Arc<notices::NoticeLog>,
     /// Whether the target has been searched for values that are no longer replicated.
     has_sought_leftovers: AtomicBool,
     /// Whether the target's tables have been this source's. Two running replicas must not keep taking them from each other.
     has_owned_tables: AtomicBool,
 }
 
-impl Shared {
-    fn new(notices: Arc<notices::Notices>) -> Arc<Self> {
+impl ReplicationState {
+    fn new(notices: Arc<notices::NoticeLog>) -> Arc<Self> {
         Arc::new(Self { timeout_factor: AtomicU32::new(1), notices, ..Self::default() })
     }
 }
 
 /// The tables of a replica.
 #[derive(Clone, Debug, Serialize)]
-pub struct Selection {
+pub struct TableSelection {
     /// The replicated tables, without excluded columns.
     pub tables: Vec<Table>,
     /// The tables that cannot be replicated.
-    pub skipped: Vec<Skipped>,
+    pub skipped: Vec<SkippedTable>,
 }
 
 /// What starting a replica would do.
 #[derive(Clone, Debug, Serialize)]
-pub struct Plan {
+pub struct ReplicationPlan {
     /// Whether litepost's tables would be created or upgraded in the source.
     pub migrates_outbox: bool,
     /// The replicated tables.
     pub tables: Vec<PlannedTable>,
     /// The tables that cannot be replicated.
-    pub skipped: Vec<Skipped>,
+    pub skipped: Vec<SkippedTable>,
     /// The statements that would create and alter tables in the target.
     pub statements: Vec<String>,
     /// What else the user should know.
     pub notes: Vec<String>,
 }
 
-/// One table of a [`Plan`].
+/// One table of a [`ReplicationPlan`].
 #[derive(Clone, Debug, Serialize)]
 pub struct PlannedTable {
     /// Its name.
@@ -148,7 +148,12 @@ pub struct PlannedTable {
 
 impl Replication {
     /// Describes the replica that the relay knows as `destination`. Opens nothing.
-    pub fn new(database: impl Into<PathBuf>, destination: &str, target: Address, options: Options) -> Self {
+    pub fn new(
+        database: impl Into<PathBuf>,
+        destination: &str,
+        target: TargetAddress,
+        options: ReplicationOptions,
+    ) -> Self {
         Self {
             database: database.into(),
             destination: destination.to_owned(),
@@ -160,7 +165,7 @@ impl Replication {
             max_backlog: None,
             is_repairing: false,
             sequences: Vec::new(),
-            shared: Shared::new(Arc::default()),
+            shared: ReplicationState::new(Arc::default()),
         }
     }
 
@@ -177,7 +182,7 @@ impl Replication {
         Self { max_backlog, ..self }
     }
 
-    /// Sets [`Options::overwrite`].
+    /// Sets [`ReplicationOptions::overwrite`].
     #[must_use]
     pub fn overwriting(mut self) -> Self {
         self.options.overwrite = true;
@@ -186,24 +191,24 @@ impl Replication {
 
     /// The target.
     #[must_use]
-    pub fn target(&self) -> &Address {
+    pub fn target(&self) -> &TargetAddress {
         &self.target
     }
 
     /// Looks at both sides and changes neither.
-    pub fn plan(&self) -> Result<Plan, Error> {
+    pub fn plan(&self) -> Result<ReplicationPlan, Error> {
         let source = connection::open(&self.database, AccessMode::ReadOnly)?;
         let snapshot = source.unchecked_transaction()?;
         let (whole, outbox) = (self.catalog(&snapshot)?, schema::version(&snapshot)?);
         self.select(&snapshot)?;
         let captured =
             if outbox == SchemaState::Absent { None } else { settings::get(&snapshot, meta::REPLICA_CAPTURE)? };
-        let shape = Shape::read(&snapshot, &captured.unwrap_or_default(), self)?;
+        let shape = SourceShape::read(&snapshot, &captured.unwrap_or_default(), self)?;
         drop(snapshot);
         let mut target = self.connect(&source)?;
-        let (plan, mut state) = (target.plan(&shape.schema)?, State::from_ledger(target.position()?.as_ref()));
+        let (plan, mut state) = (target.plan(&shape.schema)?, ReplicaState::from_ledger(target.position()?.as_ref()));
         state.keep_cut_over(&shape, &plan);
-        let (mut tables, encoding) = (Vec::new(), Encoding::of(&source)?);
+        let (mut tables, encoding) = (Vec::new(), TextEncoding::of(&source)?);
         for table in shape.tables.iter().filter(|table| !plan.histories.iter().any(|name| name == table.name())) {
             let (name, unselected) =
                 (table.name().to_owned(), whole.table(table.name()).unwrap_or(&table.reader.table));
@@ -217,11 +222,11 @@ impl Replication {
         let (migrates_outbox, local_times) = (needs_migration(&outbox), self.local_times(&source, &plan, |_| true)?);
         let notes = (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes);
         let notes = notes.chain(local_times).chain(target.leftovers()?).collect();
-        Ok(Plan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
+        Ok(ReplicationPlan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
     }
 
     /// Migrates the source's outbox, records the replica there and installs its triggers. Writes nothing if that is done.
-    pub fn prepare(&self) -> Result<Selection, Error> {
+    pub fn prepare(&self) -> Result<TableSelection, Error> {
         let mut source = connection::open(&self.database, AccessMode::ReadWrite)?;
         let selection = self.select(&source)?;
         let is_created = needs_migration(&schema::version(&source)?) && schema::migrate(&mut source)?.from.is_none();
@@ -247,7 +252,7 @@ impl Replication {
         }
         if stored.is_none() {
             let (tables, skipped) = (selection.tables.len(), selection.skipped.clone());
-            let progress = Progress { copying: true, tables, skipped, ..Progress::default() };
+            let progress = ReplicaProgress { copying: true, tables, skipped, ..ReplicaProgress::default() };
             settings::set(&tx, &meta::replica_progress(&self.destination), &progress)?;
         }
         capture::install(&tx, &BTreeSet::new())?;
@@ -279,12 +284,12 @@ impl Replication {
     }
 
     /// Compares both sides and changes neither. The application and the relay may keep running.
-    pub fn verify(&self) -> Result<Comparison, Error> {
+    pub fn verify(&self) -> Result<ReplicaComparison, Error> {
         verify::compare(self, &self.open_started(AccessMode::ReadOnly)?)
     }
 
     /// Writes the rows that differ, and catches up. Returns the differences that it found.
-    pub fn repair(&self) -> Result<Comparison, Error> {
+    pub fn repair(&self) -> Result<ReplicaComparison, Error> {
         let source = self.open_started(AccessMode::ReadWrite)?;
         capture::refresh(&source)?;
         let repairing = Self { is_repairing: true, ..self.clone() };
@@ -302,9 +307,9 @@ impl Replication {
     }
 
     /// The tables as they are now, without checking their triggers.
-    fn stored_shape(&self, source: &Connection) -> Result<Shape, Error> {
+    fn stored_shape(&self, source: &Connection) -> Result<SourceShape, Error> {
         let snapshot = source.unchecked_transaction()?;
-        Shape::read(&snapshot, &settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default(), self)
+        SourceShape::read(&snapshot, &settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default(), self)
     }
 
     fn catalog(&self, source: &Connection) -> Result<catalog::Catalog, Error> {
@@ -354,7 +359,7 @@ impl Replication {
     }
 
     /// New options must name only what exists. Stored ones may name what a migration has dropped since.
-    fn select(&self, source: &Connection) -> Result<Selection, Error> {
+    fn select(&self, source: &Connection) -> Result<TableSelection, Error> {
         let (whole, stored) = (self.catalog(source)?, settings::options(source, &self.destination)?);
         let is_new = stored.is_none();
         let (new, zones) =
@@ -362,7 +367,7 @@ impl Replication {
         match catalog::select(&whole, &new).and_then(|_| self.time_zones.require_columns(&whole, &zones)) {
             // One of many sources may not be migrated yet. An exclusion must still match, or it could miss a renamed column.
             Err(error) if self.is_matched() => {
-                catalog::select(&whole, &Options { exclude: new.exclude, ..Options::default() })?;
+                catalog::select(&whole, &ReplicationOptions { exclude: new.exclude, ..ReplicationOptions::default() })?;
                 self.note(&format!("in at least one file, {error}"));
             }
             checked => checked?,
@@ -375,11 +380,11 @@ impl Replication {
                 hint: format!("leave it out with --exclude {}, or rebuild it with a rowid", table.name),
             });
         }
-        Ok(Selection { tables: selected.tables, skipped: selected.skipped })
+        Ok(TableSelection { tables: selected.tables, skipped: selected.skipped })
     }
 
-    fn owner(&self, source: &Connection) -> Result<Owner, Error> {
-        let mut owner = Owner { destination: self.destination.clone(), ..Owner::default() };
+    fn owner(&self, source: &Connection) -> Result<ReplicaOwner, Error> {
+        let mut owner = ReplicaOwner { destination: self.destination.clone(), ..ReplicaOwner::default() };
         if settings::has_table(source, "litepost_meta")? {
             owner.origin = settings::text(source, meta::ORIGIN)?.ok_or_else(|| settings::missing(meta::ORIGIN))?;
             owner.epoch = settings::get(source, meta::EPOCH)?.ok_or_else(|| settings::missing(meta::EPOCH))?;
@@ -390,7 +395,7 @@ impl Replication {
         Ok(owner)
     }
 
-    fn connect(&self, source: &Connection) -> Result<Box<dyn Target>, Error> {
+    fn connect(&self, source: &Connection) -> Result<Box<dyn ReplicaTarget>, Error> {
         let mut target = match &self.member {
             Some(member) => self.target.connect_shared(&member.tag, self.owner(source)?)?,
             None => self.target.connect(&self.database, self.owner(source)?)?,
@@ -411,7 +416,7 @@ impl Replication {
 }
 
 /// The options with which a replica was last started; `None` if the database has no such replica.
-pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Options>, Error> {
+pub fn stored_options(database: &Path, destination: &str) -> Result<Option<ReplicationOptions>, Error> {
     settings::options(&connection::open(database, AccessMode::ReadOnly)?, destination)
 }
 

@@ -7,7 +7,7 @@ use super::Replication;
 
 /// Shared by all connections of a replica.
 #[derive(Debug, Default)]
-pub(super) struct Notices {
+pub(super) struct NoticeLog {
     told: Mutex<BTreeSet<String>>,
     /// Takes the replica's name and a note. Without it, notes are logged.
     print: OnceLock<fn(&str, &str)>,

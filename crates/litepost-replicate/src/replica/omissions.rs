@@ -4,14 +4,18 @@ use rusqlite::Connection;
 
 use super::identity;
 use crate::table::Table;
-use crate::{Error, Options, catalog};
+use crate::{Error, ReplicationOptions, catalog};
 
 /// Tables with the columns of an inbox, whatever their names.
 const INBOXES: &str = "SELECT t.name FROM main.sqlite_master AS t WHERE t.type = 'table' AND t.rootpage > 0 AND 3 = \
     (SELECT count(*) FROM pragma_table_info(t.name) AS c WHERE c.name IN ('scope', 'message_id', 'processed_at')) ORDER BY 1";
 
 /// Everything that is not part of `replicated`, as "what: why".
-pub(super) fn list(source: &Connection, options: &Options, replicated: &[Table]) -> Result<Vec<String>, Error> {
+pub(super) fn list(
+    source: &Connection,
+    options: &ReplicationOptions,
+    replicated: &[Table],
+) -> Result<Vec<String>, Error> {
     let whole = identity::catalog_for(source, options, false)?;
     let mut omitted: Vec<String> =
         whole.skipped.iter().map(|skipped| format!("table {}: {}", skipped.name, skipped.reason)).collect();

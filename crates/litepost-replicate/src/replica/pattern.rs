@@ -12,16 +12,16 @@ use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::inspect::InspectionFinding;
 use litepost_engine::sink::{Sink, SinkContext, SinkFactory};
 
-use super::member::Member;
-use super::{Replication, Shared};
+use super::member::SharedTableSource;
+use super::{Replication, ReplicationState};
 
 impl Replication {
     /// The same replica for a `file` of `pattern`, whose rows have its name in `column`.
     #[doc(hidden)]
     #[must_use]
     pub fn for_match(&self, pattern: &PathPattern, column: &str, file: &Path) -> Self {
-        let member = Member::new(column, &pattern.name_of(file), Some(file));
-        let shared = Shared::new(Arc::clone(&self.shared.notices));
+        let member = SharedTableSource::new(column, &pattern.name_of(file), Some(file));
+        let shared = ReplicationState::new(Arc::clone(&self.shared.notices));
         Self { database: file.to_owned(), member: Some(member), shared, ..self.clone() }
     }
 
@@ -29,11 +29,11 @@ impl Replication {
     #[doc(hidden)]
     #[must_use]
     pub fn pattern_factory(&self, pattern: PathPattern, column: &str) -> Arc<dyn SinkFactory> {
-        Arc::new(Factory { template: self.clone(), pattern, column: column.to_owned(), files: Mutex::default() })
+        Arc::new(PatternFactory { template: self.clone(), pattern, column: column.to_owned(), files: Mutex::default() })
     }
 }
 
-struct Factory {
+struct PatternFactory {
     template: Replication,
     pattern: PathPattern,
     column: String,
@@ -41,7 +41,7 @@ struct Factory {
     files: Mutex<HashMap<Arc<str>, Arc<dyn SinkFactory>>>,
 }
 
-impl Factory {
+impl PatternFactory {
     fn of(&self, file: &Path) -> Arc<dyn SinkFactory> {
         self.template.for_match(&self.pattern, &self.column, file).sink_factory()
     }
@@ -52,7 +52,7 @@ impl Factory {
     }
 }
 
-impl SinkFactory for Factory {
+impl SinkFactory for PatternFactory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let unmatched =

@@ -9,11 +9,11 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::log::{self, TOPIC};
-use super::shape::Shape;
-use super::state::{Copied, State};
-use super::{Member, backlog, fence, member, rows, settings};
+use super::shape::SourceShape;
+use super::state::{CopyProgress, ReplicaState};
+use super::{SharedTableSource, backlog, fence, member, rows, settings};
 use crate::Error;
-use crate::catalog::Skipped;
+use crate::catalog::SkippedTable;
 
 /// The pause between two reports of a running copy, each of which takes the application's write lock.
 const REPORT_EVERY_MS: i64 = 500;
@@ -24,7 +24,7 @@ const COUNT_MAX: i64 = 10_000;
 /// How far a replica is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Progress {
+pub struct ReplicaProgress {
     /// The replica's destination name.
     pub destination: String,
     /// Whether a table is being copied, for the first time or again.
@@ -42,10 +42,10 @@ pub struct Progress {
     /// The age of the oldest of them; 0 if there is none.
     pub lag_ms: i64,
     /// The tables that cannot be replicated.
-    pub skipped: Vec<Skipped>,
+    pub skipped: Vec<SkippedTable>,
 }
 
-impl Progress {
+impl ReplicaProgress {
     /// Adds the progress of another source of the same replica.
     #[doc(hidden)]
     pub fn add(&mut self, other: &Self) {
@@ -68,24 +68,24 @@ impl Progress {
 /// What a source records about one of its replicas.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Summary {
+pub struct ReplicaSummary {
     /// How far it is.
-    pub progress: Progress,
+    pub progress: ReplicaProgress,
     /// Set if the source is one of many.
-    pub member: Option<Member>,
+    pub member: Option<SharedTableSource>,
     /// Whether a cutover has made the source's tables read-only.
     pub is_cut_over: bool,
     /// Whether its backlog was dropped, and it has not caught up since.
     pub needs_recopy: bool,
 }
 
-impl Summary {
+impl ReplicaSummary {
     /// What it is doing, for people.
     #[must_use]
     pub fn phase(&self) -> &'static str {
         match self {
             Self { is_cut_over: true, .. } => "cut over",
-            Self { progress: Progress { copying: true, .. }, .. } => "copying",
+            Self { progress: ReplicaProgress { copying: true, .. }, .. } => "copying",
             Self { needs_recopy: true, .. } => "needs a new copy",
             _ => "following",
         }
@@ -93,9 +93,9 @@ impl Summary {
 }
 
 /// As [`progress`], with the rest of each replica's state.
-pub fn summaries(connection: &Connection) -> Result<Vec<Summary>, Error> {
-    let summary = |progress: Progress| {
-        Ok(Summary {
+pub fn summaries(connection: &Connection) -> Result<Vec<ReplicaSummary>, Error> {
+    let summary = |progress: ReplicaProgress| {
+        Ok(ReplicaSummary {
             member: member::stored(connection, &progress.destination)?,
             is_cut_over: fence::is_raised(connection, &progress.destination)?,
             needs_recopy: backlog::pending_recopy(connection, &progress.destination)?.is_some(),
@@ -106,11 +106,11 @@ pub fn summaries(connection: &Connection) -> Result<Vec<Summary>, Error> {
 }
 
 /// The progress of every replica of a database. It only reads, and a bounded amount.
-pub fn progress(connection: &Connection) -> Result<Vec<Progress>, Error> {
+pub fn progress(connection: &Connection) -> Result<Vec<ReplicaProgress>, Error> {
     let of = |destination: String| {
         let stored = settings::get(connection, &meta::replica_progress(&destination))?.unwrap_or_default();
         let (pending_changes, lag_ms) = lag(connection, &destination)?;
-        Ok(Progress { destination, pending_changes, lag_ms, ..stored })
+        Ok(ReplicaProgress { destination, pending_changes, lag_ms, ..stored })
     };
     settings::replicas(connection)?.into_iter().map(|(destination, _)| of(destination)).collect()
 }
@@ -132,26 +132,32 @@ pub(super) fn lag(connection: &Connection, destination: &str) -> Result<(u64, i6
 }
 
 /// Stores the progress of one replicator.
-pub(super) struct Reporter {
+pub(super) struct ProgressRecorder {
     destination: String,
-    stored: Option<(Progress, Millis)>,
+    stored: Option<(ReplicaProgress, Millis)>,
     /// The estimated rows of each table in the current copy.
     estimates: HashMap<String, u64>,
 }
 
-impl Reporter {
+impl ProgressRecorder {
     pub(super) fn new(destination: &str) -> Self {
         Self { destination: destination.to_owned(), stored: None, estimates: HashMap::new() }
     }
 
     /// A failure does not stop replication; the next call tries again.
-    pub(super) fn report(&mut self, connection: &Connection, shape: &Shape, state: &State, copying: bool) {
+    pub(super) fn report(&mut self, connection: &Connection, shape: &SourceShape, state: &ReplicaState, copying: bool) {
         if let Err(error) = self.store(connection, shape, state, copying) {
             tracing::debug!(destination = %self.destination, %error, "cannot store the progress of the copy");
         }
     }
 
-    fn store(&mut self, connection: &Connection, shape: &Shape, state: &State, copying: bool) -> Result<(), Error> {
+    fn store(
+        &mut self,
+        connection: &Connection,
+        shape: &SourceShape,
+        state: &ReplicaState,
+        copying: bool,
+    ) -> Result<(), Error> {
         let now = clock::mono();
         if self.stored.as_ref().is_some_and(|(last, at)| copying && last.copying && now.since(*at) < REPORT_EVERY_MS) {
             return Ok(());
@@ -161,14 +167,14 @@ impl Reporter {
             self.estimates.clear();
         }
         let rows_copied = if copying { state.rows_copied } else { state.tables.values().map(|table| table.rows).sum() };
-        let progress = Progress {
+        let progress = ReplicaProgress {
             copying,
             tables: shape.tables.len(),
             tables_copied: shape.tables.iter().filter(|table| state.has_copy(table)).count(),
             rows_copied,
             rows_total: total.max(rows_copied),
             skipped: shape.skipped.clone(),
-            ..Progress::default()
+            ..ReplicaProgress::default()
         };
         let name = meta::replica_progress(&self.destination);
         if self.stored.as_ref().is_some_and(|(last, _)| *last == progress) {
@@ -185,11 +191,11 @@ impl Reporter {
         Ok(())
     }
 
-    fn estimate(&mut self, connection: &Connection, shape: &Shape, state: &State) -> Result<u64, Error> {
+    fn estimate(&mut self, connection: &Connection, shape: &SourceShape, state: &ReplicaState) -> Result<u64, Error> {
         for table in &shape.tables {
             // The first copy includes every table, also those that an earlier process finished.
             let is_part =
-                !state.is_live || state.tables.get(table.name()).is_some_and(|known| known.copy != Copied::All);
+                !state.is_live || state.tables.get(table.name()).is_some_and(|known| known.copy != CopyProgress::All);
             if is_part && !self.estimates.contains_key(table.name()) {
                 self.estimates.insert(table.name().to_owned(), rows::estimate_rows(connection, &table.reader.table)?);
             }

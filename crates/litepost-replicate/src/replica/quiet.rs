@@ -19,12 +19,12 @@ const NO_SCHEMA_CHANGE_MS: i64 = 1_000;
 const AT_MOST_MS: i64 = 10_000;
 const POLL: Duration = Duration::from_millis(50);
 
-/// One wait for a pause. It starts with the first look.
+/// Starts with the first check.
 #[derive(Debug, Default)]
-pub(super) struct Quiet(Option<Seen>);
+pub(super) struct QuietPeriodWait(Option<ObservedActivity>);
 
 #[derive(Debug)]
-struct Seen {
+struct ObservedActivity {
     /// `schema_version` and `data_version`.
     versions: (i64, i64),
     started: Millis,
@@ -32,12 +32,12 @@ struct Seen {
     committed: Millis,
 }
 
-impl Quiet {
+impl QuietPeriodWait {
     /// Looks at the database. After `true`, the next call starts a new wait.
     pub(super) fn has_come(&mut self, connection: &Connection) -> Result<bool, Error> {
         let data: i64 = connection.pragma_query_value(Some("main"), "data_version", |row| row.get(0))?;
         let (versions, now) = ((schema_version(connection)?, data), clock::mono());
-        let seen = self.0.get_or_insert(Seen { versions, started: now, altered: now, committed: now });
+        let seen = self.0.get_or_insert(ObservedActivity { versions, started: now, altered: now, committed: now });
         if versions.0 != seen.versions.0 {
             seen.altered = now;
         }
@@ -56,7 +56,7 @@ impl Quiet {
 
 /// Blocks until there is a pause, or `stop` is cancelled.
 pub(super) fn wait(connection: &Connection, stop: &CancellationToken) -> Result<(), Error> {
-    let mut quiet = Quiet::default();
+    let mut quiet = QuietPeriodWait::default();
     while !stop.is_cancelled() && !quiet.has_come(connection)? {
         std::thread::sleep(POLL);
     }

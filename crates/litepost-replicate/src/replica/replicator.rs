@@ -13,16 +13,16 @@ use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::StoreError;
 use tokio_util::sync::CancellationToken;
 
-use super::log::{self, Place};
-use super::progress::Reporter;
+use super::log::{self, LogPosition};
+use super::progress::ProgressRecorder;
 use super::rows::BYTES_MAX;
-use super::shape::Shape;
-use super::source::{Batch, Read, Source};
-use super::state::State;
+use super::shape::SourceShape;
+use super::source::{ChangeBatch, ReadOutcome, SourceDatabase};
+use super::state::ReplicaState;
 use super::{Replication, capture, history};
 use crate::Error;
-use crate::catalog::Skipped;
-use crate::destination::{Plan, Target};
+use crate::catalog::SkippedTable;
+use crate::destination::{ReplicaTarget, TargetPlan};
 
 const ROWS_PER_READ: usize = 20_000;
 /// Many sources are read at once, so each gets less memory.
@@ -34,29 +34,29 @@ const TIMEOUT_FACTOR_MAX: u32 = 256;
 /// Replicates without a relay. Dropping it at any moment loses nothing.
 pub struct Replicator {
     replication: Replication,
-    source: Source,
+    source: SourceDatabase,
     durable: WalSyncer,
-    reporter: Reporter,
+    reporter: ProgressRecorder,
     /// The relay's fencing token; `None` without a relay.
     token: Option<i64>,
     stop: CancellationToken,
-    session: Option<Session>,
+    session: Option<ClaimedTarget>,
     /// The place after missing events, until a transaction that copies everything again has committed.
-    after_gap: Option<Place>,
+    after_gap: Option<LogPosition>,
     /// The tables that must be copied again although their generation is the same, until that has begun.
     untraceable: BTreeSet<String>,
     /// The tables that are known to be skipped.
-    skipped: Vec<Skipped>,
+    skipped: Vec<SkippedTable>,
     rows_per_read: usize,
     reads_per_commit: usize,
 }
 
-/// A claimed target. It is dropped after any failure, which rolls back its transaction.
-struct Session {
-    target: Box<dyn Target>,
-    state: State,
+/// Dropped after any failure, which rolls back its transaction.
+struct ClaimedTarget {
+    target: Box<dyn ReplicaTarget>,
+    state: ReplicaState,
     /// The shape that the target was last planned for.
-    planned: Option<Arc<Shape>>,
+    planned: Option<Arc<SourceShape>>,
     /// The tables that the next transaction empties.
     reset: BTreeSet<String>,
     /// Whether the next transaction is needed even if no row has changed.
@@ -71,7 +71,7 @@ impl std::fmt::Debug for Replicator {
 
 impl Replicator {
     pub(super) fn open(replication: &Replication, token: Option<i64>, stop: CancellationToken) -> Result<Self, Error> {
-        let source = Source::open(replication, token.map(|_| stop.clone()))?;
+        let source = SourceDatabase::open(replication, token.map(|_| stop.clone()))?;
         litepost::schema::require_known(&source.connection)?;
         if incarnation::marked(&source.connection, &replication.database)? == CopyStatus::Copy {
             return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
@@ -79,7 +79,7 @@ impl Replicator {
         Ok(Self {
             source,
             durable: WalSyncer::default(),
-            reporter: Reporter::new(&replication.destination),
+            reporter: ProgressRecorder::new(&replication.destination),
             replication: replication.clone(),
             token,
             stop,
@@ -186,21 +186,23 @@ impl Replicator {
     }
 
     /// Takes the session, connected and planned for the source's current tables.
-    fn planned_session(&mut self) -> Result<Session, Error> {
+    fn planned_session(&mut self) -> Result<ClaimedTarget, Error> {
         self.require_running()?;
         let shape = self.source.shape()?;
         let mut session = self.session.take().map_or_else(|| self.connect(), Ok)?;
         let options = &self.replication.options;
         if !session.planned.as_ref().is_some_and(|planned| Arc::ptr_eq(planned, &shape)) {
             let plan = session.target.plan(&shape.schema)?;
-            for Skipped { name: table, reason } in shape.skipped.iter().filter(|table| !self.skipped.contains(table)) {
+            for SkippedTable { name: table, reason } in
+                shape.skipped.iter().filter(|table| !self.skipped.contains(table))
+            {
                 if session.state.tables.contains_key(table) || session.planned.is_some() {
                     tracing::warn!(destination = %self.replication.destination, %table, %reason, "cannot follow a table");
                 }
             }
             self.skipped.clone_from(&shape.skipped);
             let (source, target) = (&self.source.connection, session.target.as_mut());
-            self.tell_notes(target, &plan)?;
+            self.report_notes(target, &plan)?;
             session.has_work |= history::record(source, &shape, target, &plan.histories, &mut session.state.histories)?;
             // Without a ledger entry, tables that exist already may have readers.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
@@ -225,7 +227,7 @@ impl Replicator {
     }
 
     /// Reports the local times in the tables that are about to be copied and, once in a process, the excluded values.
-    fn tell_notes(&self, target: &mut dyn Target, plan: &Plan) -> Result<(), Error> {
+    fn report_notes(&self, target: &mut dyn ReplicaTarget, plan: &TargetPlan) -> Result<(), Error> {
         let replication = &self.replication;
         let mut notes = replication.local_times(&self.source.connection, plan, |table| plan.copy.contains(table))?;
         if !replication.shared.has_sought_leftovers.swap(true, Ordering::Relaxed) {
@@ -237,26 +239,31 @@ impl Replicator {
         Ok(())
     }
 
-    fn connect(&self) -> Result<Session, Error> {
+    fn connect(&self) -> Result<ClaimedTarget, Error> {
         let source = &self.source.connection;
         let mut target = self.replication.connect(source)?;
         // Before the claim, which would only report the outdated token of a restored source.
-        State::from_ledger(target.position()?.as_ref()).place.require_same_log(source)?;
+        ReplicaState::from_ledger(target.position()?.as_ref()).place.require_same_log(source)?;
         self.require_running()?;
         let position = match self.token {
             Some(token) => target.claim(token)?,
             None => target.join()?,
         };
-        let mut state = State::from_ledger(position.as_ref());
+        let mut state = ReplicaState::from_ledger(position.as_ref());
         // Shared tables have readers already, so even the first copy is one transaction.
         let has_work = self.replication.member.is_some() && !std::mem::replace(&mut state.is_live, true);
-        Ok(Session { target, state, planned: None, reset: BTreeSet::new(), has_work })
+        Ok(ClaimedTarget { target, state, planned: None, reset: BTreeSet::new(), has_work })
     }
 
     /// Applies `batch` and further ones in one transaction. Returns the last of them, or `None` if the transaction must
     /// be abandoned.
-    fn transact(&mut self, session: &mut Session, mut batch: Batch, reads_max: usize) -> Result<Option<Batch>, Error> {
-        let Session { target, state, planned, reset, has_work } = session;
+    fn transact(
+        &mut self,
+        session: &mut ClaimedTarget,
+        mut batch: ChangeBatch,
+        reads_max: usize,
+    ) -> Result<Option<ChangeBatch>, Error> {
+        let ClaimedTarget { target, state, planned, reset, has_work } = session;
         let tables: Vec<String> = std::mem::take(reset).into_iter().collect();
         if !tables.is_empty() {
             tracing::info!(destination = %self.replication.destination, tables = tables.join(", "), "copying tables");
@@ -294,7 +301,7 @@ impl Replicator {
     }
 
     /// Compares the source's `counts` with the target. Tables that differ, or cannot be counted, are copied again.
-    fn counts_agree(&self, session: &mut Session, counts: &[(String, i64)]) -> Result<bool, Error> {
+    fn counts_agree(&self, session: &mut ClaimedTarget, counts: &[(String, i64)]) -> Result<bool, Error> {
         if counts.is_empty() {
             return Ok(true);
         }
@@ -309,12 +316,12 @@ impl Replicator {
         Ok(true)
     }
 
-    fn batch_of(&mut self, read: Read, state: &State) -> Option<Batch> {
+    fn batch_of(&mut self, read: ReadOutcome, state: &ReplicaState) -> Option<ChangeBatch> {
         match read {
-            Read::Batch(batch) => return Some(batch),
-            Read::Reshaped => {}
-            Read::Untraceable(table) => self.untraceable.extend([table]),
-            Read::Gap => {
+            ReadOutcome::Batch(batch) => return Some(batch),
+            ReadOutcome::Reshaped => {}
+            ReadOutcome::Untraceable(table) => self.untraceable.extend([table]),
+            ReadOutcome::Gap => {
                 if state.is_live && !state.is_copying() {
                     tracing::warn!(
                         destination = %self.replication.destination,

@@ -6,7 +6,7 @@ use rusqlite::{Connection, params_from_iter};
 use super::key;
 use crate::Error;
 use crate::catalog::quote;
-use crate::table::{Row, Table, Value};
+use crate::table::{SourceRow, SourceValue, Table};
 
 /// Bytes that one read holds in memory; a larger row is read alone.
 pub(super) const BYTES_MAX: usize = 3 << 20;
@@ -15,12 +15,12 @@ pub(super) const BYTES_MAX: usize = 3 << 20;
 const SAMPLE: u32 = 100_000;
 
 /// What one read transaction may still read. It bounds memory, and the time for which a rollback journal blocks writers.
-pub(super) struct Budget {
+pub(super) struct ReadBudget {
     rows: usize,
     bytes: usize,
 }
 
-impl Budget {
+impl ReadBudget {
     pub(super) fn new(rows: usize) -> Self {
         Self { rows: rows.max(1), bytes: BYTES_MAX }
     }
@@ -29,9 +29,9 @@ impl Budget {
         Self { bytes, ..self }
     }
 
-    pub(super) fn spend(&mut self, values: &[Value]) {
-        let heap = |value: &Value| match value {
-            Value::Text(bytes) | Value::Blob(bytes) => bytes.len() + 16,
+    pub(super) fn spend(&mut self, values: &[SourceValue]) {
+        let heap = |value: &SourceValue| match value {
+            SourceValue::Text(bytes) | SourceValue::Blob(bytes) => bytes.len() + 16,
             _ => 0,
         };
         self.rows = self.rows.saturating_sub(1);
@@ -78,10 +78,10 @@ impl TableReader {
     pub(super) fn find(
         &self,
         snapshot: &Connection,
-        key: &[Value],
-        limit: Option<&[Value]>,
-    ) -> Result<Option<Row>, Error> {
-        let limit = (0..key.len()).map(|at| limit.and_then(|limit| limit.get(at)).unwrap_or(&Value::Null));
+        key: &[SourceValue],
+        limit: Option<&[SourceValue]>,
+    ) -> Result<Option<SourceRow>, Error> {
+        let limit = (0..key.len()).map(|at| limit.and_then(|limit| limit.get(at)).unwrap_or(&SourceValue::Null));
         let mut statement = snapshot.prepare_cached(&self.lookup)?;
         let mut rows = statement.query(params_from_iter(key.iter().chain(limit).map(parameter)))?;
         rows.next()?.map(|row| self.decode(row)).transpose()
@@ -91,9 +91,9 @@ impl TableReader {
     pub(super) fn range(
         &self,
         snapshot: &Connection,
-        after: Option<&[Value]>,
-        budget: &mut Budget,
-    ) -> Result<Vec<Row>, Error> {
+        after: Option<&[SourceValue]>,
+        budget: &mut ReadBudget,
+    ) -> Result<Vec<SourceRow>, Error> {
         let mut statement = snapshot.prepare_cached(if after.is_some() { &self.next } else { &self.first })?;
         let mut rows = statement.query(params_from_iter(after.into_iter().flatten().map(parameter)))?;
         let mut found = Vec::new();
@@ -107,18 +107,18 @@ impl TableReader {
         Ok(found)
     }
 
-    fn decode(&self, row: &rusqlite::Row<'_>) -> Result<Row, Error> {
+    fn decode(&self, row: &rusqlite::Row<'_>) -> Result<SourceRow, Error> {
         let mut values = Vec::with_capacity(self.table.columns.len());
         for column in 0..self.table.columns.len() {
             values.push(match row.get_ref(column)? {
-                ValueRef::Null => Value::Null,
-                ValueRef::Integer(number) => Value::Integer(number),
-                ValueRef::Real(number) => Value::Real(number),
-                ValueRef::Text(bytes) => Value::Text(bytes.to_vec()),
-                ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+                ValueRef::Null => SourceValue::Null,
+                ValueRef::Integer(number) => SourceValue::Integer(number),
+                ValueRef::Real(number) => SourceValue::Real(number),
+                ValueRef::Text(bytes) => SourceValue::Text(bytes.to_vec()),
+                ValueRef::Blob(bytes) => SourceValue::Blob(bytes.to_vec()),
             });
         }
-        match self.table.key.iter().find(|column| values[**column] == Value::Null) {
+        match self.table.key.iter().find(|column| values[**column] == SourceValue::Null) {
             None => Ok(values),
             Some(column) => Err(Error::Unfit {
                 table: self.table.name.clone(),
@@ -130,13 +130,13 @@ impl TableReader {
     }
 }
 
-fn parameter(value: &Value) -> ToSqlOutput<'_> {
+fn parameter(value: &SourceValue) -> ToSqlOutput<'_> {
     ToSqlOutput::Borrowed(match value {
-        Value::Null => ValueRef::Null,
-        Value::Integer(number) => ValueRef::Integer(*number),
-        Value::Real(number) => ValueRef::Real(*number),
-        Value::Text(bytes) => ValueRef::Text(bytes),
-        Value::Blob(bytes) => ValueRef::Blob(bytes),
+        SourceValue::Null => ValueRef::Null,
+        SourceValue::Integer(number) => ValueRef::Integer(*number),
+        SourceValue::Real(number) => ValueRef::Real(*number),
+        SourceValue::Text(bytes) => ValueRef::Text(bytes),
+        SourceValue::Blob(bytes) => ValueRef::Blob(bytes),
     })
 }
 

@@ -5,7 +5,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Error, Options};
+use crate::{Error, ReplicationOptions};
 
 pub(super) fn has_table(connection: &Connection, name: &str) -> Result<bool, Error> {
     let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND name = ?1";
@@ -13,7 +13,7 @@ pub(super) fn has_table(connection: &Connection, name: &str) -> Result<bool, Err
 }
 
 /// Every replica's destination and options; none in a database without an outbox.
-pub(super) fn replicas(connection: &Connection) -> Result<Vec<(String, Options)>, Error> {
+pub(super) fn replicas(connection: &Connection) -> Result<Vec<(String, ReplicationOptions)>, Error> {
     if !has_table(connection, "litepost_meta")? {
         return Ok(Vec::new());
     }
@@ -23,7 +23,7 @@ pub(super) fn replicas(connection: &Connection) -> Result<Vec<(String, Options)>
 }
 
 /// The options with which a replica was last started.
-pub(super) fn options(connection: &Connection, destination: &str) -> Result<Option<Options>, Error> {
+pub(super) fn options(connection: &Connection, destination: &str) -> Result<Option<ReplicationOptions>, Error> {
     Ok(replicas(connection)?.into_iter().find(|(name, _)| name == destination).map(|(_, options)| options))
 }
 

@@ -4,20 +4,20 @@ use std::collections::HashMap;
 
 use rusqlite::Connection;
 
-use super::capture::Captured;
+use super::capture::CapturedSchema;
 use super::rows::TableReader;
 use super::{Replication, log};
 use crate::Error;
-use crate::catalog::{self, Skipped};
-use crate::destination::Schema;
+use crate::catalog::{self, SkippedTable};
+use crate::destination::ReplicaSchema;
 use crate::table::Table;
 
-pub(super) struct Shape {
+pub(super) struct SourceShape {
     /// The source's `schema_version`.
     pub(super) version: i64,
     pub(super) tables: Vec<ShapedTable>,
-    pub(super) skipped: Vec<Skipped>,
-    pub(super) schema: Schema,
+    pub(super) skipped: Vec<SkippedTable>,
+    pub(super) schema: ReplicaSchema,
     /// The exclusions that no longer name a table or column.
     pub(super) unmatched: Vec<String>,
     by_name: HashMap<String, usize>,
@@ -37,8 +37,12 @@ impl ShapedTable {
     }
 }
 
-impl Shape {
-    pub(super) fn read(snapshot: &Connection, captured: &Captured, replication: &Replication) -> Result<Self, Error> {
+impl SourceShape {
+    pub(super) fn read(
+        snapshot: &Connection,
+        captured: &CapturedSchema,
+        replication: &Replication,
+    ) -> Result<Self, Error> {
         let (whole, options) = (replication.catalog(snapshot)?, &replication.options);
         let selected = catalog::select_existing(&whole, options)?;
         let is_unmatched = |path: &&String| {
@@ -57,12 +61,12 @@ impl Shape {
             tables: selected.tables.iter().map(shaped).collect(),
             by_name: selected.tables.iter().enumerate().map(|(at, table)| (table.name.clone(), at)).collect(),
             unmatched: options.exclude.iter().filter(is_unmatched).cloned().collect(),
-            schema: Schema::read(snapshot, selected.tables, options)?,
+            schema: ReplicaSchema::read(snapshot, selected.tables, options)?,
             skipped: selected.skipped,
         })
     }
 
-    /// The index of a table in [`Shape::tables`].
+    /// The index of a table in [`SourceShape::tables`].
     pub(super) fn find(&self, name: &str) -> Option<usize> {
         self.by_name.get(name).copied()
     }

@@ -29,16 +29,16 @@ const PAUSE_FACTOR: i64 = 4;
 const PAUSE_MS_MAX: i64 = 300_000;
 
 /// Receives the position up to which the log has been applied.
-type Reply = oneshot::Sender<Result<i64, Unavailable>>;
+type AppliedReply = oneshot::Sender<Result<i64, Unavailable>>;
 
 pub(super) struct Factory {
     replication: Replication,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<WorkerCarryover>>,
 }
 
 /// What one worker leaves for the next.
 #[derive(Default)]
-struct Memory {
+struct WorkerCarryover {
     /// The source is prepared once, so that a reconnection does not undo a removal.
     is_prepared: bool,
     /// A failure that is reported until this time, without another attempt.
@@ -57,7 +57,7 @@ impl SinkFactory for Factory {
             let stop = CancellationToken::new();
             let (requests, inbox) = mpsc::channel();
             let (ready, started) = oneshot::channel();
-            let worker = Worker {
+            let worker = ReplicaWorker {
                 replication: self.replication.clone(),
                 memory: Arc::clone(&self.memory),
                 token: lease::token(context.generation, context.token),
@@ -100,7 +100,7 @@ impl SinkFactory for Factory {
 }
 
 struct ReplicaSink {
-    requests: mpsc::Sender<Reply>,
+    requests: mpsc::Sender<AppliedReply>,
     applied: i64,
     stop: CancellationToken,
     _stop_on_drop: DropGuard,
@@ -129,15 +129,15 @@ impl Sink for ReplicaSink {
     }
 }
 
-struct Worker {
+struct ReplicaWorker {
     replication: Replication,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<WorkerCarryover>>,
     token: i64,
     stop: CancellationToken,
 }
 
-impl Worker {
-    fn run(self, ready: oneshot::Sender<Result<(), Unavailable>>, inbox: &mpsc::Receiver<Reply>) {
+impl ReplicaWorker {
+    fn run(self, ready: oneshot::Sender<Result<(), Unavailable>>, inbox: &mpsc::Receiver<AppliedReply>) {
         let _closed = self.stop.clone().drop_guard();
         if let Some((_, trouble)) = self.memory().held.clone().filter(|(until, _)| clock::mono() < *until) {
             return drop(ready.send(Err(trouble)));
@@ -172,7 +172,7 @@ impl Worker {
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn memory(&self) -> MutexGuard<'_, WorkerCarryover> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -216,8 +216,8 @@ impl Worker {
         &self,
         replicator: &Replicator,
         trouble: Unavailable,
-        request: Option<Reply>,
-        inbox: &mpsc::Receiver<Reply>,
+        request: Option<AppliedReply>,
+        inbox: &mpsc::Receiver<AppliedReply>,
     ) {
         if request.is_none()
             && !self.stop.is_cancelled()

@@ -3,13 +3,13 @@
 use rusqlite::Connection;
 
 use super::key;
-use super::rows::Budget;
+use super::rows::ReadBudget;
 use crate::Error;
-use crate::table::{Row, Value};
+use crate::table::{SourceRow, SourceValue};
 
-pub(super) struct Spool(Box<Connection>);
+pub(super) struct RowSpool(Box<Connection>);
 
-impl Spool {
+impl RowSpool {
     pub(super) fn new() -> Result<Self, Error> {
         let db = Connection::open("").map_err(failed)?;
         let create = "PRAGMA journal_mode = OFF; BEGIN; CREATE TABLE spool (at, id, is_row, data, UNIQUE (at, id))";
@@ -18,7 +18,7 @@ impl Spool {
     }
 
     /// Records the row that has `key` in the table with the index `at`, or that there is none. The newest call counts.
-    pub(super) fn put(&self, at: usize, key: &[Value], row: Option<&Row>) -> Result<(), Error> {
+    pub(super) fn put(&self, at: usize, key: &[SourceValue], row: Option<&SourceRow>) -> Result<(), Error> {
         let mut statement = self.0.prepare_cached("REPLACE INTO spool VALUES (?1, ?2, ?3, ?4)").map_err(failed)?;
         let data = encode(row.map_or(key, Vec::as_slice));
         statement.execute((at.to_be_bytes(), key::encode(key), row.is_some(), data)).map(drop).map_err(failed)
@@ -29,18 +29,18 @@ impl Spool {
     pub(super) fn each(
         &self,
         rows: usize,
-        mut visit: impl FnMut(usize, bool, &[Row]) -> Result<(), Error>,
+        mut visit: impl FnMut(usize, bool, &[SourceRow]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut statement =
             self.0.prepare("SELECT at, data FROM spool WHERE is_row = ?1 ORDER BY at, id").map_err(failed)?;
         for is_row in [false, true] {
-            let (mut table, mut part, mut budget) = (0, Vec::new(), Budget::new(rows));
+            let (mut table, mut part, mut budget) = (0, Vec::new(), ReadBudget::new(rows));
             for found in statement.query_map([is_row], |row| Ok((row.get(0)?, row.get(1)?))).map_err(failed)? {
                 let (at, data): (_, Vec<u8>) = found.map_err(failed)?;
                 let at = usize::from_be_bytes(at);
                 if !part.is_empty() && (at != table || budget.is_spent()) {
                     visit(table, is_row, &std::mem::take(&mut part))?;
-                    budget = Budget::new(rows);
+                    budget = ReadBudget::new(rows);
                 }
                 let values = decode(&data).ok_or_else(|| Error::Spool(std::io::ErrorKind::InvalidData.into()))?;
                 budget.spend(&values);
@@ -56,15 +56,15 @@ impl Spool {
 }
 
 /// Each value is a tag, eight bytes for its number or its length, and any content.
-fn encode(values: &[Value]) -> Vec<u8> {
+fn encode(values: &[SourceValue]) -> Vec<u8> {
     let mut data = Vec::new();
     for value in values {
         let (tag, number, content): (u8, u64, &[u8]) = match value {
-            Value::Null => (b'n', 0, &[]),
-            Value::Integer(number) => (b'i', number.cast_unsigned(), &[]),
-            Value::Real(number) => (b'r', number.to_bits(), &[]),
-            Value::Text(bytes) => (b't', bytes.len() as u64, bytes),
-            Value::Blob(bytes) => (b'b', bytes.len() as u64, bytes),
+            SourceValue::Null => (b'n', 0, &[]),
+            SourceValue::Integer(number) => (b'i', number.cast_unsigned(), &[]),
+            SourceValue::Real(number) => (b'r', number.to_bits(), &[]),
+            SourceValue::Text(bytes) => (b't', bytes.len() as u64, bytes),
+            SourceValue::Blob(bytes) => (b'b', bytes.len() as u64, bytes),
         };
         data.push(tag);
         data.extend_from_slice(&number.to_le_bytes());
@@ -73,17 +73,17 @@ fn encode(values: &[Value]) -> Vec<u8> {
     data
 }
 
-fn decode(mut data: &[u8]) -> Option<Row> {
+fn decode(mut data: &[u8]) -> Option<SourceRow> {
     let mut values = Vec::new();
     while let Some(tag) = data.split_off_first() {
         let number = u64::from_le_bytes(data.split_off(..8)?.try_into().ok()?);
         let mut content = || data.split_off(..usize::try_from(number).ok()?).map(<[u8]>::to_vec);
         values.push(match tag {
-            b'i' => Value::Integer(number.cast_signed()),
-            b'r' => Value::Real(f64::from_bits(number)),
-            b't' => Value::Text(content()?),
-            b'b' => Value::Blob(content()?),
-            _ => Value::Null,
+            b'i' => SourceValue::Integer(number.cast_signed()),
+            b'r' => SourceValue::Real(f64::from_bits(number)),
+            b't' => SourceValue::Text(content()?),
+            b'b' => SourceValue::Blob(content()?),
+            _ => SourceValue::Null,
         });
     }
     Some(values)

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::history::Baseline;
-use super::log::Place;
-use super::shape::{Shape, ShapedTable};
-use crate::destination::{Plan, Position};
-use crate::{Error, Options};
+use super::history::HistoryBaseline;
+use super::log::LogPosition;
+use super::shape::{ShapedTable, SourceShape};
+use crate::destination::{ReplicaPosition, TargetPlan};
+use crate::{Error, ReplicationOptions};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct ReplicaState {
     #[serde(skip)]
-    pub(super) place: Place,
+    pub(super) place: LogPosition,
     /// Whether the target may have readers that expect whole states. Before that, a copy is committed in parts.
     pub(super) is_live: bool,
     /// The rows that the current or last copy has written.
@@ -28,7 +28,7 @@ pub(super) struct State {
     pub(super) to_count: BTreeSet<String>,
     /// By the name of each table in which the target has its own migration history.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) histories: BTreeMap<String, Baseline>,
+    pub(super) histories: BTreeMap<String, HistoryBaseline>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub(super) struct TableState {
     stamp: String,
     #[serde(default)]
     installation: i64,
-    pub(super) copy: Copied,
+    pub(super) copy: CopyProgress,
     /// The rows that its current or last copy has written.
     #[serde(default)]
     pub(super) rows: u64,
@@ -48,45 +48,49 @@ pub(super) struct TableState {
 /// The rows of a table that the target has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Copied {
+pub(super) enum CopyProgress {
     Nothing,
     /// Those up to an encoded key, in the source's order.
     UpTo(String),
     All,
 }
 
-impl State {
+impl ReplicaState {
     /// Reads a ledger entry. An unreadable one counts as none, so everything is copied again.
-    pub(super) fn from_ledger(position: Option<&Position>) -> Self {
-        let read = |position: &Position| {
+    pub(super) fn from_ledger(position: Option<&ReplicaPosition>) -> Self {
+        let read = |position: &ReplicaPosition| {
             let (seen, id) = position.hash.split_once(':')?;
-            let place = Place { seq: position.seq, id: id.to_owned(), seen: seen.parse().ok()? };
+            let place = LogPosition { seq: position.seq, id: id.to_owned(), seen: seen.parse().ok()? };
             Some(Self { place, ..serde_json::from_str(&position.state).ok()? })
         };
         position.and_then(read).unwrap_or_default()
     }
 
-    pub(super) fn to_ledger(&self) -> Position {
-        let Place { seq, id, seen } = &self.place;
-        Position { seq: *seq, hash: format!("{seen}:{id}"), state: serde_json::to_string(self).unwrap_or_default() }
+    pub(super) fn to_ledger(&self) -> ReplicaPosition {
+        let LogPosition { seq, id, seen } = &self.place;
+        ReplicaPosition {
+            seq: *seq,
+            hash: format!("{seen}:{id}"),
+            state: serde_json::to_string(self).unwrap_or_default(),
+        }
     }
 
-    /// Whether the target is known to equal the source at [`State::place`].
+    /// Whether the target is known to equal the source at [`ReplicaState::place`].
     pub(super) fn is_complete(&self) -> bool {
         self.is_live && self.to_count.is_empty()
     }
 
     pub(super) fn is_copying(&self) -> bool {
-        self.tables.values().any(|table| table.copy != Copied::All)
+        self.tables.values().any(|table| table.copy != CopyProgress::All)
     }
 
     /// Whether the target has a complete and valid copy of `table`.
     pub(super) fn has_copy(&self, table: &ShapedTable) -> bool {
-        self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp && known.copy == Copied::All)
+        self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp && known.copy == CopyProgress::All)
     }
 
     /// Whether the copies, finished or not, are those of the tables in `shape`.
-    pub(super) fn fits(&self, shape: &Shape) -> bool {
+    pub(super) fn fits(&self, shape: &SourceShape) -> bool {
         self.tables.len() == shape.tables.len() && shape.tables.iter().all(|table| self.knows(table))
     }
 
@@ -96,7 +100,7 @@ impl State {
 
     /// Keeps the copies that a cutover has handed over, unless their tables have visibly changed. The fence has kept the
     /// source's rows as they were, so a VACUUM or a suspicion is no reason to copy them.
-    pub(super) fn keep_cut_over(&mut self, shape: &Shape, plan: &Plan) {
+    pub(super) fn keep_cut_over(&mut self, shape: &SourceShape, plan: &TargetPlan) {
         for table in plan.cut_over.iter().filter_map(|name| Some(&shape.tables[shape.find(name)?])) {
             if let Some(known) =
                 self.tables.get_mut(table.name()).filter(|known| known.installation == table.installation)
@@ -109,8 +113,8 @@ impl State {
     /// Adopts `shape`. Returns the tables whose copy starts again: those that have changed, and those that `again` selects.
     pub(super) fn align(
         &mut self,
-        shape: &Shape,
-        options: &Options,
+        shape: &SourceShape,
+        options: &ReplicationOptions,
         again: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, Error> {
         let mut reset = BTreeSet::new();
@@ -128,7 +132,7 @@ impl State {
             let state = TableState {
                 stamp: table.stamp.clone(),
                 installation: table.installation,
-                copy: Copied::Nothing,
+                copy: CopyProgress::Nothing,
                 rows: 0,
                 columns,
             };
@@ -144,7 +148,7 @@ impl State {
     }
 
     /// Fails if an excluded table or column is gone and a new one may be the same one, renamed or in a renamed table.
-    fn require_exclusions(&self, shape: &Shape, table: &str, columns: &[String]) -> Result<(), Error> {
+    fn require_exclusions(&self, shape: &SourceShape, table: &str, columns: &[String]) -> Result<(), Error> {
         let known = self.tables.get(table).map(|known| known.columns.as_slice());
         for path in &shape.unmatched {
             if known.is_none() && !path.contains('.') {

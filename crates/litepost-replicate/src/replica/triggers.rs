@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use super::key::{self, Encoding};
+use super::key::{self, TextEncoding};
 use super::log::{APPEND, NEW_ID, TOPIC};
 use crate::catalog::{self, literal, quote};
-use crate::table::{Identity, Index, IndexPart, ROWID_NAMES, Table};
+use crate::table::{Index, IndexPart, ROWID_NAMES, RowIdentity, Table};
 
 /// The start of every trigger's name.
 pub(super) const PREFIX: &str = "litepost_replica_";
@@ -19,12 +19,12 @@ pub(super) const FUNNEL: &str = "litepost_relay_changed";
 
 /// A trigger's name and its statement, exactly as `sqlite_schema` stores it.
 #[derive(Clone)]
-pub(super) struct Trigger {
+pub(super) struct TriggerDefinition {
     pub(super) name: String,
     pub(super) sql: String,
 }
 
-impl Trigger {
+impl TriggerDefinition {
     fn new(kind: &str, event: &str, table: &str, rest: &str) -> Self {
         let name = format!("{PREFIX}{kind}_{table}");
         Self { sql: format!("CREATE TRIGGER {} {event} ON {} {rest} END", quote(&name), quote(table)), name }
@@ -32,15 +32,20 @@ impl Trigger {
 }
 
 /// The triggers of [`FUNNEL`].
-pub(super) fn of_funnel() -> [Trigger; 2] {
+pub(super) fn of_funnel() -> [TriggerDefinition; 2] {
     let append = format!("{APPEND} VALUES ({NEW_ID}, '{TOPIC}', NEW.name, NEW.keys, '');");
     [("append", "NOTNULL", append.as_str()), ("ignore", "ISNULL", "")].map(|(kind, test, body)| {
-        Trigger::new(kind, "BEFORE INSERT", FUNNEL, &format!("WHEN NEW.keys {test} BEGIN {body} SELECT RAISE(IGNORE);"))
+        TriggerDefinition::new(
+            kind,
+            "BEFORE INSERT",
+            FUNNEL,
+            &format!("WHEN NEW.keys {test} BEGIN {body} SELECT RAISE(IGNORE);"),
+        )
     })
 }
 
 /// The triggers that refuse every write to `table` after a cutover.
-pub(super) fn fence(table: &Table) -> [Trigger; 3] {
+pub(super) fn fence(table: &Table) -> [TriggerDefinition; 3] {
     let message = literal(&format!(
         "litepost: table {} is read-only since the cutover; write to the new database, or lift the fence with \
          `litepost replicate DATABASE --remove`",
@@ -48,14 +53,14 @@ pub(super) fn fence(table: &Table) -> [Trigger; 3] {
     ));
     let body = format!("BEGIN SELECT RAISE(ABORT, {message});");
     ["insert", "update", "delete"]
-        .map(|write| Trigger::new(&format!("fence_{write}"), &format!("BEFORE {write}"), &table.name, &body))
+        .map(|write| TriggerDefinition::new(&format!("fence_{write}"), &format!("BEFORE {write}"), &table.name, &body))
 }
 
 /// The triggers of `table`, which must have all its columns and indexes.
-pub(super) fn of(table: &Table, encoding: Encoding) -> Vec<Trigger> {
+pub(super) fn of(table: &Table, encoding: TextEncoding) -> Vec<TriggerDefinition> {
     let trigger = |kind: &str, event: &str, keys: &str| {
         let body = format!("BEGIN INSERT INTO {FUNNEL} VALUES({},{keys});", literal(&table.name));
-        Trigger::new(kind, event, &table.name, &body)
+        TriggerDefinition::new(kind, event, &table.name, &body)
     };
     let (old, new) = (key::sql(table, "OLD.", encoding), key::sql(table, "NEW.", encoding));
     let key: BTreeSet<usize> = table.key.iter().copied().collect();
@@ -88,7 +93,7 @@ fn droppable(table: &Table, columns: &BTreeSet<usize>, rows: &[&str], expression
     let is_permanent = |column: usize| {
         let mut constraints = table.indexes.iter().filter(|index| index.name.starts_with("sqlite_autoindex_"));
         let is_part = |part: &IndexPart| part.column.as_ref() == Some(&table.columns[column].name);
-        (table.key.contains(&column) && table.identity != Identity::UniqueIndex)
+        (table.key.contains(&column) && table.identity != RowIdentity::UniqueIndex)
             || constraints.any(|index| index.parts.iter().any(is_part))
     };
     if columns.iter().all(|column| is_permanent(*column)) {
@@ -107,16 +112,16 @@ fn droppable(table: &Table, columns: &BTreeSet<usize>, rows: &[&str], expression
 
 /// SQL for the encoded keys of the rows that `probes` find, or NULL. With OR in place of UNION ALL, outdated statistics
 /// could make SQLite scan the table.
-fn evicted(table: &Table, probes: &[Probe], filter: &str, encoding: Encoding) -> String {
+fn evicted(table: &Table, probes: &[ReplaceProbe], filter: &str, encoding: TextEncoding) -> String {
     let is_ambiguous = ["new", "old"].iter().any(|row| table.name.eq_ignore_ascii_case(row));
     let from = format!("FROM {}{}", quote(&table.name), if is_ambiguous { " litepost_row" } else { "" });
-    let select = |what: &str, probe: &Probe| format!("SELECT {what} {from} WHERE {}{filter}", probe.condition);
+    let select = |what: &str, probe: &ReplaceProbe| format!("SELECT {what} {from} WHERE {}{filter}", probe.condition);
     let key = key::sql(table, "", encoding);
     if let [probe] = probes {
         return format!("({})", select(&key, probe));
     }
     let columns = match &table.identity {
-        Identity::Rowid(name) => format!("{name} AS {name}"),
+        RowIdentity::Rowid(name) => format!("{name} AS {name}"),
         _ => table.key.iter().map(|column| table.source_name(*column)).collect::<Vec<_>>().join(","),
     };
     let each: Vec<String> = probes.iter().map(|probe| select(&columns, probe)).collect();
@@ -135,14 +140,14 @@ fn is_other_row(table: &Table) -> String {
 }
 
 /// Finds the row that REPLACE would delete for one uniqueness rule. Such a deletion fires no trigger.
-struct Probe {
+struct ReplaceProbe {
     /// The condition on the existing row.
     condition: String,
     /// The columns that decide whether there is such a row.
     columns: BTreeSet<usize>,
 }
 
-fn probes(table: &Table) -> Vec<Probe> {
+fn probes(table: &Table) -> Vec<ReplaceProbe> {
     let part = |(column, collation): (&usize, &String)| {
         let name = &table.columns[*column].name;
         IndexPart {
@@ -159,7 +164,7 @@ fn probes(table: &Table) -> Vec<Probe> {
         index.parts.len() == key.parts.len() && index.parts.iter().zip(&key.parts).all(same)
     };
     let others = table.indexes.iter().filter(|index| index.unique && !is_key(index));
-    let mut probes: Vec<Probe> = others.map(|index| Probe::of(table, index)).collect();
+    let mut probes: Vec<ReplaceProbe> = others.map(|index| ReplaceProbe::of(table, index)).collect();
     if key::is_rowid(table) {
         return probes;
     }
@@ -169,16 +174,16 @@ fn probes(table: &Table) -> Vec<Probe> {
         declared.is_empty() || declared.contains("BLOB")
     };
     if table.key.iter().any(is_loose) || table.key_collations.iter().any(|collation| collation != "BINARY") {
-        probes.push(Probe::of(table, &key));
+        probes.push(ReplaceProbe::of(table, &key));
     }
     if let Some(rowid) = table.rowid_name() {
         // It is -1 unless the statement gives one.
-        probes.push(Probe { condition: format!("{rowid}=NEW.{rowid}"), columns: BTreeSet::new() });
+        probes.push(ReplaceProbe { condition: format!("{rowid}=NEW.{rowid}"), columns: BTreeSet::new() });
     }
     probes
 }
 
-impl Probe {
+impl ReplaceProbe {
     fn of(table: &Table, index: &Index) -> Self {
         let predicate = index.predicate.as_deref().map(catalog::unqualified);
         let mut columns = BTreeSet::new();

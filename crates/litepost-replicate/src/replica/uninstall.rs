@@ -27,10 +27,10 @@ const USES: [(&str, &str); 5] = [
     ("the outbox has moved", "SELECT 1 FROM main.sqlite_schema WHERE name = 'litepost_moved_events'"),
 ];
 
-/// What became of litepost's tables.
+/// What happened to litepost's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Uninstalled {
+pub enum UninstallOutcome {
     /// The file has none.
     Absent,
     /// They were dropped.
@@ -42,19 +42,21 @@ pub enum Uninstalled {
 }
 
 /// Drops litepost's tables if they are unused, and a replica has created them or `any_creator` is set.
-pub fn uninstall(database: &Path, any_creator: bool) -> Result<Uninstalled, Error> {
+pub fn uninstall(database: &Path, any_creator: bool) -> Result<UninstallOutcome, Error> {
     let source = connection::open(database, AccessMode::ReadWrite)?;
     let tx = litepost::write_lock::begin(&source)?;
     let outcome = match schema::version(&tx)? {
-        SchemaState::Absent => return Ok(Uninstalled::Absent),
+        SchemaState::Absent => return Ok(UninstallOutcome::Absent),
         SchemaState::Current(_) | SchemaState::Older(_) => match other_use(&tx)? {
-            Some(reason) => Uninstalled::InUse(reason),
-            None if any_creator || settings::text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => Uninstalled::Dropped,
-            None => Uninstalled::Unclaimed,
+            Some(reason) => UninstallOutcome::InUse(reason),
+            None if any_creator || settings::text(&tx, meta::REPLICA_CREATED_OUTBOX)?.is_some() => {
+                UninstallOutcome::Dropped
+            }
+            None => UninstallOutcome::Unclaimed,
         },
-        _ => return Ok(Uninstalled::InUse("they are damaged or from a newer litepost".to_owned())),
+        _ => return Ok(UninstallOutcome::InUse("they are damaged or from a newer litepost".to_owned())),
     };
-    if outcome == Uninstalled::Dropped {
+    if outcome == UninstallOutcome::Dropped {
         capture::install(&tx, &std::collections::BTreeSet::new())?;
         tx.execute_batch("DROP VIEW IF EXISTS main.litepost_take_version")?;
         tables().iter().try_for_each(|table| tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{table}")))?;

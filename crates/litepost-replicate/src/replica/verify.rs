@@ -9,16 +9,16 @@ use litepost_store::meta;
 use rusqlite::Connection;
 use serde::Serialize;
 
-use super::capture::Captured;
-use super::log::{Followed, Place};
-use super::rows::{Budget, TableReader};
-use super::shape::Shape;
-use super::state::State;
+use super::capture::CapturedSchema;
+use super::log::{FollowOutcome, LogPosition};
+use super::rows::{ReadBudget, TableReader};
+use super::shape::SourceShape;
+use super::state::ReplicaState;
 use super::{Replication, capture, key, lease, log, settings};
 use crate::Error;
-use crate::catalog::Skipped;
-use crate::destination::{Difference, NOT_COMPARED, Target};
-use crate::table::{Identity, Key};
+use crate::catalog::SkippedTable;
+use crate::destination::{NOT_COMPARED, ReplicaTarget, RowDifference};
+use crate::table::{RowIdentity, RowKey};
 
 const PAGE_ROWS: usize = 5_000;
 const EXAMPLES_MAX: usize = 10;
@@ -27,11 +27,11 @@ const KEYLESS_ROWS_MAX: usize = 1_000_000;
 
 /// The differences between a source and its target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Comparison {
+pub struct ReplicaComparison {
     /// The replicated tables.
     pub tables: Vec<TableComparison>,
     /// The selected tables that were not compared, because they cannot be followed or have no key any more.
-    pub skipped: Vec<Skipped>,
+    pub skipped: Vec<SkippedTable>,
     /// Whether rows are pending, and no relay has applied them: it is not running, is paused or has failed.
     pub is_stalled: bool,
 }
@@ -59,7 +59,7 @@ pub struct TableComparison {
     pub examples: Vec<String>,
 }
 
-impl Comparison {
+impl ReplicaComparison {
     /// Whether nothing differs, apart from pending changes.
     #[must_use]
     pub fn is_equal(&self) -> bool {
@@ -86,10 +86,10 @@ impl TableComparison {
         !self.needs_copy && self.missing + self.changed + self.extra == 0
     }
 
-    fn add(&mut self, key: &Key, difference: Option<&Difference>) {
+    fn add(&mut self, key: &RowKey, difference: Option<&RowDifference>) {
         let (count, what) = match difference {
-            Some(Difference::Missing) => (&mut self.missing, "missing".to_owned()),
-            Some(Difference::Columns(names)) => (&mut self.changed, format!("differs in {}", names.join(", "))),
+            Some(RowDifference::Missing) => (&mut self.missing, "missing".to_owned()),
+            Some(RowDifference::Columns(names)) => (&mut self.changed, format!("differs in {}", names.join(", "))),
             None => (&mut self.extra, "only in the target".to_owned()),
         };
         *count += 1;
@@ -99,38 +99,37 @@ impl TableComparison {
     }
 }
 
-/// One page of a comparison.
-struct Page {
+struct ComparisonPage {
     /// The keys that differ. No difference stands for a row that only the target has.
-    suspects: Vec<(Key, Option<Difference>)>,
+    suspects: Vec<(RowKey, Option<RowDifference>)>,
     source_rows: usize,
     /// The key after which the next page starts, if there is one.
-    next: Option<Key>,
+    next: Option<RowKey>,
 }
 
 /// The tables to compare.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
+enum ComparisonScope {
     All,
     /// Those that no cutover has handed to the application.
     NotCutOver,
 }
 
-struct Verifier<'a> {
+struct ReplicaVerifier<'a> {
     source: &'a Connection,
-    target: Box<dyn Target>,
+    target: Box<dyn ReplicaTarget>,
     /// A temporary database with the newest position of each logged key, since there may be any number of them.
     /// It also collects the keys that differ.
     logged: Connection,
     /// How far the log has been read into `logged`.
-    place: Place,
+    place: LogPosition,
 }
 
 /// Compares both sides, and waits until a working relay has applied the changes that are pending before and meanwhile.
-pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<Comparison, Error> {
+pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<ReplicaComparison, Error> {
     // It may have tables to copy after a schema change.
     lease::arrives(replication, source, replication.connect(source)?.as_mut())?;
-    let (mut comparison, mut verifier) = Verifier::run(replication, source, Scope::All)?;
+    let (mut comparison, mut verifier) = ReplicaVerifier::run(replication, source, ComparisonScope::All)?;
     if comparison.tables.iter().any(|table| table.pending > 0) {
         comparison.is_stalled = !lease::arrives(replication, source, verifier.target.as_mut())?;
     }
@@ -139,7 +138,7 @@ pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<
 
 /// Fails unless the tables that a cutover is about to hand over are equal. The source is fenced, and the target has caught up.
 pub(super) fn require_equal(replication: &Replication, source: &Connection) -> Result<(), Error> {
-    let tables = Verifier::run(replication, source, Scope::NotCutOver)?.0.tables;
+    let tables = ReplicaVerifier::run(replication, source, ComparisonScope::NotCutOver)?.0.tables;
     let differing = tables.iter().filter(|table| !table.is_equal() || table.pending > 0);
     let names: Vec<&str> = differing.map(|table| table.name.as_str()).collect();
     if names.is_empty() {
@@ -153,8 +152,8 @@ pub(super) fn require_equal(replication: &Replication, source: &Connection) -> R
 }
 
 /// Compares both sides, and logs the keys that differ, so that catching up writes those rows. Returns the differences.
-pub(super) fn schedule_repair(replication: &Replication, source: &Connection) -> Result<Comparison, Error> {
-    let (comparison, verifier) = Verifier::run(replication, source, Scope::All)?;
+pub(super) fn schedule_repair(replication: &Replication, source: &Connection) -> Result<ReplicaComparison, Error> {
+    let (comparison, verifier) = ReplicaVerifier::run(replication, source, ComparisonScope::All)?;
     if !comparison.is_repairable() {
         return Err(Error::Refused {
             message: "the application owns the target's tables since the cutover, and a repair would undo its writes"
@@ -177,34 +176,39 @@ pub(super) fn schedule_repair(replication: &Replication, source: &Connection) ->
     Ok(comparison)
 }
 
-impl<'a> Verifier<'a> {
-    fn run(replication: &Replication, source: &'a Connection, scope: Scope) -> Result<(Comparison, Self), Error> {
+impl<'a> ReplicaVerifier<'a> {
+    fn run(
+        replication: &Replication,
+        source: &'a Connection,
+        scope: ComparisonScope,
+    ) -> Result<(ReplicaComparison, Self), Error> {
         let snapshot = source.unchecked_transaction()?;
-        let captured: Captured = settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default();
-        let (shape, version) = (Shape::read(&snapshot, &captured, replication)?, capture::schema_version(&snapshot)?);
+        let captured: CapturedSchema = settings::get(&snapshot, meta::REPLICA_CAPTURE)?.unwrap_or_default();
+        let (shape, version) =
+            (SourceShape::read(&snapshot, &captured, replication)?, capture::schema_version(&snapshot)?);
         let is_renumbered = captured.may_be_vacuumed(&snapshot)?;
         drop(snapshot);
         let mut target = replication.connect(source)?;
         let plan = target.plan(&shape.schema)?;
         // A cutover has these among its own notes.
-        for note in plan.notes.iter().filter(|note| scope == Scope::All && note.ends_with(NOT_COMPARED)) {
+        for note in plan.notes.iter().filter(|note| scope == ComparisonScope::All && note.ends_with(NOT_COMPARED)) {
             replication.note(note);
         }
-        let mut state = State::from_ledger(target.position()?.as_ref());
+        let mut state = ReplicaState::from_ledger(target.position()?.as_ref());
         state.keep_cut_over(&shape, &plan);
         state.place.require_same_log(source)?;
         let logged = Connection::open("")?;
         logged.execute_batch(
             "CREATE TABLE logged (name, key, seq, PRIMARY KEY (name, key)) WITHOUT ROWID; CREATE TABLE differing (name, key)",
         )?;
-        let mut verifier = Self { source, target, logged, place: Place::default() };
-        let mut comparison = Comparison { skipped: shape.skipped.clone(), ..Comparison::default() };
+        let mut verifier = Self { source, target, logged, place: LogPosition::default() };
+        let mut comparison = ReplicaComparison { skipped: shape.skipped.clone(), ..ReplicaComparison::default() };
         for table in shape.tables.iter().filter(|table| !plan.histories.iter().any(|name| name == table.name())) {
             let mut found = TableComparison { name: table.name().to_owned(), ..TableComparison::default() };
             found.needs_copy = !state.has_copy(table) || plan.copy.contains(&found.name);
-            found.needs_copy |= is_renumbered && matches!(table.reader.table.identity, Identity::Rowid(_));
+            found.needs_copy |= is_renumbered && matches!(table.reader.table.identity, RowIdentity::Rowid(_));
             found.is_cut_over = plan.cut_over.contains(&found.name);
-            if found.is_cut_over && scope == Scope::NotCutOver {
+            if found.is_cut_over && scope == ComparisonScope::NotCutOver {
                 continue;
             }
             if found.is_cut_over && !table.reader.table.has_primary_key() {
@@ -229,11 +233,11 @@ impl<'a> Verifier<'a> {
     }
 
     /// Compares a table whose key the cutover has removed from the target. Returns the table if it is too large for that.
-    fn by_content(&mut self, reader: &TableReader, found: &mut TableComparison) -> Result<Option<Skipped>, Error> {
+    fn by_content(&mut self, reader: &TableReader, found: &mut TableComparison) -> Result<Option<SkippedTable>, Error> {
         let mut rows = Vec::new();
         while rows.len() <= KEYLESS_ROWS_MAX {
             let (mut budget, after) =
-                (Budget::new(PAGE_ROWS), rows.last().map(|row: &Vec<_>| reader.table.key_of(row)));
+                (ReadBudget::new(PAGE_ROWS), rows.last().map(|row: &Vec<_>| reader.table.key_of(row)));
             rows.extend(reader.range(self.source, after.as_deref(), &mut budget)?);
             if !budget.is_spent() {
                 found.rows = rows.len() as u64;
@@ -242,21 +246,21 @@ impl<'a> Verifier<'a> {
             }
         }
         let reason = "it has no key since the cutover, and is too large to compare without one".to_owned();
-        Ok(Some(Skipped { name: found.name.clone(), reason }))
+        Ok(Some(SkippedTable { name: found.name.clone(), reason }))
     }
 
     fn each_page(
         &mut self,
         reader: &TableReader,
         found: &mut TableComparison,
-        read: fn(&mut Self, &TableReader, Option<&Key>) -> Result<Page, Error>,
+        read: fn(&mut Self, &TableReader, Option<&RowKey>) -> Result<ComparisonPage, Error>,
     ) -> Result<(), Error> {
         let mut after = None;
         loop {
-            let applied = self.applied()?;
+            let applied = self.applied_position()?;
             let page = read(self, reader, after.as_ref())?;
             // Pruning may have passed `applied` since. If the target has not moved either, it has really lost changes.
-            if !page.suspects.is_empty() && !self.read_log(&applied)? && self.applied()? != applied {
+            if !page.suspects.is_empty() && !self.read_log(&applied)? && self.applied_position()? != applied {
                 continue;
             }
             let tx = self.logged.unchecked_transaction()?;
@@ -280,16 +284,16 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    fn applied(&mut self) -> Result<Place, Error> {
-        Ok(State::from_ledger(self.target.position()?.as_ref()).place)
+    fn applied_position(&mut self) -> Result<LogPosition, Error> {
+        Ok(ReplicaState::from_ledger(self.target.position()?.as_ref()).place)
     }
 
     /// Finds the missing and changed rows among the source's next ones.
-    fn source_page(&mut self, reader: &TableReader, after: Option<&Key>) -> Result<Page, Error> {
-        let mut budget = Budget::new(PAGE_ROWS);
+    fn source_page(&mut self, reader: &TableReader, after: Option<&RowKey>) -> Result<ComparisonPage, Error> {
+        let mut budget = ReadBudget::new(PAGE_ROWS);
         let rows = reader.range(self.source, after.map(Vec::as_slice), &mut budget)?;
         let differences = if rows.is_empty() { Vec::new() } else { self.target.compare(&reader.table.name, &rows)? };
-        Ok(Page {
+        Ok(ComparisonPage {
             suspects: differences.into_iter().map(|(at, how)| (reader.table.key_of(&rows[at]), Some(how))).collect(),
             source_rows: rows.len(),
             next: rows.last().filter(|_| budget.is_spent()).map(|row| reader.table.key_of(row)),
@@ -297,7 +301,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Finds the extra rows among the target's next ones.
-    fn target_page(&mut self, reader: &TableReader, after: Option<&Key>) -> Result<Page, Error> {
+    fn target_page(&mut self, reader: &TableReader, after: Option<&RowKey>) -> Result<ComparisonPage, Error> {
         let keys = self.target.keys(&reader.table.name, after, PAGE_ROWS)?;
         let next = keys.last().filter(|_| keys.len() == PAGE_ROWS).cloned();
         let (snapshot, mut suspects) = (self.source.unchecked_transaction()?, Vec::new());
@@ -306,11 +310,11 @@ impl<'a> Verifier<'a> {
                 suspects.push((key, None));
             }
         }
-        Ok(Page { suspects, source_rows: 0, next })
+        Ok(ComparisonPage { suspects, source_rows: 0, next })
     }
 
     /// Records the keys that were logged after `applied`. Returns false if some are no longer in the log.
-    fn read_log(&mut self, applied: &Place) -> Result<bool, Error> {
+    fn read_log(&mut self, applied: &LogPosition) -> Result<bool, Error> {
         if self.place.seq < applied.seq {
             self.place = applied.clone();
         }
@@ -321,8 +325,8 @@ impl<'a> Verifier<'a> {
                 tx.prepare_cached("INSERT OR REPLACE INTO logged VALUES (?1, ?2, ?3)")?.execute((table, key, seq))?;
                 Ok(ControlFlow::Continue(()))
             })?;
-            is_complete &= followed != Followed::Gap;
-            if followed == Followed::End {
+            is_complete &= followed != FollowOutcome::Gap;
+            if followed == FollowOutcome::End {
                 tx.commit()?;
                 return Ok(is_complete);
             }

@@ -1,6 +1,6 @@
 //! What is read from a source's schema, and what a selection leaves of it.
 
-use litepost_replicate::Options;
+use litepost_replicate::ReplicationOptions;
 use litepost_replicate::catalog::{self, Catalog};
 use litepost_replicate::table::{Column, Table};
 use rusqlite::Connection;
@@ -88,7 +88,8 @@ fn columns_keys_and_constraints_are_read() {
 #[test]
 fn an_excluded_column_takes_what_uses_it_along() {
     let types = [("or\"der.A.b".to_owned(), "text".to_owned())].into();
-    let options = Options { exclude: ["OR\"DER.Secret".to_owned()].into(), types, ..Options::default() };
+    let options =
+        ReplicationOptions { exclude: ["OR\"DER.Secret".to_owned()].into(), types, ..ReplicationOptions::default() };
     let selected = catalog::select(&read(), &options).unwrap();
     let order = selected.table("or\"der").unwrap();
     assert_eq!(each(order, |column| Some(&column.name)), ["select", "a.b", "name", "hint"]);
@@ -100,10 +101,11 @@ fn an_excluded_column_takes_what_uses_it_along() {
 
 #[test]
 fn wrong_names_and_excluded_keys_are_refused() {
-    let excluding = |path: &str| Options { exclude: [path.to_owned()].into(), ..Options::default() };
-    let missing = Options { tables: Some(vec!["lose".to_owned()]), ..Options::default() };
+    let excluding =
+        |path: &str| ReplicationOptions { exclude: [path.to_owned()].into(), ..ReplicationOptions::default() };
+    let missing = ReplicationOptions { tables: Some(vec!["lose".to_owned()]), ..ReplicationOptions::default() };
     let catalog = read();
-    let refusal = |options: &Options| catalog::select(&catalog, options).unwrap_err().to_string();
+    let refusal = |options: &ReplicationOptions| catalog::select(&catalog, options).unwrap_err().to_string();
     assert_eq!(refusal(&missing), "the source has no table \"lose\"");
     assert_eq!(refusal(&excluding("loose.w")), "the source has no column \"loose.w\"");
     assert_eq!(refusal(&excluding("loose.k")), "cannot exclude loose.k: it is part of the primary key");

@@ -6,7 +6,7 @@ use litepost::lanes::{LaneStore, RetentionPolicy, StartPosition};
 use litepost::limits::{self, ByteLimit};
 use litepost::log::LogReader;
 use litepost_core::{Event, Millis, Seq};
-use litepost_replicate::changes::{self, Captured, Declaration, Follower};
+use litepost_replicate::changes::{self, CaptureDeclaration, DeclaredTable, SchemaFollower};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
@@ -16,9 +16,15 @@ struct Shop {
     folder: tempfile::TempDir,
 }
 
-fn declaration(exclude: &[&str]) -> Declaration {
-    let table = Captured { name: "t".into(), topic: None, exclude: exclude.iter().map(ToString::to_string).collect() };
-    Declaration { app: "shop".into(), database: "main;db".into(), tables: vec![table], ..Declaration::default() }
+fn declaration(exclude: &[&str]) -> CaptureDeclaration {
+    let table =
+        DeclaredTable { name: "t".into(), topic: None, exclude: exclude.iter().map(ToString::to_string).collect() };
+    CaptureDeclaration {
+        app: "shop".into(),
+        database: "main;db".into(),
+        tables: vec![table],
+        ..CaptureDeclaration::default()
+    }
 }
 
 impl Shop {
@@ -36,8 +42,8 @@ impl Shop {
         shop
     }
 
-    fn follower(&self, exclude: &[&str]) -> Follower {
-        Follower::new(Connection::open(self.folder.path().join("shop.db")).unwrap(), declaration(exclude))
+    fn follower(&self, exclude: &[&str]) -> SchemaFollower {
+        SchemaFollower::new(Connection::open(self.folder.path().join("shop.db")).unwrap(), declaration(exclude))
     }
 
     /// Runs `sql`, and returns the events since the last call.
@@ -355,7 +361,7 @@ fn a_trigger_that_updates_its_own_table_is_named_and_runs_last() {
 #[test]
 fn an_app_removes_only_its_own_capture() {
     let mut shop = Shop::capturing("CREATE TABLE t (id INTEGER PRIMARY KEY)");
-    let nothing = |app: &str| Declaration { app: app.into(), ..Declaration::default() };
+    let nothing = |app: &str| CaptureDeclaration { app: app.into(), ..CaptureDeclaration::default() };
     assert!(changes::apply(&mut shop.app, &nothing("other")).unwrap().is_empty());
     let mut moved = declaration(&[]);
     moved.tables[0].topic = Some("it's".into());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_relay::replica::Progress;
+use litepost_relay::replica::ReplicaProgress;
 use maud::{Markup, html};
 
 use super::age;
@@ -28,7 +28,7 @@ struct Total {
     sources: i64,
     following: i64,
     troubled: i64,
-    progress: Progress,
+    progress: ReplicaProgress,
 }
 
 /// By the replica's name.

@@ -14,7 +14,7 @@ use litepost::schema::SchemaState;
 use litepost_core::Lane;
 use litepost_relay::config::{Config, Destination, OutboxFile, Start};
 use litepost_relay::inspect::{FindingKind, InspectionFinding};
-use litepost_relay::replica::Progress;
+use litepost_relay::replica::ReplicaProgress;
 use litepost_relay::sink::{LogPeek, SinkContext};
 use litepost_store::status::FileStatus;
 use serde::Serialize;
@@ -219,7 +219,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Inspection
     }
     let replicas = litepost_relay::replica::progress(&file.path).unwrap_or_default();
     let unconsumed = crate::replicas::unconsumed(&file.location());
-    let has = |list: &[Progress], name: &str| list.iter().any(|replica| replica.destination == name);
+    let has = |list: &[ReplicaProgress], name: &str| list.iter().any(|replica| replica.destination == name);
     for known in &status.destinations {
         // `litepost replicate` needs no configuration.
         let is_served = has(&replicas, &known.destination) && !has(&unconsumed, &known.destination);

@@ -32,7 +32,7 @@ pub(super) fn migrate(
         journal_mode: None,
         max_pending: store.limit(litepost_postgres::EnqueueLimit::Pending)?,
         repair,
-        changes: super::Report::default(),
+        changes: super::CaptureReport::default(),
         snapshots: Vec::new(),
     })
 }

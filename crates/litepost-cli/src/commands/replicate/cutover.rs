@@ -1,7 +1,7 @@
 //! `--cutover`: makes the target ready for the application, which must have stopped writing to the source.
 
 use litepost_relay::config::Replica;
-use litepost_replicate::destination::Cutover;
+use litepost_replicate::destination::CutoverReport;
 use serde::Serialize;
 
 use super::{Replicate, each, operations, statements, verify};
@@ -44,7 +44,7 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
     };
     let results = each(command, replicas, action, |out, name, done| show(out, name, done, dry_run))?;
     let unset_sequences = results.iter().flat_map(|named| named.result.unset_sequences.clone()).collect();
-    Cutover { unset_sequences, ..Cutover::default() }.require_sequences()?;
+    CutoverReport { unset_sequences, ..CutoverReport::default() }.require_sequences()?;
     let diverged: Vec<&str> = results.iter().flat_map(|named| &named.result.diverged).map(String::as_str).collect();
     if diverged.is_empty() {
         return Ok(());
@@ -73,7 +73,7 @@ fn cut_over(command: &Replicate, replica: &Replica) -> Result<CutOver, Failure> 
         for inbox in inboxes.iter().filter(|_| !dry_run) {
             super::inbox::copy(&replica.database, inbox, replication.target())?;
         }
-        let Cutover { statements, notes, unset_sequences, .. } = done;
+        let CutoverReport { statements, notes, unset_sequences, .. } = done;
         Ok(CutOver { statements, untranslated, notes, unset_sequences, inboxes, ..CutOver::default() })
     };
     #[cfg(feature = "postgres")]

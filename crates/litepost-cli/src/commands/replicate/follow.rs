@@ -11,7 +11,7 @@ use litepost::connection::{self, AccessMode};
 use litepost_relay::config::{Config, Replica};
 use litepost_relay::relay::{DrainOutcome, Relay, RelayConfig, RunReport};
 use litepost_relay::stores::Location;
-use litepost_replicate::catalog::Skipped;
+use litepost_replicate::catalog::SkippedTable;
 use serde::Serialize;
 
 use super::progress::Reporter;
@@ -42,7 +42,7 @@ struct Ended {
 #[derive(Clone, Default, Serialize)]
 struct Prepared {
     tables: Vec<String>,
-    skipped: Vec<Skipped>,
+    skipped: Vec<SkippedTable>,
 }
 
 pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) -> Result<(), Failure> {
@@ -158,7 +158,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     }
     let selection = operations(replica)?.prepare()?;
     report::say(&format!("{name}: replicating {} of {source}", output::count(selection.tables.len(), "table")));
-    for Skipped { name: table, reason } in &selection.skipped {
+    for SkippedTable { name: table, reason } in &selection.skipped {
         report::say(&format!("{name}: skipping table {}: {reason}", harmless(table)));
     }
     if !selection.skipped.is_empty() {

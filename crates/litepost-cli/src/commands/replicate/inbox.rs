@@ -8,7 +8,7 @@ use litepost::connection::{self, AccessMode};
 use litepost_inbox::{Dialect, Inbox, InboxOptions};
 use litepost_replicate::Error;
 use litepost_replicate::catalog::quote;
-use litepost_replicate::destination::Address;
+use litepost_replicate::destination::TargetAddress;
 use rusqlite::{Connection, Rows};
 use tokio_postgres::types::Type;
 
@@ -28,7 +28,7 @@ struct Page {
 }
 
 /// Creates the inbox `table` in the target if it is missing, and adds the source's markers in one transaction.
-pub(super) fn copy(source: &Path, table: &str, target: &Address) -> Result<(), Failure> {
+pub(super) fn copy(source: &Path, table: &str, target: &TargetAddress) -> Result<(), Failure> {
     let failed = |why: &str| {
         let message = harmless(&format!("cannot copy the inbox {table}: {why}"));
         Failure::user(message, "correct that, and run the cutover again before you start the application")

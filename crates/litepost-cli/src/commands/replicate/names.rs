@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use litepost_relay::config::{Purpose, Replica};
-use litepost_replicate::destination::Address;
+use litepost_replicate::destination::TargetAddress;
 use serde::Serialize;
 use serde_json::json;
 
@@ -68,7 +68,7 @@ pub(super) fn remove(command: &Replicate) -> Result<(), Failure> {
 }
 
 /// TARGET, or else that of the one declared replica with a source column.
-fn target(command: &Replicate) -> Result<Address, Failure> {
+fn target(command: &Replicate) -> Result<TargetAddress, Failure> {
     if command.config.is_none()
         && let Some((_, address)) = select::target(command)?
     {

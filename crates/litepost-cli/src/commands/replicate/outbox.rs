@@ -12,7 +12,7 @@ use litepost::export::{self, OutboxExport};
 use litepost_core::Seq;
 use litepost_postgres::{OutboxImport, PostgresStore};
 use litepost_relay::stores::Location;
-use litepost_replicate::destination::Address;
+use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{Error, changes};
 use litepost_store::operations::{AuditAttribution, OperationScope, Operator};
 use litepost_store::transfer::TransferredRow;
@@ -37,7 +37,7 @@ pub(super) struct Move<'a> {
 
 impl<'a> Move<'a> {
     /// Changes nothing. `None` if the target is not PostgreSQL, or the application does not use the outbox.
-    pub(super) fn plan(source: &'a Path, target: &Address) -> Result<Option<Self>, Failure> {
+    pub(super) fn plan(source: &'a Path, target: &TargetAddress) -> Result<Option<Self>, Failure> {
         let Some(target) = outbox_in(target) else { return Ok(None) };
         let file = connection::open(source, AccessMode::ReadOnly)?;
         let is_closed = export::is_closed(&file)?;
@@ -123,7 +123,7 @@ impl<'a> Move<'a> {
     }
 }
 
-fn outbox_in(target: &Address) -> Option<PostgresStore> {
+fn outbox_in(target: &TargetAddress) -> Option<PostgresStore> {
     let (id, target) = (target.postgres()?.to_string(), target.clone());
     let connect = move || {
         let target = target.clone();

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 
 use litepost_relay::config::Replica;
-use litepost_replicate::destination::Problem;
-use litepost_replicate::{Error, Plan};
+use litepost_replicate::destination::CompatibilityProblem;
+use litepost_replicate::{Error, ReplicationPlan};
 use serde::Serialize;
 
 use super::{Replicate, operations, statements, totals};
@@ -16,8 +16,8 @@ use crate::report;
 struct DryRun {
     /// `None` if the problems prevent a start.
     #[serde(flatten)]
-    plan: Option<Plan>,
-    problems: Vec<Problem>,
+    plan: Option<ReplicationPlan>,
+    problems: Vec<CompatibilityProblem>,
 }
 
 pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
@@ -52,7 +52,7 @@ fn show(out: &mut Out, name: &str, found: &DryRun) -> Result<(), Failure> {
         Some(plan) => show_plan(out, name, plan)?,
         None => out.line(format_args!("{name} cannot start (nothing was changed):"))?,
     }
-    for Problem { table, column, rows, reason, example, stops_replication, .. } in &found.problems {
+    for CompatibilityProblem { table, column, rows, reason, example, stops_replication, .. } in &found.problems {
         let label = if *stops_replication { "problem" } else { "warning" };
         let place = match (table.is_empty(), *rows) {
             (true, _) => String::new(),
@@ -65,7 +65,7 @@ fn show(out: &mut Out, name: &str, found: &DryRun) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show_plan(out: &mut Out, name: &str, plan: &Plan) -> Result<(), Failure> {
+fn show_plan(out: &mut Out, name: &str, plan: &ReplicationPlan) -> Result<(), Failure> {
     out.line(format_args!("{name} would replicate {} (nothing was changed):", count(plan.tables.len(), "table")))?;
     if plan.migrates_outbox {
         out.line("  create or upgrade litepost's tables in the source")?;

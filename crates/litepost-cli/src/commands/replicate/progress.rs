@@ -13,7 +13,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use litepost::connection::{self, AccessMode};
 use litepost::platform::{FileId, file_id};
 use litepost_relay::config::Replica;
-use litepost_relay::replica::Progress;
+use litepost_relay::replica::ReplicaProgress;
 use rusqlite::Connection;
 
 use self::pattern::PatternProgress;
@@ -102,7 +102,7 @@ impl Reporter {
 /// A connection and its file. It is kept, because a new one would parse the whole schema.
 type Open = (FileId, Connection);
 
-fn read(database: &Path, open: Option<Open>) -> Option<(Vec<Progress>, Open)> {
+fn read(database: &Path, open: Option<Open>) -> Option<(Vec<ReplicaProgress>, Open)> {
     let file = file_id(database).ok()?;
     let connection = match open {
         Some((known, connection)) if known == file => connection,
@@ -112,7 +112,7 @@ fn read(database: &Path, open: Option<Open>) -> Option<(Vec<Progress>, Open)> {
 }
 
 impl Watched {
-    fn report(&mut self, progress: &Progress, style: &Style) {
+    fn report(&mut self, progress: &ReplicaProgress, style: &Style) {
         // The rows have not been counted yet.
         if progress.copying && progress.rows_total == 0 {
             return;

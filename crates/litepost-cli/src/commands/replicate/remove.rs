@@ -7,7 +7,7 @@ use litepost::location::{PathPattern, real};
 use litepost_relay::config::Purpose;
 use litepost_relay::replica;
 use litepost_relay::stores::Location;
-use litepost_replicate::Uninstalled;
+use litepost_replicate::UninstallOutcome;
 use litepost_store::operations::{self, AuditAttribution, Operator};
 use serde_json::json;
 
@@ -114,12 +114,12 @@ fn warn(removed: &Removed, dry_run: bool) {
 /// Drops litepost's tables unless something may need them, and says why they stay. Returns whether it did.
 fn uninstall(command: &Replicate, database: &Path) -> Result<bool, Failure> {
     let why = match litepost_replicate::uninstall(database, command.purge)? {
-        Uninstalled::InUse(reason) => harmless(&reason),
-        Uninstalled::Unclaimed => {
+        UninstallOutcome::InUse(reason) => harmless(&reason),
+        UninstallOutcome::Unclaimed => {
             "the application may have created them\n  hint: if it writes no events, drop them with --remove --purge"
                 .into()
         }
-        outcome => return Ok(outcome == Uninstalled::Dropped),
+        outcome => return Ok(outcome == UninstallOutcome::Dropped),
     };
     report::say(&format!("note: litepost's tables stay in {}, because {why}", database.display()));
     Ok(false)

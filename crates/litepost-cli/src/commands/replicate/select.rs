@@ -10,8 +10,8 @@ use litepost_relay::config::{
 use litepost_relay::config::{
     ConversionOptions as _, Replica, ReplicaBuilder, ReplicaOptions as _, SourceOptions as _,
 };
-use litepost_relay::replica::{self, Options};
-use litepost_replicate::destination::Address;
+use litepost_relay::replica::{self, ReplicationOptions};
+use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{MaxBacklog, TimeZones};
 
 use super::Replicate;
@@ -144,16 +144,16 @@ pub(super) fn declared(command: &Replicate, purpose: Purpose) -> Result<Config, 
 }
 
 /// TARGET as it was given, and parsed.
-pub(super) fn target(command: &Replicate) -> Result<Option<(String, Address)>, Failure> {
+pub(super) fn target(command: &Replicate) -> Result<Option<(String, TargetAddress)>, Failure> {
     let variable = || std::env::var(TARGET_VARIABLE).ok().filter(|text| !text.is_empty());
     let given = if let Some(Side::Target(url)) = &command.first { Some(url) } else { command.target.as_ref() };
     let Some(text) = given.map(|target| target.0.clone()).or_else(variable) else { return Ok(None) };
-    let address = Address::parse(&text)?;
+    let address = TargetAddress::parse(&text)?;
     Ok(Some((text, address)))
 }
 
 /// The full name that `--name` gives, or else the target.
-pub(super) fn name(command: &Replicate, target: Option<&Address>) -> Option<String> {
+pub(super) fn name(command: &Replicate, target: Option<&TargetAddress>) -> Option<String> {
     let name = command.name.clone().or_else(|| target.map(replica::default_name))?;
     Some(if name.contains('.') { name } else { format!("{APP}.{name}") })
 }
@@ -182,7 +182,8 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
     };
     let name = name(command, Some(&address)).unwrap_or_default();
     let stored = if command.new_selection { Stored::default() } else { Stored::read(source, &name)? };
-    let Options { tables, exclude, types, overwrite, drop_removed } = options(command, source, &name, stored.options)?;
+    let ReplicationOptions { tables, exclude, types, overwrite, drop_removed } =
+        options(command, source, &name, stored.options)?;
     let keeps_rounding = !command.round && stored.rounds;
     if keeps_rounding && !(command.verify || command.repair || command.cutover) {
         report::say(&harmless(&format!("{name}: keeping --round; --new-selection discards earlier choices")));
@@ -222,8 +223,13 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
 }
 
 /// Adds the flags to the choices that the replica has stored, so that a forgotten flag cannot copy an excluded column.
-fn options(command: &Replicate, source: &Path, name: &str, stored: Option<Options>) -> Result<Options, Failure> {
-    let given = Options {
+fn options(
+    command: &Replicate,
+    source: &Path,
+    name: &str,
+    stored: Option<ReplicationOptions>,
+) -> Result<ReplicationOptions, Failure> {
+    let given = ReplicationOptions {
         tables: (!command.tables.is_empty()).then(|| command.tables.iter().map(|name| name.trim().into()).collect()),
         exclude: command.exclude.iter().map(|name| name.trim().into()).collect(),
         types: command.types.iter().cloned().collect(),
@@ -241,14 +247,14 @@ fn options(command: &Replicate, source: &Path, name: &str, stored: Option<Option
             format!("select one with --name ({}), or replicate to this target first", harmless(&others.join(", "))),
         ));
     };
-    let mut kept = Options { tables: stored.tables.filter(|_| given.tables.is_none()), ..stored };
+    let mut kept = ReplicationOptions { tables: stored.tables.filter(|_| given.tables.is_none()), ..stored };
     kept.exclude.retain(|path| !given.exclude.contains(path));
     kept.types.retain(|path, _| !given.types.keys().any(|new| new.eq_ignore_ascii_case(path)));
     let flags = as_flags(&kept);
     if !is_action && !flags.is_empty() {
         report::say(&harmless(&format!("{name}: keeping {flags}; --new-selection discards earlier choices")));
     }
-    Ok(Options {
+    Ok(ReplicationOptions {
         tables: given.tables.or(kept.tables),
         exclude: kept.exclude.into_iter().chain(given.exclude).collect(),
         types: kept.types.into_iter().chain(given.types).collect(),
@@ -278,7 +284,7 @@ fn time_zones(command: &Replicate, mut zones: TimeZones, name: &str) -> TimeZone
     zones
 }
 
-fn as_flags(options: &Options) -> String {
+fn as_flags(options: &ReplicationOptions) -> String {
     let tables = options.tables.iter().map(|names| format!("--tables {}", names.join(",")));
     let exclude = options.exclude.iter().map(|path| format!("--exclude {path}"));
     let types = options.types.iter().map(|(path, kind)| format!("--type {path}={kind}"));

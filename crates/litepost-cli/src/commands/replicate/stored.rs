@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use litepost::location::PathPattern;
-use litepost_relay::replica::{self, Options};
+use litepost_relay::replica::{self, ReplicationOptions};
 use litepost_replicate::destination::SourceTag;
 use litepost_replicate::{Error, MaxBacklog, TimeZones};
 
 /// The default is that of a replica that has not been started.
 #[derive(Default)]
 pub(super) struct Stored {
-    pub(super) options: Option<Options>,
+    pub(super) options: Option<ReplicationOptions>,
     pub(super) rounds: bool,
     pub(super) time_zones: TimeZones,
     pub(super) max_backlog: Option<MaxBacklog>,

@@ -1,7 +1,7 @@
 //! `--verify` and `--repair`: compares every row of the target with the source.
 
 use litepost_relay::config::Replica;
-use litepost_replicate::{Comparison, TableComparison};
+use litepost_replicate::{ReplicaComparison, TableComparison};
 use serde::Serialize;
 
 use super::follow::print_note;
@@ -16,7 +16,7 @@ struct Compared {
     equal: bool,
     repaired: bool,
     #[serde(flatten)]
-    comparison: Comparison,
+    comparison: ReplicaComparison,
 }
 
 /// The tables that differ from a source which a cutover has made read-only. Catching up does not correct them.
@@ -32,7 +32,7 @@ fn differing(table: &TableComparison) -> u64 {
 }
 
 /// Whether a row differs, or a table that no copy will correct.
-fn has_differences(comparison: &Comparison) -> bool {
+fn has_differences(comparison: &ReplicaComparison) -> bool {
     comparison.tables.iter().any(|table| differing(table) > 0) || !comparison.is_repairable()
 }
 

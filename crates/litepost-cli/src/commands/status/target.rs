@@ -1,6 +1,6 @@
 //! `status --target`: the sources as their target knows them, including devices and files that are gone.
 
-use litepost_replicate::destination::Address;
+use litepost_replicate::destination::TargetAddress;
 
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
@@ -9,7 +9,7 @@ const SHOWN_MAX: usize = 20;
 
 /// Lists the sources that have been silent for longest first.
 pub(super) fn run(url: &str, json: bool) -> Result<(), Failure> {
-    let mut sources = Address::parse(url)?.sources()?;
+    let mut sources = TargetAddress::parse(url)?.sources()?;
     if json {
         return output::json(&serde_json::json!({ "sources": sources }));
     }

@@ -32,7 +32,7 @@ keys! {
     pub #[non_exhaustive] struct ChangeFormatKeys / ChangeFormatOptions {
         /// The form of change events. `"debezium"` is what Debezium's readers accept, and starts with a snapshot.
         #[default = "\"sqlite\""]
-        changes_format: litepost_replicate::changes::Format,
+        changes_format: litepost_replicate::changes::ChangeFormat,
         /// Takes a [snapshot](../replicate-tables/change-events.md#snapshots) of a table whenever a migration has interrupted its change events.
         #[default = "false"]
         snapshot_after_gap: bool,

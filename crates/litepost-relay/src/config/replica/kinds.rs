@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::location::PathPattern;
-use litepost_replicate::destination::Address;
-use litepost_replicate::{MaxBacklog, Options, Replication, TimeZones};
+use litepost_replicate::destination::TargetAddress;
+use litepost_replicate::{MaxBacklog, Replication, ReplicationOptions, TimeZones};
 
 use crate::config::spec::TargetSpec;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
@@ -54,7 +54,7 @@ pub(in crate::config) fn is_kind(kind: &SinkType) -> bool {
 }
 
 /// The source and the options as [`SinkSettings::options`], from which a factory is built again when a secret changes.
-pub(super) fn pack(database: &str, options: &Options, target: &TargetSpec) -> toml::Table {
+pub(super) fn pack(database: &str, options: &ReplicationOptions, target: &TargetSpec) -> toml::Table {
     let TargetSpec { conversion, sources, .. } = target;
     let mut table = toml::Table::new();
     table.insert("database".into(), database.into());
@@ -80,8 +80,8 @@ fn read<T: serde::de::DeserializeOwned>(table: &toml::Table, key: &str) -> Optio
     table.get(key)?.clone().try_into().ok()
 }
 
-fn unpack(table: &toml::Table) -> Option<(PathBuf, Options)> {
-    let options = Options {
+fn unpack(table: &toml::Table) -> Option<(PathBuf, ReplicationOptions)> {
+    let options = ReplicationOptions {
         tables: read(table, "tables"),
         exclude: read(table, "exclude")?,
         types: read(table, "types")?,
@@ -100,7 +100,7 @@ pub(super) fn build(
     settings: &SinkSettings,
 ) -> Result<(Replication, Arc<dyn SinkFactory>), SinkConfigError> {
     let (database, options) = unpack(&settings.options).ok_or_else(|| SinkConfigError::new("", "is not a replica"))?;
-    let target = Address::configured(kind, settings)?;
+    let target = TargetAddress::configured(kind, settings)?;
     let rounds = settings.options.get("round").and_then(toml::Value::as_bool).unwrap_or(false);
     let mut zones = TimeZones::default();
     zones.default = read(&settings.options, "time_zone");

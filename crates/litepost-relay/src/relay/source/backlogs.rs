@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use litepost_engine::WriterHandle;
 use litepost_engine::log_scope::in_current_span;
-use litepost_replicate::Backlogs;
+use litepost_replicate::ReplicaBacklogs;
 
 use crate::relay::sqlite::SqliteLanes;
 
@@ -17,7 +17,7 @@ pub(super) struct BacklogLimiter {
     path: PathBuf,
     writer: WriterHandle,
     /// Opened when the log first becomes long.
-    backlogs: Option<Backlogs>,
+    backlogs: Option<ReplicaBacklogs>,
 }
 
 impl BacklogLimiter {
@@ -34,12 +34,12 @@ impl BacklogLimiter {
 
     pub(super) async fn check(&mut self) {
         let rows = self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store().replicated_log_rows()).await;
-        if rows.unwrap_or(0) < Backlogs::EVENTS_MIN {
+        if rows.unwrap_or(0) < ReplicaBacklogs::EVENTS_MIN {
             return;
         }
         let (path, open) = (self.path.clone(), self.backlogs.take());
         let limit = move || {
-            let backlogs = open.map_or_else(|| Backlogs::open(&path), Ok)?;
+            let backlogs = open.map_or_else(|| ReplicaBacklogs::open(&path), Ok)?;
             backlogs.limit().map(|()| backlogs)
         };
         match tokio::task::spawn_blocking(in_current_span(limit)).await {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use litepost::connection::{self, AccessMode};
 use litepost::incarnation::{CopyStatus, marked};
 use litepost::write_lock::MigrationGuard;
-use litepost_replicate::Capture;
+use litepost_replicate::SchemaWatcher;
 
 use super::Source;
 use super::closed::read_closed;
@@ -46,7 +46,7 @@ impl Source {
         }
         let is_ready = move || {
             connection::open(&path, AccessMode::ReadOnly).is_ok_and(|open| {
-                (!has_replica || Capture::is_installed(&open).unwrap_or(false))
+                (!has_replica || SchemaWatcher::is_installed(&open).unwrap_or(false))
                     && (!may_be_new || marked(&open, &path).is_ok_and(|mark| mark != CopyStatus::Not))
             })
         };

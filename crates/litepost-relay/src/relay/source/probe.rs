@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use litepost::lanes::LaneDemand;
 use litepost_engine::{LaneMemory, TopicCoverage};
-use litepost_replicate::changes::Declaration;
-use litepost_replicate::{Backlogs, Capture};
+use litepost_replicate::changes::CaptureDeclaration;
+use litepost_replicate::{ReplicaBacklogs, SchemaWatcher};
 use tokio::sync::OwnedMutexGuard;
 
 use super::turns::{Place, Turns};
@@ -22,7 +22,7 @@ pub(super) struct Probe {
     pub(super) coverage: TopicCoverage,
     pub(super) owner: String,
     pub(super) memory: LaneMemory,
-    pub(super) declaration: Option<Declaration>,
+    pub(super) declaration: Option<CaptureDeclaration>,
     pub(super) applied: AppliedChanges,
     /// Whether the file has replicas, and the last attempt to wake them has not failed.
     pub(super) checks_replicas: bool,
@@ -73,13 +73,13 @@ impl Probe {
         self.memory.refresh(store, store.head().ok()?).ok()?;
         let wanted = self.memory.without_standby(store, self.coverage.wanted()).ok()?;
         let demand = store.demand_of(&wanted, &self.owner, clock::wall(), &self.memory.waiting()).ok()?;
-        if self.checks_replicas && !Capture::is_installed(store.connection()).ok()? {
-            is_outdated |= demand.ready || Capture::is_outdated(store.connection()).ok()?;
+        if self.checks_replicas && !SchemaWatcher::is_installed(store.connection()).ok()? {
+            is_outdated |= demand.ready || SchemaWatcher::is_outdated(store.connection()).ok()?;
         }
         let mut has_chores = connection.has_sqloutbox;
         // The events of a paused or waiting replica do not open its file.
-        if !demand.ready && !has_chores && store.replicated_log_rows().ok()? >= Backlogs::EVENTS_MIN {
-            has_chores = Backlogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
+        if !demand.ready && !has_chores && store.replicated_log_rows().ok()? >= ReplicaBacklogs::EVENTS_MIN {
+            has_chores = ReplicaBacklogs::open(&self.path).and_then(|backlogs| backlogs.need_relay()).unwrap_or(false);
         }
         litepost_store::failpoint::delay_probe();
         Some(Work { demand, is_outdated, has_chores, opened: None })

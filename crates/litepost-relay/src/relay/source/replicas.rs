@@ -5,7 +5,7 @@
 
 use litepost::lanes::LaneStore;
 use litepost_engine::{DestinationConfig, WriterHandle};
-use litepost_replicate::{Capture, Error};
+use litepost_replicate::{Error, SchemaWatcher};
 
 use super::Source;
 use crate::relay::sqlite::SqliteLanes;
@@ -47,6 +47,6 @@ impl Source {
 
 fn wake(store: &mut LaneStore, is_new: bool) -> Result<(), Error> {
     // Updating the triggers appends such an event too.
-    let has_written = Capture::default().poll(store.connection())?;
-    if !has_written && is_new { Capture::wake_replicas(store.connection()) } else { Ok(()) }
+    let has_written = SchemaWatcher::default().poll(store.connection())?;
+    if !has_written && is_new { SchemaWatcher::wake_replicas(store.connection()) } else { Ok(()) }
 }

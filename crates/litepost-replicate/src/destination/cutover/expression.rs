@@ -5,11 +5,11 @@
 use litepost_sql::dialect::Dialect;
 use rusqlite::Connection;
 
-use super::Context;
-use crate::destination::layout::Field;
+use super::TableCutoverPlanner;
+use crate::destination::layout::ColumnLayout;
 use crate::destination::session::stored;
 use crate::destination::tokens::{self, Token};
-use crate::destination::value::{Affinity, Codec, Kind};
+use crate::destination::value::{Affinity, ColumnCodec, TypeKind};
 use crate::table::Column;
 
 const KEYWORDS: [&str; 14] =
@@ -17,7 +17,7 @@ const KEYWORDS: [&str; 14] =
 const ARITHMETIC: [&str; 4] = ["+", "-", "*", "/"];
 
 /// `sql` in the target's dialect; `None` if it uses anything that may behave differently there.
-pub(super) fn translate(context: &Context<'_>, sql: &str) -> Option<String> {
+pub(super) fn translate(context: &TableCutoverPlanner<'_>, sql: &str) -> Option<String> {
     let (engine, tokens) = (context.engine, tokens::split(sql));
     let is_postgres = engine.dialect == Dialect::Postgres;
     let has_arithmetic = tokens.iter().any(|token| ARITHMETIC.iter().any(|symbol| token.is(symbol)));
@@ -41,7 +41,7 @@ pub(super) fn translate(context: &Context<'_>, sql: &str) -> Option<String> {
             Token::Word(_) | Token::Name(_) if next_is(".") => continue,
             Token::Word(name) | Token::Name(name) => {
                 let (_, field) = context.layout.find(name).filter(|(column, _)| column.collation.is_none())?;
-                after_boolean = field.codec.kind == Kind::Boolean;
+                after_boolean = field.codec.kind == TypeKind::Boolean;
                 engine.quote(&field.name)
             }
             Token::Text(text) => engine.text(text),
@@ -71,7 +71,7 @@ pub(super) fn translate(context: &Context<'_>, sql: &str) -> Option<String> {
 }
 
 /// The column's default in the target's dialect.
-pub(super) fn default(context: &Context<'_>, column: &Column, field: &Field) -> Option<String> {
+pub(super) fn default(context: &TableCutoverPlanner<'_>, column: &Column, field: &ColumnLayout) -> Option<String> {
     let sql = column.default.as_deref()?;
     let tokens = tokens::split(sql);
     let is_constant =
@@ -92,13 +92,13 @@ pub(super) fn default(context: &Context<'_>, column: &Column, field: &Field) -> 
     let (db, sql) = (Connection::open_in_memory().ok()?, if is_word { sql.to_owned() } else { format!("({sql}\n)") });
     db.execute_batch(&format!("CREATE TABLE t (c {declared} DEFAULT {sql}\n); INSERT INTO t DEFAULT VALUES")).ok()?;
     let value = db.query_row("SELECT c FROM t", [], |row| row.get_ref(0).map(stored)).ok()?;
-    let mut codec: Codec = field.codec.clone();
+    let mut codec: ColumnCodec = field.codec.clone();
     codec.converts = true;
     Some(context.engine.literal(&codec.encode(&value).ok()?))
 }
 
 /// The current time in UTC, for SQLite's ways to ask for it.
-fn clock(dialect: Dialect, tokens: &[Token], kind: Kind) -> Option<&'static str> {
+fn clock(dialect: Dialect, tokens: &[Token], kind: TypeKind) -> Option<&'static str> {
     let words = tokens.iter().filter_map(|token| match token {
         Token::Word(word) | Token::Text(word) | Token::Number(word) => Some(word.to_ascii_lowercase()),
         _ => None,
@@ -112,15 +112,15 @@ fn clock(dialect: Dialect, tokens: &[Token], kind: Kind) -> Option<&'static str>
     let is_epoch =
         matches!(words.as_str(), "unixepoch" | "unixepoch now" | "strftime %s now" | "cast strftime %s now as integer");
     let (postgres, mysql) = match kind {
-        Kind::Timestamp { zoned: true, .. } if is_now || is_precise => ("now()", "now(6)"),
-        Kind::Timestamp { .. } if is_now || is_precise => ("now() AT TIME ZONE 'UTC'", "utc_timestamp(6)"),
-        Kind::Text { .. } if is_now => {
+        TypeKind::Timestamp { zoned: true, .. } if is_now || is_precise => ("now()", "now(6)"),
+        TypeKind::Timestamp { .. } if is_now || is_precise => ("now() AT TIME ZONE 'UTC'", "utc_timestamp(6)"),
+        TypeKind::Text { .. } if is_now => {
             ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS')", "utc_timestamp()")
         }
-        Kind::Text { .. } if is_today => ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD')", "utc_date()"),
-        Kind::Date if is_today => ("(now() AT TIME ZONE 'UTC')::date", "utc_date()"),
-        Kind::Time(_) if words == "current_time" => ("(now() AT TIME ZONE 'UTC')::time", "utc_time()"),
-        Kind::Integer { .. } if is_epoch => ("floor(extract(epoch FROM now()))", "unix_timestamp()"),
+        TypeKind::Text { .. } if is_today => ("to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD')", "utc_date()"),
+        TypeKind::Date if is_today => ("(now() AT TIME ZONE 'UTC')::date", "utc_date()"),
+        TypeKind::Time(_) if words == "current_time" => ("(now() AT TIME ZONE 'UTC')::time", "utc_time()"),
+        TypeKind::Integer { .. } if is_epoch => ("floor(extract(epoch FROM now()))", "unix_timestamp()"),
         _ => return None,
     };
     Some(if dialect == Dialect::Postgres { postgres } else { mysql })

@@ -2,12 +2,12 @@
 
 use litepost_sql::dialect::Dialect;
 
-use super::{Context, Work};
+use super::{CutoverPlan, TableCutoverPlanner};
 use crate::destination::ddl::rowid_index;
-use crate::table::{Identity, ROWID_COLUMN};
+use crate::table::{ROWID_COLUMN, RowIdentity};
 
 /// A table that litepost created in SQLite is rebuilt without the key instead.
-pub(super) fn drop_key(context: &Context<'_>, work: &mut Work) {
+pub(super) fn drop_key(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
     let (engine, layout) = (context.engine, context.layout);
     let is_sqlite = engine.dialect == Dialect::Sqlite;
     let Some(existing) = layout.existing.as_ref().filter(|_| !(layout.is_frozen || is_sqlite && layout.record.created))
@@ -19,8 +19,8 @@ pub(super) fn drop_key(context: &Context<'_>, work: &mut Work) {
     }
     let (what, mut clauses) = (format!("removing litepost's key from {}", layout.name), Vec::new());
     match layout.source.identity {
-        Identity::Rowid(_) => clauses.push(format!("DROP COLUMN {ROWID_COLUMN}")),
-        Identity::UniqueIndex if layout.record.created => {
+        RowIdentity::Rowid(_) => clauses.push(format!("DROP COLUMN {ROWID_COLUMN}")),
+        RowIdentity::UniqueIndex if layout.record.created => {
             let is_postgres = engine.dialect == Dialect::Postgres;
             let constraint = || format!("DROP CONSTRAINT {}", engine.quote(&existing.key_name));
             clauses.push(if is_postgres { constraint() } else { "DROP PRIMARY KEY".to_owned() });
@@ -42,12 +42,12 @@ pub(super) fn drop_key(context: &Context<'_>, work: &mut Work) {
 }
 
 /// For a server that requires a primary key. An invisible column is in neither `SELECT *` nor an INSERT without column names.
-fn keep_key(context: &Context<'_>, work: &mut Work) {
+fn keep_key(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
     const WHY: &str = "the server requires a primary key (sql_require_primary_key)";
     let (layout, table) = (context.layout, &context.layout.source);
     match table.identity {
-        Identity::PrimaryKey => {}
-        Identity::Rowid(_) => {
+        RowIdentity::PrimaryKey => {}
+        RowIdentity::Rowid(_) => {
             let hide = format!("MODIFY COLUMN {ROWID_COLUMN} bigint NOT NULL AUTO_INCREMENT INVISIBLE");
             work.require(
                 &format!("hiding litepost's key in {}", layout.name),
@@ -55,7 +55,7 @@ fn keep_key(context: &Context<'_>, work: &mut Work) {
             );
             work.notes.push(format!("table {} keeps {ROWID_COLUMN} as an invisible column, because {WHY}", table.name));
         }
-        Identity::UniqueIndex => {
+        RowIdentity::UniqueIndex => {
             for column in table.key.iter().map(|at| &table.columns[*at]).filter(|column| !column.not_null) {
                 work.skip(&format!("allowing NULL in {}.{}", table.name, column.name), WHY);
             }

@@ -14,29 +14,29 @@ use std::collections::BTreeMap;
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
-use self::trial::Trial;
-use super::dialect::Engine;
-use super::layout::{Layout, Layouts};
-use super::session::{Fault, Session, Step};
+use self::trial::IndexTrial;
+use super::dialect::ServerProfile;
+use super::layout::{ReplicaLayout, TableLayout};
+use super::session::{StepFault, TargetSession, TransactionStep};
 use super::tokens::{self, Token};
-use super::{Cutover, Schema, constraints, refused};
+use super::{CutoverReport, ReplicaSchema, constraints, refused};
 use crate::Error;
 use crate::catalog::is_own_collation;
 use crate::table::{Index, IndexPart};
 
 /// Statements that succeed or fail together, and what they add.
-struct Action {
+struct CutoverAction {
     what: String,
     statements: Vec<String>,
     /// Whether the cutover fails without it.
     is_required: bool,
     /// Present for an index.
-    trial: Option<Trial>,
+    trial: Option<IndexTrial>,
 }
 
 #[derive(Default)]
-pub(super) struct Work {
-    actions: Vec<Action>,
+pub(super) struct CutoverPlan {
+    actions: Vec<CutoverAction>,
     untranslated: Vec<String>,
     notes: Vec<String>,
     unset_sequences: Vec<String>,
@@ -52,7 +52,7 @@ pub(super) struct AddedKey {
     pub(super) drop: String,
 }
 
-pub(super) fn added_keys(engine: &Engine, layouts: &Layouts) -> Vec<AddedKey> {
+pub(super) fn added_keys(engine: &ServerProfile, layouts: &ReplicaLayout) -> Vec<AddedKey> {
     let mut added = Vec::new();
     for layout in layouts.tables.values().filter(|_| engine.dialect == Dialect::Postgres) {
         let was_cut_over = layout.recorded.as_ref().is_some_and(|record| record.cut_over);
@@ -67,11 +67,10 @@ pub(super) fn added_keys(engine: &Engine, layouts: &Layouts) -> Vec<AddedKey> {
     added
 }
 
-/// One table's part of the planning.
-struct Context<'a> {
-    engine: &'a Engine,
-    schema: &'a Schema,
-    layout: &'a Layout,
+struct TableCutoverPlanner<'a> {
+    engine: &'a ServerProfile,
+    schema: &'a ReplicaSchema,
+    layout: &'a TableLayout,
     /// The source's `CREATE TABLE` statement.
     definition: Vec<Token>,
     /// The highest key that SQLite has assigned, if it assigns them.
@@ -79,21 +78,21 @@ struct Context<'a> {
 }
 
 pub(super) fn plan(
-    session: &mut dyn Session,
-    schema: &Schema,
-    layouts: &Layouts,
+    session: &mut dyn TargetSession,
+    schema: &ReplicaSchema,
+    layouts: &ReplicaLayout,
     sequences: &BTreeMap<String, i64>,
-) -> Result<Work, Fault> {
+) -> Result<CutoverPlan, StepFault> {
     let engine = session.engine().clone();
-    let contexts = layouts.tables.values().map(|layout| Context {
+    let contexts = layouts.tables.values().map(|layout| TableCutoverPlanner {
         engine: &engine,
         schema,
         layout,
         definition: tokens::split(schema.table_sql(&layout.source.name).unwrap_or_default()),
         sequence: sequences.get(&layout.source.name).copied(),
     });
-    let contexts: Vec<Context<'_>> = contexts.collect();
-    let mut work = Work::default();
+    let contexts: Vec<TableCutoverPlanner<'_>> = contexts.collect();
+    let mut work = CutoverPlan::default();
     for context in &contexts {
         if context.layout.record.created {
             context.name_omissions(&mut work);
@@ -129,11 +128,16 @@ pub(super) fn plan(
 }
 
 /// Checks the rows against the foreign keys that the target had already. One that they violate stays `NOT VALID`.
-fn validate_own_keys(session: &mut dyn Session, layouts: &Layouts, work: &mut Work) -> Result<(), Fault> {
+fn validate_own_keys(
+    session: &mut dyn TargetSession,
+    layouts: &ReplicaLayout,
+    work: &mut CutoverPlan,
+) -> Result<(), StepFault> {
     let engine = session.engine().clone();
     for key in constraints::foreign_keys(session)? {
         let ends = [&key.child, &key.parent].map(|end| layouts.by_target_name(&end.table));
-        let is_added = |child: &Layout| server::named_keys(&engine, child).iter().any(|(_, name)| *name == key.name);
+        let is_added =
+            |child: &TableLayout| server::named_keys(&engine, child).iter().any(|(_, name)| *name == key.name);
         let was_written = ends.iter().flatten().any(|layout| !layout.is_frozen);
         if ends.iter().all(Option::is_none) || ends[0].is_some_and(is_added) || (key.is_valid && !was_written) {
             continue;
@@ -148,14 +152,14 @@ fn validate_own_keys(session: &mut dyn Session, layouts: &Layouts, work: &mut Wo
     Ok(())
 }
 
-impl Work {
+impl CutoverPlan {
     fn add(&mut self, what: &str, statements: impl IntoIterator<Item = String>) {
         let statements = statements.into_iter().collect();
-        self.actions.push(Action { what: what.to_owned(), statements, is_required: false, trial: None });
+        self.actions.push(CutoverAction { what: what.to_owned(), statements, is_required: false, trial: None });
     }
 
     fn require(&mut self, what: &str, statement: String) {
-        self.actions.push(Action {
+        self.actions.push(CutoverAction {
             what: what.to_owned(),
             statements: vec![statement],
             is_required: true,
@@ -163,8 +167,8 @@ impl Work {
         });
     }
 
-    fn add_index(&mut self, what: &str, statement: String, trial: Trial) {
-        self.actions.push(Action {
+    fn add_index(&mut self, what: &str, statement: String, trial: IndexTrial) {
+        self.actions.push(CutoverAction {
             what: what.to_owned(),
             statements: vec![statement],
             is_required: false,
@@ -184,26 +188,31 @@ impl Work {
         Err(refused(self.out_of_range.join("; "), hint))
     }
 
-    pub(super) fn describe(mut self) -> Cutover {
+    pub(super) fn describe(mut self) -> CutoverReport {
         self.untranslated.dedup();
         let statements = self.actions.into_iter().flat_map(|action| action.statements).collect();
         let Self { untranslated, notes, unset_sequences, .. } = self;
-        Cutover { statements, untranslated, notes, unset_sequences, ..Cutover::default() }
+        CutoverReport { statements, untranslated, notes, unset_sequences, ..CutoverReport::default() }
     }
 
     /// Runs `first`, each action that the server accepts, and `last`; in one transaction where the server can.
-    pub(super) fn run(mut self, session: &mut dyn Session, first: Step, last: &[Step]) -> Result<Cutover, Fault> {
+    pub(super) fn run(
+        mut self,
+        session: &mut dyn TargetSession,
+        first: TransactionStep,
+        last: &[TransactionStep],
+    ) -> Result<CutoverReport, StepFault> {
         let is_atomic = session.engine().dialect != MYSQL && !session.engine().is_libsql;
-        let savepoint = |verb: &str| is_atomic.then(|| Step::Sql(format!("{verb}SAVEPOINT litepost")));
+        let savepoint = |verb: &str| is_atomic.then(|| TransactionStep::Sql(format!("{verb}SAVEPOINT litepost")));
         session.run(&[first], !is_atomic)?;
         for action in std::mem::take(&mut self.actions) {
-            let steps = savepoint("").into_iter().chain(action.statements.iter().cloned().map(Step::Slow));
+            let steps = savepoint("").into_iter().chain(action.statements.iter().cloned().map(TransactionStep::Slow));
             match session.run(&steps.chain(savepoint("RELEASE ")).collect::<Vec<_>>(), !is_atomic) {
                 Ok(()) => self.actions.push(action),
-                Err(Fault::Rejected { code, message, context }) if action.is_required => {
-                    return Err(Fault::Rejected { code, message: format!("{}: {message}", action.what), context });
+                Err(StepFault::Rejected { code, message, context }) if action.is_required => {
+                    return Err(StepFault::Rejected { code, message: format!("{}: {message}", action.what), context });
                 }
-                Err(Fault::Rejected { message, .. }) => {
+                Err(StepFault::Rejected { message, .. }) => {
                     self.skip(&action.what, &message);
                     match savepoint("ROLLBACK TO ") {
                         Some(undo) => session.run(&[undo], false)?,
@@ -218,9 +227,9 @@ impl Work {
     }
 }
 
-impl Context<'_> {
+impl TableCutoverPlanner<'_> {
     /// Names the parts of the source's definition that the table's description does not carry.
-    fn name_omissions(&self, work: &mut Work) {
+    fn name_omissions(&self, work: &mut CutoverPlan) {
         let table = &self.layout.source;
         if self.definition.windows(2).any(|pair| pair[0].is("on") && pair[1].is("conflict")) {
             work.skip(&format!("the ON CONFLICT clauses of {}", table.name), "a conflict is an error in the target");
@@ -272,7 +281,7 @@ impl Context<'_> {
 }
 
 /// What the target can keep of a unique index with a collation of the application: values differ at least in their bytes.
-fn exact_index(context: &Context<'_>, index: &Index) -> Option<Index> {
+fn exact_index(context: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
     let exact = |part: &IndexPart| match &part.collation {
         name if is_own_collation(name) => IndexPart { collation: "BINARY".to_owned(), ..part.clone() },
         _ => part.clone(),

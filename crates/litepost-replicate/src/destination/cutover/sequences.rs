@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Context, Work};
-use crate::destination::Schema;
-use crate::destination::dialect::Engine;
-use crate::destination::existing::Present;
-use crate::destination::session::{Fault, Session, integer, text};
-use crate::destination::value::Kind;
+use super::{CutoverPlan, TableCutoverPlanner};
+use crate::destination::ReplicaSchema;
+use crate::destination::dialect::ServerProfile;
+use crate::destination::existing::ExistingColumn;
+use crate::destination::session::{StepFault, TargetSession, integer, text};
+use crate::destination::value::TypeKind;
 
 /// The sequences that no column owns or uses.
 const STANDALONE: &str = "SELECT c.oid::regclass, relname
@@ -18,15 +18,15 @@ const STANDALONE: &str = "SELECT c.oid::regclass, relname
     ORDER BY relname";
 
 /// The parts of a statement that sets a sequence.
-struct Setting {
+struct SequenceUpdate {
     value: String,
     /// The FROM and WHERE clauses. They give the sequence's row in `pg_sequence`, unless it is further already.
     from: String,
 }
 
-impl Setting {
+impl SequenceUpdate {
     /// Adds the statement to `work`, and notes a value that the server would refuse.
-    fn plan(self, session: &mut dyn Session, what: &str, work: &mut Work) -> Result<(), Fault> {
+    fn plan(self, session: &mut dyn TargetSession, what: &str, work: &mut CutoverPlan) -> Result<(), StepFault> {
         let Self { value, from } = self;
         work.require(what, format!("SELECT setval(seqrelid, {value}) {from}"));
         match session.query(&format!("SELECT {value}, seqmin, seqmax {from} AND {value} NOT BETWEEN seqmin AND seqmax"))
@@ -36,7 +36,7 @@ impl Setting {
                 format!("{what} cannot continue after {value}, because its range is {min} to {max}")
             })),
             // The statement itself reports that.
-            Err(Fault::Rejected { .. }) => {}
+            Err(StepFault::Rejected { .. }) => {}
             Err(fault) => return Err(fault),
         }
         Ok(())
@@ -44,7 +44,11 @@ impl Setting {
 }
 
 /// The sequences that the table's columns own or use. Several columns may share one.
-pub(super) fn of_columns(session: &mut dyn Session, context: &Context<'_>, work: &mut Work) -> Result<(), Fault> {
+pub(super) fn of_columns(
+    session: &mut dyn TargetSession,
+    context: &TableCutoverPlanner<'_>,
+    work: &mut CutoverPlan,
+) -> Result<(), StepFault> {
     let layout = context.layout;
     let columns = layout.existing.iter().flat_map(|existing| &existing.columns);
     for column in columns.filter(|column| !column.sequence.is_empty()) {
@@ -56,10 +60,15 @@ pub(super) fn of_columns(session: &mut dyn Session, context: &Context<'_>, work:
 }
 
 /// `used` is the highest number that the source has assigned, which may have been deleted since.
-fn set(context: &Context<'_>, column: &Present, sequence: &str, used: Option<i64>) -> Setting {
+fn set(
+    context: &TableCutoverPlanner<'_>,
+    column: &ExistingColumn,
+    sequence: &str,
+    used: Option<i64>,
+) -> SequenceUpdate {
     let engine = context.engine;
-    let number = match Kind::of(&column.sql_type, engine) {
-        Kind::Integer { .. } | Kind::Decimal(_) | Kind::Double => engine.quote(&column.name),
+    let number = match TypeKind::of(&column.sql_type, engine) {
+        TypeKind::Integer { .. } | TypeKind::Decimal(_) | TypeKind::Double => engine.quote(&column.name),
         // Such as 'INV-' || nextval(…).
         _ => format!("substring({}::text FROM '([0-9]{{1,18}})[^0-9]*$')::bigint", engine.quote(&column.name)),
     };
@@ -71,28 +80,28 @@ fn set(context: &Context<'_>, column: &Present, sequence: &str, used: Option<i64
         engine.text(sequence),
         context.layout.written
     );
-    Setting { value: "last::bigint".to_owned(), from }
+    SequenceUpdate { value: "last::bigint".to_owned(), from }
 }
 
 /// The statement that makes `sequence` continue after `last`, unless it is further already.
-fn advance(engine: &Engine, sequence: &str, last: i64) -> Setting {
+fn advance(engine: &ServerProfile, sequence: &str, last: i64) -> SequenceUpdate {
     let from = format!(
         "FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass \
          WHERE sign({last}::numeric - last_value) <> -sign(seqincrement)",
         engine.text(sequence)
     );
-    Setting { value: last.to_string(), from }
+    SequenceUpdate { value: last.to_string(), from }
 }
 
 /// The sequences that the application calls itself. It may store their numbers anywhere and in any form, so each is set
 /// from the user's choice or from a counter of the source that has its name, and never from an estimate.
 pub(super) fn standalone(
-    session: &mut dyn Session,
-    schema: &Schema,
-    contexts: &[Context<'_>],
+    session: &mut dyn TargetSession,
+    schema: &ReplicaSchema,
+    contexts: &[TableCutoverPlanner<'_>],
     counters: &BTreeMap<String, i64>,
-    work: &mut Work,
-) -> Result<(), Fault> {
+    work: &mut CutoverPlan,
+) -> Result<(), StepFault> {
     let (engine, found) = (session.engine().clone(), session.query(STANDALONE)?);
     let chosen = |name: &str| -> Vec<&str> {
         let own = schema.chosen_sequences.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
@@ -142,12 +151,12 @@ pub(super) fn standalone(
 /// The source's table that counts for the sequence `name`, and the statement that sets it. Doctrine and SQLAlchemy let SQLite
 /// assign a key that they take from `TABLE_KEY_seq` in PostgreSQL. Hibernate keeps a table with the sequence's name.
 fn by_name<'a>(
-    engine: &Engine,
-    contexts: &[Context<'_>],
+    engine: &ServerProfile,
+    contexts: &[TableCutoverPlanner<'_>],
     counters: &'a BTreeMap<String, i64>,
     sequence: &str,
     name: &str,
-) -> Option<(&'a str, Setting)> {
+) -> Option<(&'a str, SequenceUpdate)> {
     counters.iter().find_map(|(table, last)| {
         let Some(context) = contexts.iter().find(|context| context.layout.source.name == *table) else {
             return table.eq_ignore_ascii_case(name).then(|| (table.as_str(), advance(engine, sequence, *last)));
@@ -161,7 +170,7 @@ fn by_name<'a>(
 }
 
 /// The statement that makes `sequence` continue after the values of `path`, if that is `TABLE.COLUMN` for this table.
-fn after_column(context: &Context<'_>, path: &str, sequence: &str) -> Option<Setting> {
+fn after_column(context: &TableCutoverPlanner<'_>, path: &str, sequence: &str) -> Option<SequenceUpdate> {
     let (layout, source) = (context.layout, &context.layout.source);
     let at = source
         .columns

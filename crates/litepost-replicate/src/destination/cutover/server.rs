@@ -2,28 +2,28 @@
 
 use litepost_sql::dialect::Dialect;
 
-use super::trial::{self, Trial};
-use super::{Context, Work, exact_index, expression, is_constraint, sequences};
-use crate::destination::dialect::Engine;
-use crate::destination::existing::Present;
-use crate::destination::layout::{Field, Layout, Layouts};
-use crate::destination::session::{Fault, Session};
+use super::trial::{self, IndexTrial};
+use super::{CutoverPlan, TableCutoverPlanner, exact_index, expression, is_constraint, sequences};
+use crate::destination::dialect::ServerProfile;
+use crate::destination::existing::ExistingColumn;
+use crate::destination::layout::{ColumnLayout, ReplicaLayout, TableLayout};
+use crate::destination::session::{StepFault, TargetSession};
 use crate::destination::tokens::{self, Token};
 use crate::destination::type_map::is_json_check;
-use crate::destination::value::{Kind, split_type};
+use crate::destination::value::{TypeKind, split_type};
 use crate::table::{Column, ForeignKey, Index, IndexPart};
 
 const NO_EQUIVALENT: &str = "its expression has no exact equivalent";
 /// The characters of a long value that a MySQL index covers.
 const PREFIX: usize = 191;
 
-impl Context<'_> {
+impl TableCutoverPlanner<'_> {
     fn is_postgres(&self) -> bool {
         self.engine.dialect == Dialect::Postgres
     }
 
     /// Whether the column has a TEXT, BLOB or JSON type, on which MySQL allows less than MariaDB.
-    fn is_long_in_mysql(&self, field: &Field) -> bool {
+    fn is_long_in_mysql(&self, field: &ColumnLayout) -> bool {
         let name = split_type(&field.sql_type).0;
         !self.is_postgres() && !self.engine.is_mariadb && ["text", "blob", "json"].iter().any(|end| name.ends_with(end))
     }
@@ -32,17 +32,21 @@ impl Context<'_> {
         format!("ALTER TABLE {} {clause}", self.layout.written)
     }
 
-    fn present(&self, field: &Field) -> Option<&Present> {
+    fn present(&self, field: &ColumnLayout) -> Option<&ExistingColumn> {
         self.layout.existing.as_ref()?.column(self.engine, &field.name)
     }
 
-    fn columns(&self) -> impl Iterator<Item = (&Column, &Field)> {
+    fn columns(&self) -> impl Iterator<Item = (&Column, &ColumnLayout)> {
         self.layout.source.columns.iter().zip(&self.layout.fields)
     }
 }
 
 /// Everything except foreign keys and statistics.
-pub(super) fn table(session: &mut dyn Session, context: &Context<'_>, work: &mut Work) -> Result<(), Fault> {
+pub(super) fn table(
+    session: &mut dyn TargetSession,
+    context: &TableCutoverPlanner<'_>,
+    work: &mut CutoverPlan,
+) -> Result<(), StepFault> {
     let source = &context.layout.source;
     sequences::of_columns(session, context, work)?;
     sequence(context, work);
@@ -86,7 +90,7 @@ pub(super) fn table(session: &mut dyn Session, context: &Context<'_>, work: &mut
 }
 
 /// Makes the target assign the key that SQLite assigns.
-fn sequence(context: &Context<'_>, work: &mut Work) {
+fn sequence(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
     let (Some(last), layout, engine) = (context.sequence, context.layout, context.engine) else { return };
     let field = &layout.fields[layout.source.key[0]];
     let (what, column, table) =
@@ -103,7 +107,7 @@ fn sequence(context: &Context<'_>, work: &mut Work) {
     if !is_missing && context.is_postgres() {
         return;
     }
-    if !matches!(field.codec.kind, Kind::Integer { .. }) {
+    if !matches!(field.codec.kind, TypeKind::Integer { .. }) {
         return work.skip(&what, "the key is not an integer in the target");
     }
     if context.is_postgres() {
@@ -134,12 +138,12 @@ fn sequence(context: &Context<'_>, work: &mut Work) {
 
 /// A column becomes generated only if the target computes the same value for every row.
 fn generated(
-    session: &mut dyn Session,
-    context: &Context<'_>,
+    session: &mut dyn TargetSession,
+    context: &TableCutoverPlanner<'_>,
     column: &Column,
-    field: &Field,
-    work: &mut Work,
-) -> Result<(), Fault> {
+    field: &ColumnLayout,
+    work: &mut CutoverPlan,
+) -> Result<(), StepFault> {
     let Some(source) = &column.generated else { return Ok(()) };
     let what =
         format!("the generated column {}.{}, which stays a plain column", context.layout.source.name, column.name);
@@ -157,14 +161,14 @@ fn generated(
             work.add(&what, [context.alter(&format!("DROP COLUMN {name}, ADD COLUMN {definition}"))]);
         }
         Ok(_) => work.add(&what, [context.alter(&format!("MODIFY COLUMN {definition}"))]),
-        Err(Fault::Rejected { message, .. }) => work.skip(&what, &message),
+        Err(StepFault::Rejected { message, .. }) => work.skip(&what, &message),
         Err(fault) => return Err(fault),
     }
     Ok(())
 }
 
 /// One statement for all columns, because each reads or rebuilds the table.
-fn not_null(context: &Context<'_>, work: &mut Work) {
+fn not_null(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
     let (table, mut clauses) = (&context.layout.source.name, Vec::new());
     for (column, field) in context.columns().filter(|(column, field)| column.not_null && !field.is_key) {
         let name = context.engine.quote(&field.name);
@@ -182,7 +186,7 @@ fn not_null(context: &Context<'_>, work: &mut Work) {
     }
 }
 
-fn checks(context: &Context<'_>, work: &mut Work) {
+fn checks(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
     let is_inside = |token: &&Token| !token.is("(") && !token.is(")");
     let layout = context.layout;
     for (at, check) in layout.source.checks.iter().enumerate() {
@@ -192,7 +196,7 @@ fn checks(context: &Context<'_>, work: &mut Work) {
         let name = context.engine.object_name(context.constraint_name("check", is_it).unwrap_or(&usual));
         let by_type = context
             .columns()
-            .any(|(column, field)| matches!(field.codec.kind, Kind::Json { .. }) && is_json_check(check, column));
+            .any(|(column, field)| matches!(field.codec.kind, TypeKind::Json { .. }) && is_json_check(check, column));
         let what = format!("CHECK ({check}) on {}", layout.source.name);
         match expression::translate(context, check) {
             _ if by_type || context.has(&name) => {}
@@ -204,7 +208,7 @@ fn checks(context: &Context<'_>, work: &mut Work) {
 }
 
 /// The target's primary key is exact, so the source's collation needs an index of its own.
-fn collated_key(context: &Context<'_>) -> Option<Index> {
+fn collated_key(context: &TableCutoverPlanner<'_>) -> Option<Index> {
     let source = &context.layout.source;
     let part = |(at, collation): (&usize, &String)| IndexPart {
         column: Some(source.columns[*at].name.clone()),
@@ -221,7 +225,7 @@ fn collated_key(context: &Context<'_>) -> Option<Index> {
 }
 
 /// A unique index on hashes serves no query, so it gets a companion on prefixes.
-fn lookup_index(context: &Context<'_>, index: &Index) -> Option<Index> {
+fn lookup_index(context: &TableCutoverPlanner<'_>, index: &Index) -> Option<Index> {
     let is_exact = index.predicate.is_none() && index.parts.iter().all(|part| part.collation == "BINARY");
     let mut fields = index.parts.iter().filter_map(|part| context.layout.find(part.column.as_ref()?));
     (index.unique && is_exact && fields.any(|(_, field)| context.is_long_in_mysql(field))).then(|| Index {
@@ -231,7 +235,7 @@ fn lookup_index(context: &Context<'_>, index: &Index) -> Option<Index> {
     })
 }
 
-fn index_part(context: &Context<'_>, index: &Index, part: &IndexPart) -> Result<String, &'static str> {
+fn index_part(context: &TableCutoverPlanner<'_>, index: &Index, part: &IndexPart) -> Result<String, &'static str> {
     let field = part.column.as_ref().and_then(|name| context.layout.find(name)).map(|(_, field)| field);
     let sql = match field {
         Some(field) => context.engine.quote(&field.name),
@@ -244,24 +248,24 @@ fn index_part(context: &Context<'_>, index: &Index, part: &IndexPart) -> Result<
         ("BINARY", _) if index.unique && field.is_some_and(|field| context.is_long_in_mysql(field)) => {
             Ok(format!("(sha2({sql}, 256))"))
         }
-        ("BINARY", Some(Kind::Text { max, .. } | Kind::Bytes { max, .. }))
+        ("BINARY", Some(TypeKind::Text { max, .. } | TypeKind::Bytes { max, .. }))
             if !context.is_postgres() && !index.unique && max > 255 =>
         {
             Ok(format!("{sql}({PREFIX}){order}"))
         }
         // With the C collation `lower` changes only ASCII letters, which is what NOCASE ignores.
-        ("NOCASE", None | Some(Kind::Text { .. })) if context.is_postgres() => {
+        ("NOCASE", None | Some(TypeKind::Text { .. })) if context.is_postgres() => {
             Ok(format!("lower({sql} COLLATE \"C\"){order}"))
         }
-        ("RTRIM", None | Some(Kind::Text { .. })) if context.is_postgres() => Ok(format!("rtrim({sql}){order}")),
-        (collation, None | Some(Kind::Text { .. })) if collation != "BINARY" => {
+        ("RTRIM", None | Some(TypeKind::Text { .. })) if context.is_postgres() => Ok(format!("rtrim({sql}){order}")),
+        (collation, None | Some(TypeKind::Text { .. })) if collation != "BINARY" => {
             Err("the target does not have its collation")
         }
         _ => Ok(format!("{sql}{order}")),
     }
 }
 
-fn index(context: &Context<'_>, index: &Index, work: &mut Work) {
+fn index(context: &TableCutoverPlanner<'_>, index: &Index, work: &mut CutoverPlan) {
     let name = context.index_name(index);
     if context.has(&name) {
         return;
@@ -288,11 +292,11 @@ fn index(context: &Context<'_>, index: &Index, work: &mut Work) {
     } else {
         create(&context.layout.written)
     };
-    work.add_index(&what, statement, Trial::new(context.layout, index, create(trial::COPY)));
+    work.add_index(&what, statement, IndexTrial::new(context.layout, index, create(trial::COPY)));
 }
 
 /// Foreign keys and statistics.
-pub(super) fn finish(context: &Context<'_>, layouts: &Layouts, work: &mut Work) {
+pub(super) fn finish(context: &TableCutoverPlanner<'_>, layouts: &ReplicaLayout, work: &mut CutoverPlan) {
     let layout = context.layout;
     for (key, name) in named_keys(context.engine, layout) {
         foreign_key(context, layouts, key, &name, work);
@@ -302,7 +306,7 @@ pub(super) fn finish(context: &Context<'_>, layouts: &Layouts, work: &mut Work) 
 }
 
 /// The foreign keys that a cutover gives a table, with their names.
-pub(super) fn named_keys<'a>(engine: &Engine, layout: &'a Layout) -> Vec<(&'a ForeignKey, String)> {
+pub(super) fn named_keys<'a>(engine: &ServerProfile, layout: &'a TableLayout) -> Vec<(&'a ForeignKey, String)> {
     let keys = &layout.source.foreign_keys;
     let named = |(at, key): (usize, &'a ForeignKey)| {
         let repeats = keys[..at].iter().filter(|earlier| earlier.columns == key.columns).count();
@@ -312,7 +316,13 @@ pub(super) fn named_keys<'a>(engine: &Engine, layout: &'a Layout) -> Vec<(&'a Fo
     keys.iter().enumerate().filter(|_| layout.record.created).map(named).collect()
 }
 
-fn foreign_key(context: &Context<'_>, layouts: &Layouts, key: &ForeignKey, name: &str, work: &mut Work) {
+fn foreign_key(
+    context: &TableCutoverPlanner<'_>,
+    layouts: &ReplicaLayout,
+    key: &ForeignKey,
+    name: &str,
+    work: &mut CutoverPlan,
+) {
     let engine = context.engine;
     let what =
         format!("the foreign key from {} ({}) to {}", context.layout.source.name, key.columns.join(", "), key.parent);

@@ -1,16 +1,16 @@
 //! The cutover's statements for SQLite and libSQL, where constraints can only be added by rebuilding the table.
 
-use super::trial::Trial;
-use super::{Context, Work, exact_index};
+use super::trial::IndexTrial;
+use super::{CutoverPlan, TableCutoverPlanner, exact_index};
 use crate::catalog::{is_own_collation, literal, quote};
 use crate::destination::ddl::sqlite_options;
 use crate::destination::existing::SQLITE_MARKER;
-use crate::destination::layout::Field;
+use crate::destination::layout::ColumnLayout;
 use crate::table::{Column, ForeignKey, Index, ROWID_COLUMN};
 
 const NO_COLLATION: &str = "only the application has that collation";
 
-pub(super) fn table(context: &Context<'_>, work: &mut Work) {
+pub(super) fn table(context: &TableCutoverPlanner<'_>, work: &mut CutoverPlan) {
     let layout = context.layout;
     let counts = context.definition.iter().any(|token| token.is("autoincrement"))
         && layout.fields[layout.source.key[0]].sql_type.eq_ignore_ascii_case("integer");
@@ -31,7 +31,7 @@ pub(super) fn table(context: &Context<'_>, work: &mut Work) {
             () if index.parts.iter().any(|part| is_own_collation(&part.collation)) => work.skip(&what, NO_COLLATION),
             () => {
                 let statement = create_index(index, &name, &layout.written);
-                work.add_index(&what, statement.clone(), Trial::new(layout, index, statement));
+                work.add_index(&what, statement.clone(), IndexTrial::new(layout, index, statement));
             }
         }
     }
@@ -49,10 +49,10 @@ pub(super) fn table(context: &Context<'_>, work: &mut Work) {
     }
 }
 
-fn rebuild(context: &Context<'_>, counts: bool) -> Vec<String> {
+fn rebuild(context: &TableCutoverPlanner<'_>, counts: bool) -> Vec<String> {
     let (engine, layout) = (context.engine, context.layout);
     let (source, table) = (&layout.source, &layout.written);
-    let is_kept = |(column, _): &(&Column, &Field)| source.has_primary_key() || column.name != ROWID_COLUMN;
+    let is_kept = |(column, _): &(&Column, &ColumnLayout)| source.has_primary_key() || column.name != ROWID_COLUMN;
     let columns = || source.columns.iter().zip(&layout.fields).filter(is_kept);
     let mut parts: Vec<String> = columns().map(|(column, field)| definition(column, field)).collect();
     parts.extend(layout.kept.iter().map(|column| format!("{} {}", quote(&column.name), column.sql_type)));
@@ -88,7 +88,7 @@ fn collated(sql: &str, collation: &str) -> String {
     }
 }
 
-fn definition(column: &Column, field: &Field) -> String {
+fn definition(column: &Column, field: &ColumnLayout) -> String {
     let start = format!("{} {}", quote(&field.name), field.sql_type);
     let mut parts = vec![collated(&start, column.collation.as_deref().unwrap_or("BINARY"))];
     parts.extend(column.not_null.then(|| "NOT NULL".to_owned()));
@@ -104,7 +104,7 @@ fn definition(column: &Column, field: &Field) -> String {
     parts.join(" ")
 }
 
-fn foreign_key(context: &Context<'_>, key: &ForeignKey) -> String {
+fn foreign_key(context: &TableCutoverPlanner<'_>, key: &ForeignKey) -> String {
     format!(
         "FOREIGN KEY ({}) REFERENCES {} ({}) ON UPDATE {} ON DELETE {}{}",
         context.engine.list(&key.columns),

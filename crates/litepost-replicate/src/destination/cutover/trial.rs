@@ -7,18 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_sql::dialect::{Dialect, MYSQL};
 
-use super::Work;
+use super::CutoverPlan;
 use crate::catalog::columns_used;
 use crate::destination::ddl::copy_key;
-use crate::destination::layout::{Layout, Layouts};
-use crate::destination::session::{Fault, Session, Step};
+use crate::destination::layout::{ReplicaLayout, TableLayout};
+use crate::destination::session::{StepFault, TargetSession, TransactionStep};
 use crate::table::Index;
 
 /// The temporary table.
 pub(super) const COPY: &str = "litepost_trial";
 
-/// How to try one index.
-pub(super) struct Trial {
+pub(super) struct IndexTrial {
     /// The table's name in the source.
     table: String,
     columns: Vec<usize>,
@@ -26,8 +25,8 @@ pub(super) struct Trial {
     statement: String,
 }
 
-impl Trial {
-    pub(super) fn new(layout: &Layout, index: &Index, statement: String) -> Self {
+impl IndexTrial {
+    pub(super) fn new(layout: &TableLayout, index: &Index, statement: String) -> Self {
         let table = &layout.source;
         let named = index
             .parts
@@ -39,17 +38,18 @@ impl Trial {
     }
 }
 
-impl Work {
+impl CutoverPlan {
     /// Moves the indexes that cannot be built from the statements to the omissions.
     pub(in crate::destination) fn try_indexes(
         &mut self,
-        session: &mut dyn Session,
-        layouts: &Layouts,
-    ) -> Result<(), Fault> {
+        session: &mut dyn TargetSession,
+        layouts: &ReplicaLayout,
+    ) -> Result<(), StepFault> {
         let mut refused = BTreeMap::new();
         for layout in layouts.tables.values() {
             let trials = self.actions.iter().enumerate().filter_map(|(at, action)| Some((at, action.trial.as_ref()?)));
-            let trials: Vec<(usize, &Trial)> = trials.filter(|(_, trial)| trial.table == layout.source.name).collect();
+            let trials: Vec<(usize, &IndexTrial)> =
+                trials.filter(|(_, trial)| trial.table == layout.source.name).collect();
             let tried = match session.engine().dialect {
                 _ if trials.is_empty() || session.engine().is_libsql => continue,
                 _ if layout.is_stale => Err("the table has not been copied yet".to_owned()),
@@ -72,19 +72,19 @@ impl Work {
 }
 
 /// The server's reasons, by the index of the action.
-type Refused = Vec<(usize, String)>;
+type RefusedActions = Vec<(usize, String)>;
 
 /// The server's message if it has refused a statement.
-fn refusal<T>(result: Result<T, Fault>) -> Result<Option<String>, Fault> {
+fn refusal<T>(result: Result<T, StepFault>) -> Result<Option<String>, StepFault> {
     match result {
         Ok(_) => Ok(None),
-        Err(Fault::Rejected { message, .. }) => Ok(Some(message)),
+        Err(StepFault::Rejected { message, .. }) => Ok(Some(message)),
         Err(fault) => Err(fault),
     }
 }
 
 /// SQLite takes the same rows as the source, but may lack a function of the application.
-fn compile(session: &mut dyn Session, trials: &[(usize, &Trial)]) -> Result<Refused, Fault> {
+fn compile(session: &mut dyn TargetSession, trials: &[(usize, &IndexTrial)]) -> Result<RefusedActions, StepFault> {
     let mut refused = Vec::new();
     for (at, trial) in trials {
         refused.extend(refusal(session.query(&format!("EXPLAIN {}", trial.statement)))?.map(|why| (*at, why)));
@@ -94,10 +94,10 @@ fn compile(session: &mut dyn Session, trials: &[(usize, &Trial)]) -> Result<Refu
 
 /// The inner error says why the server has refused the copy.
 fn build(
-    session: &mut dyn Session,
-    layout: &Layout,
-    trials: &[(usize, &Trial)],
-) -> Result<Result<Refused, String>, Fault> {
+    session: &mut dyn TargetSession,
+    layout: &TableLayout,
+    trials: &[(usize, &IndexTrial)],
+) -> Result<Result<RefusedActions, String>, StepFault> {
     let (engine, mut refused) = (session.engine().clone(), Vec::new());
     let is_mysql = engine.dialect == MYSQL;
     let key = layout.source.key.iter().filter(|_| engine.requires_key);
@@ -108,13 +108,16 @@ fn build(
         session.query("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")?;
     }
     let copy = format!("CREATE TEMPORARY TABLE {COPY}{key} AS SELECT {columns} FROM {}", layout.written);
-    if let Some(why) = refusal(session.run(&[Step::Slow(copy)], false))? {
+    if let Some(why) = refusal(session.run(&[TransactionStep::Slow(copy)], false))? {
         return session.rollback().map(|()| Err(why));
     }
-    let savepoint = |verb: &str| Vec::from_iter((!is_mysql).then(|| Step::Sql(format!("{verb}SAVEPOINT litepost"))));
+    let savepoint =
+        |verb: &str| Vec::from_iter((!is_mysql).then(|| TransactionStep::Sql(format!("{verb}SAVEPOINT litepost"))));
     session.run(&savepoint(""), false)?;
     for (at, trial) in trials {
-        refused.extend(refusal(session.run(&[Step::Slow(trial.statement.clone())], false))?.map(|why| (*at, why)));
+        refused.extend(
+            refusal(session.run(&[TransactionStep::Slow(trial.statement.clone())], false))?.map(|why| (*at, why)),
+        );
         session.run(&savepoint("ROLLBACK TO "), false)?;
     }
     session.rollback()?;

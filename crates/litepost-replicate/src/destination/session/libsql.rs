@@ -16,16 +16,16 @@ use litepost_sql::libsql::{Database, errors};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, time_limit, unavailable};
+use super::{BlockingRuntime, StepFault, TargetSession, TransactionStep, WHOLE_TABLE, time_limit, unavailable};
 use crate::Error;
-use crate::destination::batch::{Batch, Template};
-use crate::destination::dialect::{Engine, digest};
-use crate::table::{Row, Value};
+use crate::destination::batch::{RowBatch, StatementTemplate};
+use crate::destination::dialect::{ServerProfile, digest};
+use crate::table::{SourceRow, SourceValue};
 
-pub(in crate::destination) struct Libsql {
+pub(in crate::destination) struct LibsqlSession {
     client: HranaClient,
-    runtime: Runtime,
-    engine: Engine,
+    runtime: BlockingRuntime,
+    engine: ServerProfile,
     timeout: Duration,
     timeout_factor: u32,
     /// The statements of the open transaction.
@@ -34,15 +34,16 @@ pub(in crate::destination) struct Libsql {
     stage: String,
     stages: usize,
     /// What the newest staging table is for, while it can take more rows.
-    filling: Option<Arc<Template>>,
+    filling: Option<Arc<StatementTemplate>>,
 }
 
-impl Libsql {
+impl LibsqlSession {
     pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
-        let runtime = Runtime::new()?;
-        let client = runtime
-            .wait(server.limits.connect, async { HranaClient::connect(server).await.map_err(Fault::Unavailable) })?;
-        let engine = Engine { is_libsql: true, ..Engine::new(Dialect::Sqlite) };
+        let runtime = BlockingRuntime::new()?;
+        let client = runtime.wait(server.limits.connect, async {
+            HranaClient::connect(server).await.map_err(StepFault::Unavailable)
+        })?;
+        let engine = ServerProfile { is_libsql: true, ..ServerProfile::new(Dialect::Sqlite) };
         let timeout = server.limits.batch;
         Ok(Self {
             client,
@@ -58,7 +59,7 @@ impl Libsql {
     }
 
     /// Runs `statements` in one transaction, without enforcing foreign keys.
-    fn transaction(&self, statements: &[String], limit: Duration) -> Result<(), Fault> {
+    fn transaction(&self, statements: &[String], limit: Duration) -> Result<(), StepFault> {
         let step = |condition, sql| wire::BatchStep { condition, stmt: Stmt::plain(sql) };
         let mut steps = vec![step(None, "PRAGMA foreign_keys = OFF")];
         for sql in ["BEGIN IMMEDIATE"].into_iter().chain(statements.iter().map(String::as_str)).chain(["COMMIT"]) {
@@ -69,7 +70,10 @@ impl Libsql {
         steps.push(step(Some(StepCondition::And { conds: failed }), "ROLLBACK"));
         let requests = self.closing(StreamRequest::Batch { batch: wire::StmtBatch { steps } });
         let sent = async {
-            self.client.pipeline(&mut HranaStream::default(), &requests).await.map_err(|no| Fault::Unavailable(no.why))
+            self.client
+                .pipeline(&mut HranaStream::default(), &requests)
+                .await
+                .map_err(|no| StepFault::Unavailable(no.why))
         };
         let error = match self.runtime.wait(limit, sent)?.into_iter().next() {
             Some(wire::StreamResult::Ok { response: wire::StreamResponse::Batch { result } }) => {
@@ -82,8 +86,8 @@ impl Libsql {
             _ => None,
         };
         Err(match error.map(|error| self.fault(error)) {
-            Some(Fault::Rejected { message, .. }) if message.to_lowercase().contains("integer overflow") => {
-                Fault::Moved
+            Some(StepFault::Rejected { message, .. }) if message.to_lowercase().contains("integer overflow") => {
+                StepFault::Moved
             }
             Some(fault) => fault,
             None => unavailable(UnavailableKind::Server, "the server did not commit"),
@@ -95,12 +99,12 @@ impl Libsql {
         [request].into_iter().chain(self.client.is_whole().then_some(StreamRequest::Close)).collect()
     }
 
-    fn fault(&self, error: wire::HranaError) -> Fault {
+    fn fault(&self, error: wire::HranaError) -> StepFault {
         errors::sort(&wire::HranaError { message: self.client.clean_text(&error.message), ..error }).into()
     }
 
-    fn stage(&mut self, batch: &Batch) -> Result<(), Fault> {
-        let Template { head, tail, width, .. } = &*batch.template;
+    fn stage(&mut self, batch: &RowBatch) -> Result<(), StepFault> {
+        let StatementTemplate { head, tail, width, .. } = &*batch.template;
         let mut statements = Vec::new();
         let is_new = self.filling.as_ref().is_none_or(|filling| (&filling.head, &filling.tail) != (head, tail));
         self.stages += usize::from(is_new);
@@ -118,9 +122,9 @@ impl Libsql {
     }
 
     /// Names the staging tables after the replica, and removes those that an interrupted transaction of it has left.
-    fn prepare_staging(&mut self, steps: &[Step]) -> Result<(), Fault> {
+    fn prepare_staging(&mut self, steps: &[TransactionStep]) -> Result<(), StepFault> {
         let replica = steps.iter().find_map(|step| match step {
-            Step::Guard { filter, .. } => filter.rsplit_once(" AND ").map(|(replica, _revision)| replica),
+            TransactionStep::Guard { filter, .. } => filter.rsplit_once(" AND ").map(|(replica, _revision)| replica),
             _ => None,
         });
         let prefix = format!("litepost_stage_{}", digest(replica.unwrap_or_default()));
@@ -135,12 +139,12 @@ impl Libsql {
     }
 }
 
-impl Session for Libsql {
-    fn engine(&self) -> &Engine {
+impl TargetSession for LibsqlSession {
+    fn engine(&self) -> &ServerProfile {
         &self.engine
     }
 
-    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+    fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
         let invalid = || unavailable(UnavailableKind::Server, "the target sent an invalid Hrana response");
         let mut requests = self.closing(StreamRequest::Execute { stmt: Stmt { want_rows: true, ..Stmt::plain(sql) } });
         // A replica of the server answers from its own, older copy unless a transaction is open. Closing the stream ends it.
@@ -148,33 +152,35 @@ impl Session for Libsql {
         if begins {
             requests.insert(0, StreamRequest::Execute { stmt: Stmt::plain("BEGIN") });
         }
-        let sent = async { self.client.unparsed(&requests).await.map_err(|no| Fault::Unavailable(no.why)) };
+        let sent = async { self.client.unparsed(&requests).await.map_err(|no| StepFault::Unavailable(no.why)) };
         let body = self.runtime.wait(self.timeout, sent)?;
-        let answer: Answer<'_> = serde_json::from_slice(&body).map_err(|_| invalid())?;
+        let answer: PipelineResponse<'_> = serde_json::from_slice(&body).map_err(|_| invalid())?;
         let mut outcomes = answer.results.into_iter();
         let failed_begin = begins.then(|| outcomes.next()).flatten().filter(|begin| begin.error.is_some());
         match failed_begin.or_else(|| outcomes.next()) {
-            Some(Outcome { error: Some(error), .. }) => Err(self.fault(error)),
-            Some(Outcome { response: Some(Response { result: Some(Rows { rows }) }), .. }) => {
-                let row = |fields: &Vec<Field<'_>>| fields.iter().map(Field::value).collect::<Option<Row>>();
+            Some(StreamResult { error: Some(error), .. }) => Err(self.fault(error)),
+            Some(StreamResult { response: Some(StreamResponse { result: Some(ResultRows { rows }) }), .. }) => {
+                let row = |fields: &Vec<ResultValue<'_>>| {
+                    fields.iter().map(ResultValue::value).collect::<Option<SourceRow>>()
+                };
                 rows.iter().map(row).collect::<Option<_>>().ok_or_else(invalid)
             }
             _ => Err(invalid()),
         }
     }
 
-    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
         if !commit && self.stage.is_empty() {
             self.prepare_staging(steps)?;
         }
         for step in steps {
             match step {
-                Step::Rows(batch) if !commit => {
+                TransactionStep::Rows(batch) if !commit => {
                     self.stage(batch)?;
                     continue;
                 }
                 // Not every server counts changed rows, so a query overflows if the row is not found.
-                Step::Guard { table, filter, .. } => self.pending.push(format!(
+                TransactionStep::Guard { table, filter, .. } => self.pending.push(format!(
                     "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM {table} WHERE {filter})))"
                 )),
                 _ => {}
@@ -195,39 +201,39 @@ impl Session for Libsql {
         self.timeout_factor = factor;
     }
 
-    fn rollback(&mut self) -> Result<(), Fault> {
+    fn rollback(&mut self) -> Result<(), StepFault> {
         (self.pending, self.stage, self.stages, self.filling) = (Vec::new(), String::new(), 0, None);
         Ok(())
     }
 }
 
 #[derive(Deserialize)]
-struct Answer<'a> {
+struct PipelineResponse<'a> {
     #[serde(borrow)]
-    results: Vec<Outcome<'a>>,
+    results: Vec<StreamResult<'a>>,
 }
 
 #[derive(Deserialize)]
-struct Outcome<'a> {
+struct StreamResult<'a> {
     #[serde(borrow)]
-    response: Option<Response<'a>>,
+    response: Option<StreamResponse<'a>>,
     error: Option<wire::HranaError>,
 }
 
 #[derive(Deserialize)]
-struct Response<'a> {
+struct StreamResponse<'a> {
     #[serde(borrow)]
-    result: Option<Rows<'a>>,
+    result: Option<ResultRows<'a>>,
 }
 
 #[derive(Deserialize)]
-struct Rows<'a> {
+struct ResultRows<'a> {
     #[serde(borrow)]
-    rows: Vec<Vec<Field<'a>>>,
+    rows: Vec<Vec<ResultValue<'a>>>,
 }
 
 #[derive(Deserialize)]
-struct Field<'a> {
+struct ResultValue<'a> {
     r#type: &'a str,
     /// Unparsed, because `serde_json` may round a float's last digit.
     #[serde(borrow)]
@@ -235,15 +241,15 @@ struct Field<'a> {
     base64: Option<String>,
 }
 
-impl Field<'_> {
-    fn value(&self) -> Option<Value> {
+impl ResultValue<'_> {
+    fn value(&self) -> Option<SourceValue> {
         let raw = self.value.map_or("", RawValue::get);
         Some(match self.r#type {
-            "null" => Value::Null,
-            "integer" => Value::Integer(raw.trim_matches('"').parse().ok()?),
-            "float" => Value::Real(raw.parse().unwrap_or(f64::NAN)),
-            "text" => Value::Text(serde_json::from_str::<String>(raw).ok()?.into_bytes()),
-            "blob" => Value::Blob(STANDARD_NO_PAD.decode(self.base64.as_ref()?.trim_end_matches('=')).ok()?),
+            "null" => SourceValue::Null,
+            "integer" => SourceValue::Integer(raw.trim_matches('"').parse().ok()?),
+            "float" => SourceValue::Real(raw.parse().unwrap_or(f64::NAN)),
+            "text" => SourceValue::Text(serde_json::from_str::<String>(raw).ok()?.into_bytes()),
+            "blob" => SourceValue::Blob(STANDARD_NO_PAD.decode(self.base64.as_ref()?.trim_end_matches('=')).ok()?),
             _ => return None,
         })
     }

@@ -14,18 +14,18 @@ use std::time::Duration;
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 
-pub(super) use self::libsql::Libsql;
+pub(super) use self::libsql::LibsqlSession;
 #[cfg(feature = "mysql")]
-pub(super) use self::mysql::MySql;
-pub(super) use self::pool::Pool;
+pub(super) use self::mysql::MySqlSession;
+pub(super) use self::pool::SessionPool;
 #[cfg(feature = "postgres")]
-pub(super) use self::postgres::Postgres;
-pub(super) use self::sqlite::{Sqlite, stored};
-use super::Owner;
-use super::batch::Batch;
-use super::dialect::Engine;
+pub(super) use self::postgres::PostgresSession;
+pub(super) use self::sqlite::{SqliteSession, stored};
+use super::ReplicaOwner;
+use super::batch::RowBatch;
+use super::dialect::ServerProfile;
 use crate::Error;
-use crate::table::{Row, Value};
+use crate::table::{SourceRow, SourceValue};
 
 /// The text in the error that a failed guard causes in PostgreSQL.
 const MOVED: &str = "litepost: the ledger has moved";
@@ -39,10 +39,9 @@ fn silence_limit(timeout: Duration) -> Duration {
     (timeout * 2).clamp(Duration::from_secs(75), Duration::from_secs(120))
 }
 
-/// A part of a transaction.
 #[derive(Debug)]
-pub(super) enum Step {
-    /// Updates and locks one of litepost's own rows, and fails with [`Fault::Moved`] unless `filter` finds it.
+pub(super) enum TransactionStep {
+    /// Updates and locks one of litepost's own rows, and fails with [`StepFault::Moved`] unless `filter` finds it.
     Guard {
         table: &'static str,
         set: String,
@@ -51,11 +50,11 @@ pub(super) enum Step {
     Sql(String),
     /// A statement whose duration depends on the size of a table.
     Slow(String),
-    Rows(Batch),
+    Rows(RowBatch),
 }
 
-impl Step {
-    /// Fails with [`Fault::Moved`] unless `condition` holds. Only for PostgreSQL.
+impl TransactionStep {
+    /// Fails with [`StepFault::Moved`] unless `condition` holds. Only for PostgreSQL.
     pub(super) fn require(condition: &str) -> Self {
         Self::Sql(format!("SELECT (CASE WHEN {condition} THEN '1' ELSE '{MOVED}' END)::integer"))
     }
@@ -71,7 +70,7 @@ impl Step {
 
 /// Why a step failed: a [`litepost_sql::SqlFault`] without the row's values, or a failed fencing check.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum StepFault {
     /// Another connection has changed the ledger's row, or taken a table.
     Moved,
     /// The server refuses the statement or its values. `context` may name a column, and may contain values.
@@ -83,7 +82,7 @@ pub(super) enum Fault {
     Unavailable(Unavailable),
 }
 
-impl From<litepost_sql::SqlFault> for Fault {
+impl From<litepost_sql::SqlFault> for StepFault {
     fn from(fault: litepost_sql::SqlFault) -> Self {
         match fault {
             litepost_sql::SqlFault::Rejected(rejection) => rejection.into(),
@@ -92,20 +91,20 @@ impl From<litepost_sql::SqlFault> for Fault {
     }
 }
 
-impl From<Rejection> for Fault {
+impl From<Rejection> for StepFault {
     fn from(Rejection { code, message, .. }: Rejection) -> Self {
         Self::Rejected { code, message: without_values(&message), context: message }
     }
 }
 
-impl From<Fault> for Error {
-    fn from(fault: Fault) -> Self {
+impl From<StepFault> for Error {
+    fn from(fault: StepFault) -> Self {
         Self::Target(match fault {
-            Fault::Moved => Unavailable::new(UnavailableKind::Busy, "another process has written this replica"),
-            Fault::Rejected { code, message, .. } => {
+            StepFault::Moved => Unavailable::new(UnavailableKind::Busy, "another process has written this replica"),
+            StepFault::Rejected { code, message, .. } => {
                 Unavailable::new(UnavailableKind::Server, format!("the target refused a statement: {message} ({code})"))
             }
-            Fault::Unavailable(unavailable) => unavailable,
+            StepFault::Unavailable(unavailable) => unavailable,
         })
     }
 }
@@ -121,59 +120,59 @@ fn without_values(message: &str) -> String {
     }
 }
 
-pub(super) trait Session: Send {
-    fn engine(&self) -> &Engine;
+pub(super) trait TargetSession: Send {
+    fn engine(&self) -> &ServerProfile;
 
     /// Runs a query outside any transaction. PostgreSQL and MySQL return every value as text.
-    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault>;
+    fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault>;
 
     /// Runs `steps` in the open transaction, or in a new one. After an error the transaction is still open.
-    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault>;
+    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault>;
 
-    fn rollback(&mut self) -> Result<(), Fault>;
+    fn rollback(&mut self) -> Result<(), StepFault>;
 
-    /// Multiplies the time that [`Session::run`] allows for a statement.
+    /// Multiplies the time that [`TargetSession::run`] allows for a statement.
     fn set_timeout_factor(&mut self, _factor: u32) {}
 
     /// Ends a session that has locked the owner's ledger row and lost its client, where the server would not.
-    fn terminate_vanished(&mut self, _owner: &Owner, _token: i64) -> Result<(), Fault> {
+    fn terminate_vanished(&mut self, _owner: &ReplicaOwner, _token: i64) -> Result<(), StepFault> {
         Ok(())
     }
 }
 
 /// A field of a catalog query as text; empty for NULL.
-pub(super) fn text(row: &[Value], at: usize) -> String {
+pub(super) fn text(row: &[SourceValue], at: usize) -> String {
     match row.get(at) {
-        Some(Value::Text(bytes) | Value::Blob(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
-        Some(Value::Integer(number)) => number.to_string(),
+        Some(SourceValue::Text(bytes) | SourceValue::Blob(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
+        Some(SourceValue::Integer(number)) => number.to_string(),
         _ => String::new(),
     }
 }
 
-pub(super) fn integer(row: &[Value], at: usize) -> i64 {
+pub(super) fn integer(row: &[SourceValue], at: usize) -> i64 {
     text(row, at).parse().unwrap_or(0)
 }
 
-pub(super) fn flag(row: &[Value], at: usize) -> bool {
+pub(super) fn flag(row: &[SourceValue], at: usize) -> bool {
     !matches!(text(row, at).as_str(), "" | "0" | "f")
 }
 
-fn time_limit(steps: &[Step], usual: Duration) -> Duration {
-    if steps.iter().any(|step| matches!(step, Step::Slow(_))) { WHOLE_TABLE } else { usual }
+fn time_limit(steps: &[TransactionStep], usual: Duration) -> Duration {
+    if steps.iter().any(|step| matches!(step, TransactionStep::Slow(_))) { WHOLE_TABLE } else { usual }
 }
 
 /// Drives an asynchronous driver on the calling thread.
-struct Runtime(Option<tokio::runtime::Runtime>);
+struct BlockingRuntime(Option<tokio::runtime::Runtime>);
 
-impl Runtime {
-    fn new() -> Result<Self, Fault> {
+impl BlockingRuntime {
+    fn new() -> Result<Self, StepFault> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime
             .map(|runtime| Self(Some(runtime)))
             .map_err(|error| unavailable(UnavailableKind::Connect, error.to_string()))
     }
 
-    fn wait<T>(&self, limit: Duration, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+    fn wait<T>(&self, limit: Duration, work: impl Future<Output = Result<T, StepFault>>) -> Result<T, StepFault> {
         let answer = self
             .0
             .as_ref()
@@ -187,7 +186,7 @@ impl Runtime {
     }
 }
 
-impl Drop for Runtime {
+impl Drop for BlockingRuntime {
     /// An ordinary drop panics inside an asynchronous task, and waits for a name lookup that has timed out.
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
@@ -196,6 +195,6 @@ impl Drop for Runtime {
     }
 }
 
-pub(super) fn unavailable(kind: UnavailableKind, message: impl Into<String>) -> Fault {
-    Fault::Unavailable(Unavailable::new(kind, message.into()))
+pub(super) fn unavailable(kind: UnavailableKind, message: impl Into<String>) -> StepFault {
+    StepFault::Unavailable(Unavailable::new(kind, message.into()))
 }

@@ -10,10 +10,12 @@ use litepost_sql::mysql::{Database, errors};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
-use super::{Fault, Runtime, Session, Step, flag, integer, silence_limit, text, time_limit};
+use super::{
+    BlockingRuntime, StepFault, TargetSession, TransactionStep, flag, integer, silence_limit, text, time_limit,
+};
 use crate::Error;
-use crate::destination::dialect::Engine;
-use crate::table::{Row, Value};
+use crate::destination::dialect::ServerProfile;
+use crate::table::{SourceRow, SourceValue};
 
 /// Foreign keys are off because rows arrive table by table, and because their actions have already run in the source.
 const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, foreign_key_checks = 0,
@@ -25,21 +27,21 @@ const REQUIRES_KEY: &str =
 /// Warnings about deprecated syntax and about the binary log.
 const HARMLESS: [i64; 3] = [1287, 1592, 1681];
 
-pub(in crate::destination) struct MySql {
+pub(in crate::destination) struct MySqlSession {
     conn: Conn,
-    runtime: Runtime,
-    engine: Engine,
+    runtime: BlockingRuntime,
+    engine: ServerProfile,
     timeout: Duration,
     timeout_factor: u32,
     in_transaction: bool,
 }
 
-impl MySql {
+impl MySqlSession {
     pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
-        let runtime = Runtime::new()?;
+        let runtime = BlockingRuntime::new()?;
         let conn =
             runtime.wait(server.limits.connect, async { server.url.connect().await.map_err(|error| fault(&error)) })?;
-        let engine = Engine::new(MYSQL);
+        let engine = ServerProfile::new(MYSQL);
         let mut session =
             Self { conn, runtime, engine, timeout: server.limits.batch, timeout_factor: 1, in_transaction: false };
         session.query(SETTINGS)?;
@@ -63,7 +65,7 @@ impl MySql {
     }
 
     /// MySQL has one timeout for all silence, so it is shortened only while a transaction is open.
-    fn set_in_transaction(&mut self, in_transaction: bool) -> Result<(), Fault> {
+    fn set_in_transaction(&mut self, in_transaction: bool) -> Result<(), StepFault> {
         self.in_transaction = in_transaction;
         if self.engine.is_mariadb {
             return Ok(());
@@ -73,24 +75,24 @@ impl MySql {
     }
 }
 
-fn fault(error: &mysql_async::Error) -> Fault {
+fn fault(error: &mysql_async::Error) -> StepFault {
     errors::sort(error).into()
 }
 
-async fn rows(conn: &mut Conn, sql: &str) -> Result<Vec<Row>, Fault> {
+async fn rows(conn: &mut Conn, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
     let rows: Vec<mysql_async::Row> = conn.query(sql).await.map_err(|error| fault(&error))?;
     let field = |value| match value {
-        Some(mysql_async::Value::Bytes(bytes)) => Value::Text(bytes),
-        _ => Value::Null,
+        Some(mysql_async::Value::Bytes(bytes)) => SourceValue::Text(bytes),
+        _ => SourceValue::Null,
     };
     Ok(rows.into_iter().map(|row| row.unwrap_raw().into_iter().map(field).collect()).collect())
 }
 
-async fn execute(conn: &mut Conn, step: &Step) -> Result<(), Fault> {
+async fn execute(conn: &mut Conn, step: &TransactionStep) -> Result<(), StepFault> {
     rows(conn, &step.sql()).await?;
     match step {
-        Step::Guard { .. } if conn.affected_rows() != 1 => Err(Fault::Moved),
-        Step::Rows(_) if conn.get_warnings() > 0 => {
+        TransactionStep::Guard { .. } if conn.affected_rows() != 1 => Err(StepFault::Moved),
+        TransactionStep::Rows(_) if conn.get_warnings() > 0 => {
             match rows(conn, "SHOW WARNINGS").await?.iter().find(|row| !HARMLESS.contains(&integer(row, 1))) {
                 Some(row) => Err(Rejection::new(text(row, 1), text(row, 2)).into()),
                 None => Ok(()),
@@ -100,16 +102,16 @@ async fn execute(conn: &mut Conn, step: &Step) -> Result<(), Fault> {
     }
 }
 
-impl Session for MySql {
-    fn engine(&self) -> &Engine {
+impl TargetSession for MySqlSession {
+    fn engine(&self) -> &ServerProfile {
         &self.engine
     }
 
-    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+    fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
         self.runtime.wait(self.timeout, rows(&mut self.conn, sql))
     }
 
-    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
         if !self.in_transaction {
             self.set_in_transaction(true)?;
             self.query("START TRANSACTION")?;
@@ -129,7 +131,7 @@ impl Session for MySql {
         self.timeout_factor = factor;
     }
 
-    fn rollback(&mut self) -> Result<(), Fault> {
+    fn rollback(&mut self) -> Result<(), StepFault> {
         self.in_transaction = false;
         self.runtime.wait(super::WHOLE_TABLE, rows(&mut self.conn, "ROLLBACK"))?;
         self.set_in_transaction(false)

@@ -9,11 +9,11 @@ use std::time::Duration;
 use litepost_core::{Millis, Unavailable, UnavailableKind};
 use litepost_store::clock;
 
-use super::{Fault, Session, Step, unavailable};
+use super::{StepFault, TargetSession, TransactionStep, unavailable};
 use crate::Error;
-use crate::destination::Owner;
-use crate::destination::dialect::Engine;
-use crate::table::Row;
+use crate::destination::ReplicaOwner;
+use crate::destination::dialect::ServerProfile;
+use crate::table::SourceRow;
 
 const CONNECTIONS_MAX: usize = 6;
 const LONG_MAX: usize = 3;
@@ -22,18 +22,18 @@ const IDLE: Duration = Duration::from_secs(5);
 /// The longest wait of a query or small transaction for a connection.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-type Connect = dyn Fn() -> Result<Box<dyn Session>, Error> + Send + Sync;
+type ConnectFn = dyn Fn() -> Result<Box<dyn TargetSession>, Error> + Send + Sync;
 
-pub(in crate::destination) struct Pool {
-    connect: Box<Connect>,
-    state: Mutex<State>,
+pub(in crate::destination) struct SessionPool {
+    connect: Box<ConnectFn>,
+    state: Mutex<PoolState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct PoolState {
     /// With the time of their last use; the newest is last.
-    idle: Vec<(Box<dyn Session>, Millis)>,
+    idle: Vec<(Box<dyn TargetSession>, Millis)>,
     lent: usize,
     /// Those of the lent connections whose transaction is sent in parts.
     long: usize,
@@ -45,13 +45,12 @@ struct State {
     outage: Option<(Unavailable, bool)>,
 }
 
-/// The right to one connection.
-struct Permit {
-    pool: Arc<Pool>,
+struct ConnectionPermit {
+    pool: Arc<SessionPool>,
     is_long: bool,
 }
 
-impl Drop for Permit {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut state = self.pool.state();
         state.lent -= 1;
@@ -60,14 +59,14 @@ impl Drop for Permit {
     }
 }
 
-/// A lent connection. Dropping it closes the connection.
-struct Loan {
-    session: Box<dyn Session>,
-    permit: Permit,
+/// Dropping it closes the connection.
+struct BorrowedSession {
+    session: Box<dyn TargetSession>,
+    permit: ConnectionPermit,
     is_reused: bool,
 }
 
-impl Loan {
+impl BorrowedSession {
     fn give_back(self) {
         let mut state = self.permit.pool.state();
         state.idle.push((self.session, clock::mono()));
@@ -78,7 +77,7 @@ impl Loan {
     }
 }
 
-fn close_idle(pool: &Weak<Pool>) {
+fn close_idle(pool: &Weak<SessionPool>) {
     loop {
         let start = clock::mono();
         std::thread::sleep(IDLE);
@@ -92,21 +91,21 @@ fn close_idle(pool: &Weak<Pool>) {
     }
 }
 
-impl Pool {
-    pub(in crate::destination) fn new(connect: Box<Connect>) -> Arc<Self> {
+impl SessionPool {
+    pub(in crate::destination) fn new(connect: Box<ConnectFn>) -> Arc<Self> {
         Arc::new(Self { connect, state: Mutex::default(), changed: Condvar::new() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PoolState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A session that borrows its connections from this pool.
-    pub(in crate::destination) fn session(self: &Arc<Self>) -> Result<Box<dyn Session>, Error> {
+    pub(in crate::destination) fn session(self: &Arc<Self>) -> Result<Box<dyn TargetSession>, Error> {
         let loan = self.lend(false)?;
         let engine = loan.session.engine().clone();
         loan.give_back();
-        Ok(Box::new(Pooled { pool: Arc::clone(self), engine, timeout_factor: 1, transaction: None }))
+        Ok(Box::new(PooledSession { pool: Arc::clone(self), engine, timeout_factor: 1, transaction: None }))
     }
 
     /// Runs `work` once the long transactions have ended, or after `timeout`. New ones wait meanwhile.
@@ -119,8 +118,8 @@ impl Pool {
         result
     }
 
-    fn lend(self: &Arc<Self>, is_long: bool) -> Result<Loan, Error> {
-        let is_full = |state: &mut State| {
+    fn lend(self: &Arc<Self>, is_long: bool) -> Result<BorrowedSession, Error> {
+        let is_full = |state: &mut PoolState| {
             state.lent == CONNECTIONS_MAX || (is_long && (state.long == LONG_MAX || state.is_draining))
         };
         let timeout = if is_long { super::WHOLE_TABLE } else { WAIT_MAX };
@@ -133,12 +132,12 @@ impl Pool {
         state.long += usize::from(is_long);
         let idle = state.idle.pop().map(|(session, _)| session);
         drop(state);
-        let permit = Permit { pool: Arc::clone(self), is_long };
-        Ok(Loan { is_reused: idle.is_some(), session: idle.map_or_else(|| self.open(), Ok)?, permit })
+        let permit = ConnectionPermit { pool: Arc::clone(self), is_long };
+        Ok(BorrowedSession { is_reused: idle.is_some(), session: idle.map_or_else(|| self.open(), Ok)?, permit })
     }
 
     /// During an outage, only one source at a time waits for the server.
-    fn open(&self) -> Result<Box<dyn Session>, Error> {
+    fn open(&self) -> Result<Box<dyn TargetSession>, Error> {
         if let Some((trouble, is_probing)) = &mut self.state().outage
             && std::mem::replace(is_probing, true)
         {
@@ -151,28 +150,28 @@ impl Pool {
     }
 }
 
-struct Pooled {
-    pool: Arc<Pool>,
-    engine: Engine,
+struct PooledSession {
+    pool: Arc<SessionPool>,
+    engine: ServerProfile,
     timeout_factor: u32,
-    transaction: Option<Loan>,
+    transaction: Option<BorrowedSession>,
 }
 
-impl Pooled {
-    fn lend(&self, is_long: bool) -> Result<Loan, Fault> {
+impl PooledSession {
+    fn lend(&self, is_long: bool) -> Result<BorrowedSession, StepFault> {
         self.pool.lend(is_long).map_err(|error| match error {
-            Error::Target(trouble) => Fault::Unavailable(trouble),
+            Error::Target(trouble) => StepFault::Unavailable(trouble),
             other => unavailable(UnavailableKind::Denied, other.to_string()),
         })
     }
 
     /// Runs something that can be repeated. The server may have closed the idle connections, which is no outage.
-    fn ask<T>(&self, work: impl Fn(&mut dyn Session) -> Result<T, Fault>) -> Result<T, Fault> {
+    fn ask<T>(&self, work: impl Fn(&mut dyn TargetSession) -> Result<T, StepFault>) -> Result<T, StepFault> {
         let mut may_repeat = true;
         loop {
             let mut loan = self.lend(false)?;
             let result = work(loan.session.as_mut());
-            let Err(Fault::Unavailable(trouble)) = &result else {
+            let Err(StepFault::Unavailable(trouble)) = &result else {
                 loan.give_back();
                 return result;
             };
@@ -184,19 +183,19 @@ impl Pooled {
     }
 }
 
-impl Session for Pooled {
-    fn engine(&self) -> &Engine {
+impl TargetSession for PooledSession {
+    fn engine(&self) -> &ServerProfile {
         &self.engine
     }
 
-    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+    fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
         match &mut self.transaction {
             Some(loan) => loan.session.query(sql),
             None => self.ask(|session| session.query(sql)),
         }
     }
 
-    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
         let mut loan = self.transaction.take().map_or_else(|| self.lend(!commit), Ok)?;
         loan.session.set_timeout_factor(self.timeout_factor);
         let result = loan.session.run(steps, commit);
@@ -208,7 +207,7 @@ impl Session for Pooled {
         result
     }
 
-    fn rollback(&mut self) -> Result<(), Fault> {
+    fn rollback(&mut self) -> Result<(), StepFault> {
         let Some(mut loan) = self.transaction.take() else { return Ok(()) };
         loan.session.rollback().map(|()| loan.give_back())
     }
@@ -217,7 +216,7 @@ impl Session for Pooled {
         self.timeout_factor = factor;
     }
 
-    fn terminate_vanished(&mut self, owner: &Owner, token: i64) -> Result<(), Fault> {
+    fn terminate_vanished(&mut self, owner: &ReplicaOwner, token: i64) -> Result<(), StepFault> {
         self.ask(|session| session.terminate_vanished(owner, token))
     }
 }

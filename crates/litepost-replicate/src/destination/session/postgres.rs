@@ -11,12 +11,14 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::postgres::{Database, OpenConnection, errors, vanished};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::{Fault, MOVED, Runtime, Session, Step, WHOLE_TABLE, silence_limit, text, time_limit};
+use super::{
+    BlockingRuntime, MOVED, StepFault, TargetSession, TransactionStep, WHOLE_TABLE, silence_limit, text, time_limit,
+};
 use crate::Error;
-use crate::destination::batch::{Batch, Form};
-use crate::destination::dialect::Engine;
-use crate::destination::{Owner, refused, round_trip};
-use crate::table::{Row, Value};
+use crate::destination::batch::{RowBatch, RowListSyntax};
+use crate::destination::dialect::ServerProfile;
+use crate::destination::{ReplicaOwner, refused, round_trip};
+use crate::table::{SourceRow, SourceValue};
 
 /// The number of rows after which an answer is awaited.
 const PART_ROWS: usize = 1_000;
@@ -29,10 +31,10 @@ const WRITING: &str = "SET LOCAL lock_timeout = '20s';
 const FORMATS: &str = "SET LOCAL extra_float_digits = 3; SET LOCAL DateStyle = 'ISO'; SET LOCAL TimeZone = 'UTC';
     SET LOCAL bytea_output = 'hex';";
 
-pub(in crate::destination) struct Postgres {
+pub(in crate::destination) struct PostgresSession {
     client: Client,
-    runtime: Runtime,
-    engine: Engine,
+    runtime: BlockingRuntime,
+    engine: ServerProfile,
     timeout: Duration,
     timeout_factor: u32,
     /// Applies the URL's settings.
@@ -40,12 +42,12 @@ pub(in crate::destination) struct Postgres {
     in_transaction: bool,
 }
 
-impl Postgres {
+impl PostgresSession {
     pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
-        let runtime = Runtime::new()?;
+        let runtime = BlockingRuntime::new()?;
         let OpenConnection { client, settings, .. } =
-            runtime.wait(WHOLE_TABLE, async { server.connect().await.map_err(Fault::Unavailable) })?;
-        let engine = Engine::new(Dialect::Postgres);
+            runtime.wait(WHOLE_TABLE, async { server.connect().await.map_err(StepFault::Unavailable) })?;
+        let engine = ServerProfile::new(Dialect::Postgres);
         let set = |(name, value): &(String, String)| {
             ["SELECT pg_catalog.set_config(", &engine.text(name), ", ", &engine.text(value), ", true);"].concat()
         };
@@ -70,7 +72,7 @@ impl Postgres {
         Ok(session)
     }
 
-    async fn copy(&self, batch: &Batch) -> Result<(), tokio_postgres::Error> {
+    async fn copy(&self, batch: &RowBatch) -> Result<(), tokio_postgres::Error> {
         let mut sink = std::pin::pin!(self.client.copy_in::<_, Bytes>(batch.template.head.as_str()).await?);
         for chunk in batch.body.as_bytes().chunks(64 << 10) {
             sink.feed(Bytes::copy_from_slice(chunk)).await?;
@@ -78,17 +80,22 @@ impl Postgres {
         sink.finish().await.map(drop)
     }
 
-    async fn send(&self, mut script: String, steps: &[Step], commit: bool) -> Result<(), tokio_postgres::Error> {
+    async fn send(
+        &self,
+        mut script: String,
+        steps: &[TransactionStep],
+        commit: bool,
+    ) -> Result<(), tokio_postgres::Error> {
         for step in steps {
             match step {
-                Step::Rows(batch) if batch.template.form == Form::Copy => {
+                TransactionStep::Rows(batch) if batch.template.form == RowListSyntax::Copy => {
                     if !script.is_empty() {
                         self.client.batch_execute(&std::mem::take(&mut script)).await?;
                     }
                     self.copy(batch).await?;
                     continue;
                 }
-                Step::Guard { .. } => script.extend([
+                TransactionStep::Guard { .. } => script.extend([
                     "WITH moved AS (",
                     &step.sql(),
                     " RETURNING 1) SELECT (CASE count(*) WHEN 1 THEN '1' ELSE '",
@@ -106,11 +113,11 @@ impl Postgres {
     }
 }
 
-fn fault(error: &tokio_postgres::Error) -> Fault {
-    let mut fault = Fault::from(errors::sort(error));
-    if let (Fault::Rejected { message, context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
+fn fault(error: &tokio_postgres::Error) -> StepFault {
+    let mut fault = StepFault::from(errors::sort(error));
+    if let (StepFault::Rejected { message, context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
         if error.message().contains(MOVED) {
-            return Fault::Moved;
+            return StepFault::Moved;
         }
         if let Some((_, column)) = error.message().split_once(round_trip::ALTERED) {
             (*message, *context) = (round_trip::INEXACT.to_owned(), column.to_owned());
@@ -123,12 +130,12 @@ fn fault(error: &tokio_postgres::Error) -> Fault {
     fault
 }
 
-impl Session for Postgres {
-    fn engine(&self) -> &Engine {
+impl TargetSession for PostgresSession {
+    fn engine(&self) -> &ServerProfile {
         &self.engine
     }
 
-    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+    fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
         let script = format!("{}{FORMATS}{sql}", self.settings);
         let answer = async { self.client.simple_query(&script).await.map_err(|error| fault(&error)) };
         let mut rows = Vec::new();
@@ -136,8 +143,9 @@ impl Session for Postgres {
             match message {
                 SimpleQueryMessage::RowDescription(_) => rows.clear(),
                 SimpleQueryMessage::Row(row) => {
-                    let field =
-                        |at: usize| row.try_get(at).ok().flatten().map_or(Value::Null, |text| Value::Text(text.into()));
+                    let field = |at: usize| {
+                        row.try_get(at).ok().flatten().map_or(SourceValue::Null, |text| SourceValue::Text(text.into()))
+                    };
                     rows.push((0..row.len()).map(field).collect());
                 }
                 _ => {}
@@ -146,7 +154,7 @@ impl Session for Postgres {
         Ok(rows)
     }
 
-    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
         let mut script = if std::mem::replace(&mut self.in_transaction, true) {
             String::new()
         } else {
@@ -160,8 +168,8 @@ impl Session for Postgres {
         loop {
             // Each part has its own timeout, so that a slow server only has to make progress.
             let mut rows = 0;
-            let is_full = |step: &Step| {
-                rows += if let Step::Rows(batch) = step { batch.rows.len() } else { 0 };
+            let is_full = |step: &TransactionStep| {
+                rows += if let TransactionStep::Rows(batch) = step { batch.rows.len() } else { 0 };
                 rows >= PART_ROWS
             };
             let part;
@@ -181,14 +189,14 @@ impl Session for Postgres {
         self.timeout_factor = factor;
     }
 
-    fn terminate_vanished(&mut self, owner: &Owner, token: i64) -> Result<(), Fault> {
+    fn terminate_vanished(&mut self, owner: &ReplicaOwner, token: i64) -> Result<(), StepFault> {
         match self.query(&vanished::terminate(&owner.origin, &owner.destination, 0, token)) {
-            Ok(_) | Err(Fault::Rejected { .. }) => Ok(()),
+            Ok(_) | Err(StepFault::Rejected { .. }) => Ok(()),
             Err(fault) => Err(fault),
         }
     }
 
-    fn rollback(&mut self) -> Result<(), Fault> {
+    fn rollback(&mut self) -> Result<(), StepFault> {
         self.in_transaction = false;
         self.runtime
             .wait(self.timeout, async { self.client.batch_execute("ROLLBACK").await.map_err(|error| fault(&error)) })

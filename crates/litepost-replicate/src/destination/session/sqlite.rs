@@ -10,21 +10,21 @@ use litepost_sql::sqlite::{OpenedFiles, errors};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
-use super::{Fault, Session, Step, unavailable};
+use super::{StepFault, TargetSession, TransactionStep, unavailable};
 use crate::Error;
-use crate::destination::dialect::Engine;
+use crate::destination::dialect::ServerProfile;
 use crate::destination::refused;
-use crate::table::{Row, Value};
+use crate::table::{SourceRow, SourceValue};
 
-pub(in crate::destination) struct Sqlite {
+pub(in crate::destination) struct SqliteSession {
     path: PathBuf,
     /// `None` until the file exists. It is created by the first write.
     db: Option<Connection>,
     files: OpenedFiles,
-    engine: Engine,
+    engine: ServerProfile,
 }
 
-impl Sqlite {
+impl SqliteSession {
     pub(in crate::destination) fn open(path: &Path, source: &Path) -> Result<Self, Error> {
         let is_target = |suffix: &&str| {
             let other = litepost::location::beside(source, suffix);
@@ -38,11 +38,11 @@ impl Sqlite {
             path: path.to_owned(),
             db: None,
             files: OpenedFiles::new(path),
-            engine: Engine::new(Dialect::Sqlite),
+            engine: ServerProfile::new(Dialect::Sqlite),
         })
     }
 
-    fn db(&mut self) -> Result<&Connection, Fault> {
+    fn db(&mut self) -> Result<&Connection, StepFault> {
         let db = match self.db.take() {
             Some(db) => db,
             None => connect(&self.path).map_err(|error| {
@@ -51,7 +51,7 @@ impl Sqlite {
             })?,
         };
         let db = self.db.insert(db);
-        self.files.check(db).map_err(Fault::Unavailable)?;
+        self.files.check(db).map_err(StepFault::Unavailable)?;
         Ok(db)
     }
 }
@@ -70,38 +70,39 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 /// A value as SQLite stores it.
-pub(in crate::destination) fn stored(value: ValueRef<'_>) -> Value {
+pub(in crate::destination) fn stored(value: ValueRef<'_>) -> SourceValue {
     match value {
-        ValueRef::Null => Value::Null,
-        ValueRef::Integer(number) => Value::Integer(number),
-        ValueRef::Real(number) => Value::Real(number),
-        ValueRef::Text(bytes) => Value::Text(bytes.to_vec()),
-        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+        ValueRef::Null => SourceValue::Null,
+        ValueRef::Integer(number) => SourceValue::Integer(number),
+        ValueRef::Real(number) => SourceValue::Real(number),
+        ValueRef::Text(bytes) => SourceValue::Text(bytes.to_vec()),
+        ValueRef::Blob(bytes) => SourceValue::Blob(bytes.to_vec()),
     }
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "it is used with `map_err`")]
-fn fault(error: rusqlite::Error) -> Fault {
+fn fault(error: rusqlite::Error) -> StepFault {
     errors::classify(&error).into()
 }
 
-impl Session for Sqlite {
-    fn engine(&self) -> &Engine {
+impl TargetSession for SqliteSession {
+    fn engine(&self) -> &ServerProfile {
         &self.engine
     }
 
-    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+    fn query(&mut self, sql: &str) -> Result<Vec<SourceRow>, StepFault> {
         if self.db.is_none() && !self.path.exists() {
             return Ok(Vec::new());
         }
         let mut statement = self.db()?.prepare(sql).map_err(fault)?;
         let width = statement.column_count();
-        let rows = statement
-            .query_map([], |row| (0..width).map(|at| row.get_ref(at).map(stored)).collect::<rusqlite::Result<Row>>());
+        let rows = statement.query_map([], |row| {
+            (0..width).map(|at| row.get_ref(at).map(stored)).collect::<rusqlite::Result<SourceRow>>()
+        });
         rows.and_then(Iterator::collect).map_err(fault)
     }
 
-    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+    fn run(&mut self, steps: &[TransactionStep], commit: bool) -> Result<(), StepFault> {
         let db = self.db()?;
         if db.is_autocommit() {
             db.execute_batch("BEGIN IMMEDIATE").map_err(fault)?;
@@ -111,8 +112,8 @@ impl Session for Sqlite {
         }
         for step in steps {
             db.execute_batch(&step.sql()).map_err(fault)?;
-            if matches!(step, Step::Guard { .. }) && db.changes() != 1 {
-                return Err(Fault::Moved);
+            if matches!(step, TransactionStep::Guard { .. }) && db.changes() != 1 {
+                return Err(StepFault::Moved);
             }
         }
         if commit {
@@ -122,7 +123,7 @@ impl Session for Sqlite {
         self.db().map(drop)
     }
 
-    fn rollback(&mut self) -> Result<(), Fault> {
+    fn rollback(&mut self) -> Result<(), StepFault> {
         match &self.db {
             Some(db) if !db.is_autocommit() => db.execute_batch("ROLLBACK").map_err(fault),
             _ => Ok(()),

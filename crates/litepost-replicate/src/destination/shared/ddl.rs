@@ -13,12 +13,12 @@ use litepost_store::clock;
 use super::{CREATION_LOCK, SourceTag, copies};
 use crate::Error;
 use crate::destination::ddl::create;
-use crate::destination::dialect::Engine;
+use crate::destination::dialect::ServerProfile;
 use crate::destination::existing::POSTGRES_TYPE;
-use crate::destination::failure::Stop;
-use crate::destination::layout::{Change, Field, Layout, Layouts};
-use crate::destination::ledger::Record;
-use crate::destination::session::{Fault, Pool, Session, Step};
+use crate::destination::failure::OperationFailure;
+use crate::destination::layout::{ColumnChange, ColumnLayout, ReplicaLayout, TableLayout};
+use crate::destination::ledger::TableRecord;
+use crate::destination::session::{SessionPool, StepFault, TargetSession, TransactionStep};
 
 /// Between two attempts to alter a table that is in use.
 const PAUSE_MS: i64 = 2_000;
@@ -30,28 +30,28 @@ const ROUNDS_MAX: usize = 10;
 const DUPLICATE: [&str; 2] = ["42P07", "42701"];
 
 /// The statements that give a table the source's columns; none if it has them.
-pub(in crate::destination) fn statements(engine: &Engine, layout: &Layout) -> Vec<String> {
+pub(in crate::destination) fn statements(engine: &ServerProfile, layout: &TableLayout) -> Vec<String> {
     if layout.existing.is_none() {
         return create(engine, layout);
     }
-    let clause = |Field { name, sql_type, change, .. }: &Field| match change {
-        Change::None => None,
-        Change::Add => Some(format!("ADD COLUMN {} {sql_type}", engine.quote(name))),
-        Change::Retype => Some(format!("ALTER {} TYPE {sql_type} USING NULL", engine.quote(name))),
+    let clause = |ColumnLayout { name, sql_type, change, .. }: &ColumnLayout| match change {
+        ColumnChange::None => None,
+        ColumnChange::Add => Some(format!("ADD COLUMN {} {sql_type}", engine.quote(name))),
+        ColumnChange::Retype => Some(format!("ALTER {} TYPE {sql_type} USING NULL", engine.quote(name))),
     };
     let clauses: Vec<String> = layout.fields.iter().filter_map(clause).collect();
     Vec::from_iter((!clauses.is_empty()).then(|| format!("ALTER TABLE {} {}", layout.written, clauses.join(", "))))
 }
 
 /// The condition that no source has a value in a column.
-pub(super) fn is_unused(engine: &Engine, layout: &Layout, column: &str) -> String {
+pub(super) fn is_unused(engine: &ServerProfile, layout: &TableLayout, column: &str) -> String {
     format!("NOT EXISTS (SELECT FROM {} WHERE {} IS NOT NULL)", layout.written, engine.quote(column))
 }
 
-/// Keeps a table's definition until the transaction ends. Fails with [`Fault::Moved`] unless it has the planned types, because
+/// Keeps a table's definition until the transaction ends. Fails with [`StepFault::Moved`] unless it has the planned types, because
 /// the server would silently convert the values.
-pub(in crate::destination) fn hold(engine: &Engine, layout: &Layout) -> [Step; 2] {
-    let pair = |field: &Field| format!("({}, {})", engine.text(&field.name), engine.text(&field.sql_type));
+pub(in crate::destination) fn hold(engine: &ServerProfile, layout: &TableLayout) -> [TransactionStep; 2] {
+    let pair = |field: &ColumnLayout| format!("({}, {})", engine.text(&field.name), engine.text(&field.sql_type));
     let (pairs, table) = (layout.fields.iter().map(pair).collect::<Vec<_>>(), &layout.written);
     let has_types = format!(
         "(SELECT count(*) FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid WHERE a.attrelid = {}::regclass \
@@ -60,22 +60,22 @@ pub(in crate::destination) fn hold(engine: &Engine, layout: &Layout) -> [Step; 2
         pairs.join(", "),
         pairs.len()
     );
-    [Step::Sql(format!("LOCK TABLE {table} IN ROW EXCLUSIVE MODE")), Step::require(&has_types)]
+    [TransactionStep::Sql(format!("LOCK TABLE {table} IN ROW EXCLUSIVE MODE")), TransactionStep::require(&has_types)]
 }
 
-fn transaction(engine: &Engine, tag: &SourceTag, layout: &Layout) -> Vec<Step> {
+fn transaction(engine: &ServerProfile, tag: &SourceTag, layout: &TableLayout) -> Vec<TransactionStep> {
     let (name, table) = (&layout.name, &layout.written);
-    let statements = statements(engine, layout).into_iter().map(Step::Slow);
+    let statements = statements(engine, layout).into_iter().map(TransactionStep::Slow);
     if layout.existing.is_none() {
         // No file has this origin, so earlier releases leave the table alone too.
-        let record = Record {
+        let record = TableRecord {
             origin: "shared".into(),
             created: true,
             source_column: Some(tag.column.clone()),
-            ..Record::default()
+            ..TableRecord::default()
         };
         let records = [record.save(engine, name), copies::invalidate(engine, name, None)];
-        return [Step::Sql(CREATION_LOCK.into())].into_iter().chain(statements).chain(records).collect();
+        return [TransactionStep::Sql(CREATION_LOCK.into())].into_iter().chain(statements).chain(records).collect();
     }
     // The first lock blocks no source, and is awaited long enough for autovacuum to give way.
     let lock = format!(
@@ -83,20 +83,20 @@ fn transaction(engine: &Engine, tag: &SourceTag, layout: &Layout) -> Vec<Step> {
          SET LOCAL lock_timeout = '250ms'; LOCK TABLE {table}"
     );
     let checks = layout.fields.iter().filter_map(|field| match field.change {
-        Change::None => None,
-        Change::Add => Some(copies::invalidate(engine, name, Some(&field.name))),
-        Change::Retype => Some(Step::require(&is_unused(engine, layout, &field.name))),
+        ColumnChange::None => None,
+        ColumnChange::Add => Some(copies::invalidate(engine, name, Some(&field.name))),
+        ColumnChange::Retype => Some(TransactionStep::require(&is_unused(engine, layout, &field.name))),
     });
-    [Step::Sql(lock)].into_iter().chain(checks).chain(statements).collect()
+    [TransactionStep::Sql(lock)].into_iter().chain(checks).chain(statements).collect()
 }
 
 /// Returns false if the table is in use. If another process has changed it first, the caller finds that out by reading it again.
-fn attempt(session: &mut dyn Session, steps: &[Step]) -> Result<bool, Fault> {
+fn attempt(session: &mut dyn TargetSession, steps: &[TransactionStep]) -> Result<bool, StepFault> {
     let is_done = match session.run(steps, true) {
         Ok(()) => return Ok(true),
-        Err(Fault::Moved) => true,
-        Err(Fault::Rejected { code, .. }) if DUPLICATE.contains(&code.as_str()) => true,
-        Err(Fault::Unavailable(trouble)) if trouble.kind == UnavailableKind::Busy => false,
+        Err(StepFault::Moved) => true,
+        Err(StepFault::Rejected { code, .. }) if DUPLICATE.contains(&code.as_str()) => true,
+        Err(StepFault::Unavailable(trouble)) if trouble.kind == UnavailableKind::Busy => false,
         Err(fault) => return Err(fault),
     };
     session.rollback().map(|()| is_done)
@@ -109,28 +109,28 @@ fn in_use(table: &str) -> Error {
 }
 
 /// Lets one source of a process change tables at a time.
-pub(in crate::destination) struct Gate {
-    pool: Arc<Pool>,
+pub(in crate::destination) struct DdlGate {
+    pool: Arc<SessionPool>,
     /// When each table was last found in use, until it has been altered.
     busy: Mutex<HashMap<String, Millis>>,
 }
 
-impl Gate {
-    pub(in crate::destination) fn new(pool: Arc<Pool>) -> Self {
+impl DdlGate {
+    pub(in crate::destination) fn new(pool: Arc<SessionPool>) -> Self {
         Self { pool, busy: Mutex::default() }
     }
 
     /// Changes the tables until the layouts that `read` returns need no change, and returns those.
     pub(in crate::destination) fn apply(
         &self,
-        session: &mut dyn Session,
+        session: &mut dyn TargetSession,
         tag: &SourceTag,
-        read: impl Fn(&mut dyn Session) -> Result<Layouts, Error>,
-    ) -> Result<Layouts, Stop> {
+        read: impl Fn(&mut dyn TargetSession) -> Result<ReplicaLayout, Error>,
+    ) -> Result<ReplicaLayout, OperationFailure> {
         let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..ROUNDS_MAX {
             let layouts = read(session)?;
-            if !layouts.tables.values().any(Layout::needs_columns) {
+            if !layouts.tables.values().any(TableLayout::needs_columns) {
                 return Ok(layouts);
             }
             for layout in layouts.tables.values().filter(|layout| layout.needs_columns()) {
@@ -139,7 +139,7 @@ impl Gate {
                 if failed_at.is_some_and(|at| clock::mono().since(at) < PAUSE_MS) {
                     return Err(in_use(name).into());
                 }
-                let mut run = || attempt(session, &steps).map_err(|fault| Stop::from(fault).about(name));
+                let mut run = || attempt(session, &steps).map_err(|fault| OperationFailure::from(fault).about(name));
                 if !(run()? || (failed_at.is_none() && self.pool.between_long(COPIES_TIMEOUT, run)?)) {
                     busy.insert(name.clone(), clock::mono());
                     return Err(in_use(name).into());
@@ -147,6 +147,6 @@ impl Gate {
                 busy.remove(name);
             }
         }
-        Err(Fault::Moved.into())
+        Err(StepFault::Moved.into())
     }
 }

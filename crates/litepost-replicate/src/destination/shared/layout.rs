@@ -4,32 +4,32 @@
 
 use std::collections::BTreeMap;
 
-use super::names::{self, Binding};
+use super::names::{self, SourceNameStatus};
 use super::{SourceTag, copies, ddl};
 use crate::Error;
-use crate::destination::dialect::{Engine, digest};
-use crate::destination::existing::{self, Existing, MARKER};
-use crate::destination::layout::{self, Allowed, Change, Layout, Layouts, check_distinct};
-use crate::destination::ledger::Record;
-use crate::destination::session::{Session, flag, text};
+use crate::destination::dialect::{ServerProfile, digest};
+use crate::destination::existing::{self, ExistingTable, MARKER};
+use crate::destination::layout::{self, ColumnChange, LayoutOptions, ReplicaLayout, TableLayout, check_distinct};
+use crate::destination::ledger::TableRecord;
+use crate::destination::session::{TargetSession, flag, text};
 use crate::destination::type_map::TypeMap;
-use crate::destination::value::Kind;
-use crate::destination::{Owner, Schema, refused};
+use crate::destination::value::TypeKind;
+use crate::destination::{ReplicaOwner, ReplicaSchema, refused};
 
 pub(in crate::destination) fn read(
-    session: &mut dyn Session,
+    session: &mut dyn TargetSession,
     tag: &SourceTag,
-    owner: &Owner,
-    schema: &Schema,
-    allowed: &Allowed,
-) -> Result<Layouts, Error> {
+    owner: &ReplicaOwner,
+    schema: &ReplicaSchema,
+    allowed: &LayoutOptions,
+) -> Result<ReplicaLayout, Error> {
     let engine = session.engine().clone();
-    let is_installed = names::check(session, &tag.name, owner)? != Binding::NotInstalled;
+    let is_installed = names::check(session, &tag.name, owner)? != SourceNameStatus::NotInstalled;
     let copied = if is_installed { copies::read(session, tag)? } else { BTreeMap::new() };
     let names: Vec<&str> = schema.tables.iter().map(|table| engine.shorten(&table.name)).collect();
     check_distinct(&names, |one, other| one == other, "tables")?;
-    let is_own = |record: &Record| record.origin == owner.origin && record.epoch == Some(owner.epoch);
-    let is_of_other_replica = |record: &Record| {
+    let is_own = |record: &TableRecord| record.origin == owner.origin && record.epoch == Some(owner.epoch);
+    let is_of_other_replica = |record: &TableRecord| {
         is_own(record)
             && record.replica.as_ref() != Some(&owner.destination)
             && schema.table_sql(&record.source).is_some()
@@ -38,12 +38,12 @@ pub(in crate::destination) fn read(
     let gone: Vec<&str> = gone.map(|(name, _)| name.as_str()).collect();
     // In this order, a table that another source has just created is never seen without its record.
     let mut existing = existing::read(session, &[&names[..], &gone].concat())?;
-    let records = Record::read_all(session)?;
+    let records = TableRecord::read_all(session)?;
     for (name, table) in &existing {
         require_shared(tag, name, table, records.get(name))?;
         require_independent_rows(session, tag, name, table)?;
     }
-    let (map, mut layouts) = (TypeMap { engine: &engine, schema, previous: &|_, _| None }, Layouts::default());
+    let (map, mut layouts) = (TypeMap { engine: &engine, schema, previous: &|_, _| None }, ReplicaLayout::default());
     for (table, name) in schema.tables.iter().zip(names) {
         let mut layout = layout::start(&map, table, name, owner, existing.remove(name), None);
         layout.tag = Some(tag.clone());
@@ -62,20 +62,20 @@ pub(in crate::destination) fn read(
 }
 
 fn add_fields(
-    session: &mut dyn Session,
-    layout: &mut Layout,
+    session: &mut dyn TargetSession,
+    layout: &mut TableLayout,
     map: &TypeMap<'_>,
-    allowed: &Allowed,
+    allowed: &LayoutOptions,
 ) -> Result<(), Error> {
     for at in 0..layout.source.columns.len() {
         let (name, wanted) = (map.engine.column_name(&layout.source.columns[at].name), wanted_type(map, layout, at)?);
         let change = match layout.existing.as_ref().and_then(|existing| existing.column(map.engine, &name)) {
-            None => Change::Add,
+            None => ColumnChange::Add,
             Some(present) if needs_type(map, layout, at, &present.sql_type, &wanted) => {
                 let found = session.query(&format!("SELECT {}", ddl::is_unused(map.engine, layout, &name)))?;
-                if found.iter().any(|row| flag(row, 0)) { Change::Retype } else { Change::None }
+                if found.iter().any(|row| flag(row, 0)) { ColumnChange::Retype } else { ColumnChange::None }
             }
-            Some(_) => Change::None,
+            Some(_) => ColumnChange::None,
         };
         layout.record.types.insert(name.clone(), wanted);
         let mut field = layout::typed_field(layout, at, name, change, map, &allowed.time_zones)?;
@@ -93,28 +93,33 @@ fn add_fields(
 }
 
 /// The type for a new column. It has no length or precision, which migrations raise in one source after another.
-fn wanted_type(map: &TypeMap<'_>, layout: &Layout, at: usize) -> Result<String, Error> {
+fn wanted_type(map: &TypeMap<'_>, layout: &TableLayout, at: usize) -> Result<String, Error> {
     let chosen = map.choose(&layout.source, at)?;
-    Ok(match Kind::of(&chosen, map.engine) {
+    Ok(match TypeKind::of(&chosen, map.engine) {
         _ if layout.source.columns[at].target_type.is_some() => chosen,
-        Kind::Text { .. } => "text".to_owned(),
-        Kind::Decimal(_) => "numeric".to_owned(),
+        TypeKind::Text { .. } => "text".to_owned(),
+        TypeKind::Decimal(_) => "numeric".to_owned(),
         _ => chosen,
     })
 }
 
 /// Whether the user or this source's values ask for `wanted`. A source without values may have chosen `present`.
-fn needs_type(map: &TypeMap<'_>, layout: &Layout, at: usize, present: &str, wanted: &str) -> bool {
+fn needs_type(map: &TypeMap<'_>, layout: &TableLayout, at: usize, present: &str, wanted: &str) -> bool {
     let table = &layout.source;
     let fits = |sql_type: &str| {
         let codec = map.codec(table, at, sql_type);
         map.schema.samples(table, at).iter().all(|value| codec.encode(value).is_ok())
     };
-    Kind::of(present, map.engine) != Kind::of(wanted, map.engine)
+    TypeKind::of(present, map.engine) != TypeKind::of(wanted, map.engine)
         && (table.columns[at].target_type.is_some() || (!fits(present) && fits(wanted)))
 }
 
-fn require_shared(tag: &SourceTag, name: &str, table: &Existing, record: Option<&Record>) -> Result<(), Error> {
+fn require_shared(
+    tag: &SourceTag,
+    name: &str,
+    table: &ExistingTable,
+    record: Option<&TableRecord>,
+) -> Result<(), Error> {
     match record.and_then(|record| record.source_column.as_ref()) {
         Some(column) if *column == tag.column => require_marker(name, table),
         Some(column) => Err(refused(
@@ -128,7 +133,7 @@ fn require_shared(tag: &SourceTag, name: &str, table: &Existing, record: Option<
     }
 }
 
-pub(super) fn require_marker(name: &str, table: &Existing) -> Result<(), Error> {
+pub(super) fn require_marker(name: &str, table: &ExistingTable) -> Result<(), Error> {
     if table.has_marker {
         return Ok(());
     }
@@ -140,10 +145,10 @@ pub(super) fn require_marker(name: &str, table: &Existing) -> Result<(), Error> 
 
 /// Fails if one source's rows could change or exclude another's.
 fn require_independent_rows(
-    session: &mut dyn Session,
+    session: &mut dyn TargetSession,
     tag: &SourceTag,
     name: &str,
-    table: &Existing,
+    table: &ExistingTable,
 ) -> Result<(), Error> {
     if table.foreign_keys > 0 || table.diverts_writes {
         return Err(refused(
@@ -170,7 +175,7 @@ fn require_independent_rows(
     ))
 }
 
-fn require_columns(engine: &Engine, tag: &SourceTag, layout: &Layout) -> Result<(), Error> {
+fn require_columns(engine: &ServerProfile, tag: &SourceTag, layout: &TableLayout) -> Result<(), Error> {
     let (table, column) = (&layout.source.name, &tag.column);
     let names: Vec<&str> = layout.fields.iter().map(|field| field.name.as_str()).collect();
     check_distinct(&names, |one, other| one == other, &format!("columns of {table}"))?;
@@ -191,7 +196,7 @@ fn require_columns(engine: &Engine, tag: &SourceTag, layout: &Layout) -> Result<
     ))
 }
 
-fn conversion(engine: &Engine, layout: &Layout, column: &str, sql_type: &str) -> String {
+fn conversion(engine: &ServerProfile, layout: &TableLayout, column: &str, sql_type: &str) -> String {
     let (table, column) = (&layout.written, engine.quote(column));
     format!(
         "convert the column for all sources, in the target: ALTER TABLE {table} ALTER {column} TYPE {sql_type} USING {column}::{sql_type}"
@@ -199,13 +204,13 @@ fn conversion(engine: &Engine, layout: &Layout, column: &str, sql_type: &str) ->
 }
 
 /// The type that this source would give a column, if the column has another.
-fn other_type<'a>(engine: &Engine, layout: &'a Layout, field: &layout::Field) -> Option<&'a str> {
+fn other_type<'a>(engine: &ServerProfile, layout: &'a TableLayout, field: &layout::ColumnLayout) -> Option<&'a str> {
     let wanted = layout.record.types.get(&field.name)?;
-    (Kind::of(wanted, engine) != Kind::of(&field.sql_type, engine)).then_some(wanted)
+    (TypeKind::of(wanted, engine) != TypeKind::of(&field.sql_type, engine)).then_some(wanted)
 }
 
 /// A note for each chosen type that is not applied, because its column has values.
-pub(in crate::destination) fn unapplied_types(engine: &Engine, layouts: &Layouts) -> Vec<String> {
+pub(in crate::destination) fn unapplied_types(engine: &ServerProfile, layouts: &ReplicaLayout) -> Vec<String> {
     let mut notes = Vec::new();
     for layout in layouts.tables.values() {
         for (column, field) in layout.source.columns.iter().zip(&layout.fields) {
@@ -222,7 +227,7 @@ pub(in crate::destination) fn unapplied_types(engine: &Engine, layouts: &Layouts
 }
 
 /// Replaces the hint for an unfit value in a shared table, where `--type` converts no column.
-pub(in crate::destination) fn with_remedy(error: Error, engine: &Engine, layouts: &Layouts) -> Error {
+pub(in crate::destination) fn with_remedy(error: Error, engine: &ServerProfile, layouts: &ReplicaLayout) -> Error {
     let Error::Unfit { table, column, .. } = &error else { return error };
     let layout = layouts.tables.get(table).filter(|layout| layout.tag.is_some());
     let Some((layout, (_, field))) = layout.and_then(|layout| Some((layout, layout.find(column)?))) else {
@@ -233,10 +238,10 @@ pub(in crate::destination) fn with_remedy(error: Error, engine: &Engine, layouts
     let wanted = other_type(engine, layout, field);
     let hint = match field.codec.kind {
         _ if field.sql_type == "text" => "correct the row, or exclude the column".to_owned(),
-        Kind::Integer { .. } if wanted != Some("text") => {
+        TypeKind::Integer { .. } if wanted != Some("text") => {
             to("numeric") + "; if the value is not a number, use text instead"
         }
-        Kind::Date if wanted.is_none_or(|wanted| wanted.starts_with("timestamp")) => {
+        TypeKind::Date if wanted.is_none_or(|wanted| wanted.starts_with("timestamp")) => {
             to(wanted.unwrap_or("timestamp")) + "; if the value is not a time, use text instead"
         }
         _ => to("text"),

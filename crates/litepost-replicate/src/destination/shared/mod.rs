@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::dialect::Engine;
+use super::dialect::ServerProfile;
 
 /// Serialises the creation of tables, which fails in odd ways if two sessions try it at once.
 const CREATION_LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('litepost'), hashtext(current_schema()))";
@@ -33,7 +33,7 @@ impl SourceTag {
         if column.trim().is_empty() || column.len() > 63 || column.contains(char::is_control) {
             return Err("expected a column name of 1 to 63 bytes, such as \"tenant\"");
         }
-        let is_renamed = Engine::new(litepost_sql::dialect::Dialect::Postgres).column_name(column) != column;
+        let is_renamed = ServerProfile::new(litepost_sql::dialect::Dialect::Postgres).column_name(column) != column;
         if is_renamed || column == crate::table::ROWID_COLUMN { Err("this column name is reserved") } else { Ok(()) }
     }
 
@@ -46,19 +46,19 @@ impl SourceTag {
     }
 
     /// The condition that selects the source's rows.
-    pub(super) fn filter(&self, engine: &Engine) -> String {
+    pub(super) fn filter(&self, engine: &ServerProfile) -> String {
         format!("{} = {}", engine.quote(&self.column), engine.text(&self.name))
     }
 
     /// The statement that deletes the source's rows from a table.
-    pub(super) fn clear(&self, engine: &Engine, table: &str) -> String {
+    pub(super) fn clear(&self, engine: &ServerProfile, table: &str) -> String {
         format!("DELETE FROM {} WHERE {}", engine.table(table), self.filter(engine))
     }
 }
 
 /// What a replica needs in order to write shared tables.
 #[derive(Clone)]
-pub(super) struct Sharing {
+pub(super) struct SharedTableAccess {
     pub(super) tag: SourceTag,
-    pub(super) ddl: Arc<ddl::Gate>,
+    pub(super) ddl: Arc<ddl::DdlGate>,
 }

@@ -8,10 +8,10 @@ use serde::Serialize;
 
 use super::{CREATION_LOCK, SourceTag, copies};
 use crate::Error;
-use crate::destination::dialect::Engine;
-use crate::destination::ledger::{Ledger, Record};
-use crate::destination::session::{Fault, Session, Step, flag, integer, text};
-use crate::destination::{Owner, existing, refused};
+use crate::destination::dialect::ServerProfile;
+use crate::destination::ledger::{ReplicaLedgerSql, TableRecord};
+use crate::destination::session::{StepFault, TargetSession, TransactionStep, flag, integer, text};
+use crate::destination::{ReplicaOwner, existing, refused};
 
 const NAMES: &str = "litepost_target_source";
 
@@ -36,34 +36,34 @@ pub struct KnownSource {
 
 /// How a name relates to a file that may use it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Binding {
+pub(super) enum SourceNameStatus {
     /// The target has no shared tables yet.
     NotInstalled,
     Available,
     Own,
 }
 
-fn is_installed(session: &mut dyn Session) -> Result<bool, Fault> {
+fn is_installed(session: &mut dyn TargetSession) -> Result<bool, StepFault> {
     let table = session.engine().text(&session.engine().table(NAMES));
     Ok(session.query(&format!("SELECT to_regclass({table}) IS NOT NULL"))?.iter().any(|row| flag(row, 0)))
 }
 
-fn install(session: &mut dyn Session) -> Result<(), Fault> {
-    let mut steps = vec![Step::Sql(CREATION_LOCK.into())];
+fn install(session: &mut dyn TargetSession) -> Result<(), StepFault> {
+    let mut steps = vec![TransactionStep::Sql(CREATION_LOCK.into())];
     // Repeating the definitions would lock tables that another source already uses.
-    steps.push(Step::require(&format!(
+    steps.push(TransactionStep::require(&format!(
         "NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = current_schema() AND tablename = '{NAMES}')"
     )));
-    steps.extend(Ledger::definitions(session.engine()));
-    steps.extend([DEFINITION, copies::DEFINITION, VIEW].map(|sql| Step::Sql(sql.into())));
+    steps.extend(ReplicaLedgerSql::definitions(session.engine()));
+    steps.extend([DEFINITION, copies::DEFINITION, VIEW].map(|sql| TransactionStep::Sql(sql.into())));
     match session.run(&steps, true) {
-        Err(Fault::Moved) => session.rollback(),
+        Err(StepFault::Moved) => session.rollback(),
         result => result,
     }
 }
 
 /// The condition under which `owner` may have the name in the row `s`.
-fn may_bind(engine: &Engine, owner: &Owner) -> String {
+fn may_bind(engine: &ServerProfile, owner: &ReplicaOwner) -> String {
     let (origin, epoch) = (engine.text(&owner.origin), owner.epoch);
     format!(
         "CASE WHEN s.origin IS NULL THEN {origin} <> ALL (s.former) ELSE s.origin = {origin} AND s.epoch <= {epoch} END"
@@ -71,18 +71,26 @@ fn may_bind(engine: &Engine, owner: &Owner) -> String {
 }
 
 /// Fails if the file may not use the name. Changes nothing.
-pub(super) fn check(session: &mut dyn Session, name: &str, owner: &Owner) -> Result<Binding, Error> {
+pub(super) fn check(
+    session: &mut dyn TargetSession,
+    name: &str,
+    owner: &ReplicaOwner,
+) -> Result<SourceNameStatus, Error> {
     if !is_installed(session)? {
-        return Ok(Binding::NotInstalled);
+        return Ok(SourceNameStatus::NotInstalled);
     }
     let engine = session.engine();
     let sql =
         format!("SELECT origin, epoch, {} FROM {NAMES} s WHERE name = {}", may_bind(engine, owner), engine.text(name));
-    let Some(row) = session.query(&sql)?.pop() else { return Ok(Binding::Available) };
+    let Some(row) = session.query(&sql)?.pop() else { return Ok(SourceNameStatus::Available) };
     let (origin, take_over) =
         (text(&row, 0), format!("add --source={} --take-over to the replicate command, once", quoted(name)));
     if flag(&row, 2) {
-        Ok(if origin == owner.origin && integer(&row, 1) == owner.epoch { Binding::Own } else { Binding::Available })
+        Ok(if origin == owner.origin && integer(&row, 1) == owner.epoch {
+            SourceNameStatus::Own
+        } else {
+            SourceNameStatus::Available
+        })
     } else if origin.is_empty() {
         Err(refused(
             format!("the source {name} was removed from the target"),
@@ -97,43 +105,51 @@ pub(super) fn check(session: &mut dyn Session, name: &str, owner: &Owner) -> Res
 }
 
 /// Gives the name to `owner` if it is new or `condition` holds.
-fn assign(engine: &Engine, name: &str, owner: &Owner, condition: &str) -> Step {
+fn assign(engine: &ServerProfile, name: &str, owner: &ReplicaOwner, condition: &str) -> TransactionStep {
     let (name, origin, epoch) = (engine.text(name), engine.text(&owner.origin), owner.epoch);
-    Step::Sql(format!(
+    TransactionStep::Sql(format!(
         "INSERT INTO {NAMES} AS s (name, origin, epoch) VALUES ({name}, {origin}, {epoch}) \
          ON CONFLICT (name) DO UPDATE SET origin = {origin}, epoch = {epoch} WHERE {condition}"
     ))
 }
 
 /// Gives the name to the file, or fails if it may not have it.
-pub(in crate::destination) fn bind(session: &mut dyn Session, name: &str, owner: &Owner) -> Result<(), Error> {
+pub(in crate::destination) fn bind(
+    session: &mut dyn TargetSession,
+    name: &str,
+    owner: &ReplicaOwner,
+) -> Result<(), Error> {
     match check(session, name, owner)? {
-        Binding::Own => return Ok(()),
-        Binding::NotInstalled => install(session)?,
-        Binding::Available => {}
+        SourceNameStatus::Own => return Ok(()),
+        SourceNameStatus::NotInstalled => install(session)?,
+        SourceNameStatus::Available => {}
     }
     let step = assign(session.engine(), name, owner, &may_bind(session.engine(), owner));
     session.run(&[step], true)?;
     check(session, name, owner).map(drop)
 }
 
-/// Locks the name until the transaction ends. Fails with [`Fault::Moved`] unless the file still has it.
-pub(in crate::destination) fn hold(engine: &Engine, name: &str, owner: &Owner) -> Step {
+/// Locks the name until the transaction ends. Fails with [`StepFault::Moved`] unless the file still has it.
+pub(in crate::destination) fn hold(engine: &ServerProfile, name: &str, owner: &ReplicaOwner) -> TransactionStep {
     let filter =
         format!("name = {} AND origin = {} AND epoch = {}", engine.text(name), engine.text(&owner.origin), owner.epoch);
-    Step::Guard { table: NAMES, set: "last_commit = now()".into(), filter }
+    TransactionStep::Guard { table: NAMES, set: "last_commit = now()".into(), filter }
 }
 
 /// Takes the name from its file, and forgets that file's position. The locks are taken in the order of a source's transaction.
-fn release(engine: &Engine, name: &str) -> Vec<Step> {
+fn release(engine: &ServerProfile, name: &str) -> Vec<TransactionStep> {
     let name = engine.text(name);
-    let [position, state] = Ledger::forget(&format!("(SELECT origin FROM {NAMES} WHERE name = {name})"));
+    let [position, state] = ReplicaLedgerSql::forget(&format!("(SELECT origin FROM {NAMES} WHERE name = {name})"));
     let set = "origin = NULL, former = array_remove(former || origin, NULL), last_commit = NULL";
-    vec![position, state, Step::Sql(format!("UPDATE {NAMES} SET {set} WHERE name = {name}"))]
+    vec![position, state, TransactionStep::Sql(format!("UPDATE {NAMES} SET {set} WHERE name = {name}"))]
 }
 
 /// Gives the name to the file in any case. Returns whether [`bind`] would have refused that.
-pub(in crate::destination) fn take_over(session: &mut dyn Session, name: &str, owner: &Owner) -> Result<bool, Error> {
+pub(in crate::destination) fn take_over(
+    session: &mut dyn TargetSession,
+    name: &str,
+    owner: &ReplicaOwner,
+) -> Result<bool, Error> {
     match bind(session, name, owner) {
         Err(Error::Refused { .. }) => {}
         bound => return bound.map(|()| false),
@@ -145,11 +161,11 @@ pub(in crate::destination) fn take_over(session: &mut dyn Session, name: &str, o
 }
 
 /// Fences a source and deletes its rows, in one transaction.
-pub(in crate::destination) fn remove(session: &mut dyn Session, name: &str) -> Result<(), Error> {
+pub(in crate::destination) fn remove(session: &mut dyn TargetSession, name: &str) -> Result<(), Error> {
     let engine = session.engine().clone();
     session.run(&release(&engine, name), false)?;
     // Only now can the source fill no further table.
-    let records = Record::read_all(session)?;
+    let records = TableRecord::read_all(session)?;
     let tables = existing::read(session, &records.keys().map(String::as_str).collect::<Vec<_>>())?;
     let mut steps = Vec::new();
     for (table, record) in records {
@@ -157,15 +173,15 @@ pub(in crate::destination) fn remove(session: &mut dyn Session, name: &str) -> R
         let tag = SourceTag { column, name: name.to_owned() };
         if let Some(existing) = tables.get(&table) {
             super::layout::require_marker(&table, existing)?;
-            steps.push(Step::Slow(tag.clear(&engine, &table)));
+            steps.push(TransactionStep::Slow(tag.clear(&engine, &table)));
         }
-        steps.push(Step::Sql(copies::forget(&engine, &tag, &table)));
+        steps.push(TransactionStep::Sql(copies::forget(&engine, &tag, &table)));
     }
     Ok(session.run(&steps, true)?)
 }
 
 /// The sources that have not been removed, by name.
-pub(in crate::destination) fn list(session: &mut dyn Session) -> Result<Vec<KnownSource>, Error> {
+pub(in crate::destination) fn list(session: &mut dyn TargetSession) -> Result<Vec<KnownSource>, Error> {
     let sql = format!(
         "SELECT name, last_commit IS NOT NULL, (extract(epoch FROM now() - last_commit) * 1000)::bigint \
          FROM {NAMES} WHERE origin IS NOT NULL ORDER BY name"

@@ -4,29 +4,28 @@ use std::fmt::Write as _;
 
 use serde_json::value::RawValue;
 
-use super::{Cell, Codec, Kind, Misfit, spelling};
-use crate::table::Value;
+use super::{ColumnCodec, ConversionError, TargetValue, TypeKind, spelling};
+use crate::table::SourceValue;
 
 const NOT_AN_ARRAY: &str = "the value is neither a JSON array nor an array literal";
 /// PostgreSQL's limit.
 const DIMENSIONS_MAX: usize = 6;
 
-/// A literal that is being written.
 #[derive(Default)]
-struct Literal {
+struct ArrayLiteralWriter {
     text: String,
     /// The same with an `x` for each element.
     outline: String,
 }
 
-impl Literal {
+impl ArrayLiteralWriter {
     fn push(&mut self, punctuation: char) {
         self.text.push(punctuation);
         self.outline.push(punctuation);
     }
 
     /// The server refuses most irregular arrays, and some versions reshape the others.
-    fn finish(self) -> Result<String, Misfit> {
+    fn finish(self) -> Result<String, ConversionError> {
         if self.outline == "{}" || dimensions(&self.outline, 0).is_some_and(|(_, rest)| rest.is_empty()) {
             return Ok(self.text);
         }
@@ -51,12 +50,12 @@ fn dimensions(outline: &str, depth: usize) -> Option<(Vec<usize>, &str)> {
 }
 
 /// The literal for `text`. Equal arrays get the same literal.
-pub(super) fn literal(text: &str, element: &Codec) -> Result<String, Misfit> {
-    let mut out = Literal::default();
+pub(super) fn literal(text: &str, element: &ColumnCodec) -> Result<String, ConversionError> {
+    let mut out = ArrayLiteralWriter::default();
     if text.starts_with('{') {
         let read = |item: String| match item.strip_prefix(r"\x").and_then(|digits| hex::decode(digits).ok()) {
-            Some(bytes) if matches!(element.kind, Kind::Bytes { .. }) => Value::Blob(bytes),
-            _ => Value::Text(item.into()),
+            Some(bytes) if matches!(element.kind, TypeKind::Bytes { .. }) => SourceValue::Blob(bytes),
+            _ => SourceValue::Text(item.into()),
         };
         from_literal(text, element, &read, &mut out)?;
     } else {
@@ -66,13 +65,18 @@ pub(super) fn literal(text: &str, element: &Codec) -> Result<String, Misfit> {
 }
 
 /// The same for a literal that PostgreSQL has written, whose elements are already rounded and have its time zone offsets.
-pub(super) fn stored(text: &str, element: &Codec) -> Option<String> {
-    let (mut out, element) = (Literal::default(), &Codec { zone: None, ..element.clone() });
-    from_literal(text, element, &|item| element.read(Value::Text(item.into())), &mut out).ok()?;
+pub(super) fn stored(text: &str, element: &ColumnCodec) -> Option<String> {
+    let (mut out, element) = (ArrayLiteralWriter::default(), &ColumnCodec { zone: None, ..element.clone() });
+    from_literal(text, element, &|item| element.read(SourceValue::Text(item.into())), &mut out).ok()?;
     Some(out.text)
 }
 
-fn from_json(text: &str, element: &Codec, depth: usize, out: &mut Literal) -> Result<(), Misfit> {
+fn from_json(
+    text: &str,
+    element: &ColumnCodec,
+    depth: usize,
+    out: &mut ArrayLiteralWriter,
+) -> Result<(), ConversionError> {
     let items: Vec<&RawValue> = serde_json::from_str(text).map_err(|_| NOT_AN_ARRAY)?;
     out.push('{');
     for (at, item) in items.iter().map(|item| item.get()).enumerate() {
@@ -80,15 +84,15 @@ fn from_json(text: &str, element: &Codec, depth: usize, out: &mut Literal) -> Re
             out.push(',');
         }
         let value = match item.as_bytes().first() {
-            Some(b'n') => Value::Null,
-            _ if matches!(element.kind, Kind::Json { .. }) => Value::Text(item.into()),
+            Some(b'n') => SourceValue::Null,
+            _ if matches!(element.kind, TypeKind::Json { .. }) => SourceValue::Text(item.into()),
             Some(b'[') if depth < DIMENSIONS_MAX => {
                 from_json(item, element, depth + 1, out)?;
                 continue;
             }
             Some(b'[' | b'{') => return Err("an element of the array is not a single value".into()),
-            Some(b'"') => Value::Text(serde_json::from_str::<String>(item).map_err(|_| NOT_AN_ARRAY)?.into()),
-            _ => Value::Text(item.into()),
+            Some(b'"') => SourceValue::Text(serde_json::from_str::<String>(item).map_err(|_| NOT_AN_ARRAY)?.into()),
+            _ => SourceValue::Text(item.into()),
         };
         write_element(&value, element, out)?;
     }
@@ -96,7 +100,12 @@ fn from_json(text: &str, element: &Codec, depth: usize, out: &mut Literal) -> Re
     Ok(())
 }
 
-fn from_literal(text: &str, element: &Codec, read: &dyn Fn(String) -> Value, out: &mut Literal) -> Result<(), Misfit> {
+fn from_literal(
+    text: &str,
+    element: &ColumnCodec,
+    read: &dyn Fn(String) -> SourceValue,
+    out: &mut ArrayLiteralWriter,
+) -> Result<(), ConversionError> {
     let mut chars = text.chars().peekable();
     while let Some(first) = chars.next() {
         let mut item = String::new();
@@ -118,7 +127,7 @@ fn from_literal(text: &str, element: &Codec, read: &dyn Fn(String) -> Value, out
                 item.extend(std::iter::from_fn(|| chars.next_if(|next| !matches!(next, '}' | ','))));
                 let value = match item.trim_ascii_end() {
                     item if item.contains(['\\', '"', '{']) => return Err(NOT_AN_ARRAY.into()),
-                    item if item.eq_ignore_ascii_case("null") => Value::Null,
+                    item if item.eq_ignore_ascii_case("null") => SourceValue::Null,
                     item => read(item.to_owned()),
                 };
                 write_element(&value, element, out)?;
@@ -128,20 +137,24 @@ fn from_literal(text: &str, element: &Codec, read: &dyn Fn(String) -> Value, out
     Ok(())
 }
 
-fn write_element(value: &Value, element: &Codec, out: &mut Literal) -> Result<(), Misfit> {
+fn write_element(
+    value: &SourceValue,
+    element: &ColumnCodec,
+    out: &mut ArrayLiteralWriter,
+) -> Result<(), ConversionError> {
     out.outline.push('x');
     let out = &mut out.text;
     let _ = match element.convert(value).map_err(|reason| format!("in the array, {reason}"))? {
-        Cell::Null => out.write_str("NULL"),
-        Cell::Integer(number) => write!(out, "{number}"),
-        Cell::Real(number) => write!(out, "{number:?}"),
-        Cell::Decimal(digits) => out.write_str(&digits),
-        Cell::Text(text) => {
-            let is_binary = element.kind == Kind::Json { binary: true };
+        TargetValue::Null => out.write_str("NULL"),
+        TargetValue::Integer(number) => write!(out, "{number}"),
+        TargetValue::Real(number) => write!(out, "{number:?}"),
+        TargetValue::Decimal(digits) => out.write_str(&digits),
+        TargetValue::Text(text) => {
+            let is_binary = element.kind == TypeKind::Json { binary: true };
             let text = if is_binary { spelling::json(&text, true)?.into() } else { text };
             write!(out, "\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""))
         }
-        Cell::Bytes(bytes) | Cell::InvalidText(bytes) => write!(out, r#""\\x{}""#, hex::encode(bytes)),
+        TargetValue::Bytes(bytes) | TargetValue::InvalidText(bytes) => write!(out, r#""\\x{}""#, hex::encode(bytes)),
     };
     Ok(())
 }

@@ -1,12 +1,12 @@
 //! Maps the keys of a source column to those of its target column, one to one.
 //!
 //! A UUID or a time has many spellings, which are different keys in SQLite and the same key in the target. A key column
-//! therefore accepts one spelling only: the one that [`Codec::decode`] returns.
+//! therefore accepts one spelling only: the one that [`ColumnCodec::decode`] returns.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Affinity, Cell, Codec, Kind, Misfit, Unit};
-use crate::table::Value;
+use super::{Affinity, ColumnCodec, ConversionError, TargetValue, TimeUnit, TypeKind};
+use crate::table::SourceValue;
 
 /// How a source spells its keys, if not as the target does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,16 +24,18 @@ pub(in crate::destination) enum KeyForm {
         digits: Option<usize>,
         suffix: String,
     },
-    Epoch(Unit),
+    Epoch(TimeUnit),
 }
 
 impl KeyForm {
     /// The source's spelling of the target's `text`.
-    fn spell(&self, text: &str, kind: Kind) -> Option<Value> {
+    fn spell(&self, text: &str, kind: TypeKind) -> Option<SourceValue> {
         let spelled = match self {
-            Self::Blob if kind == Kind::Uuid => return hex::decode(text.replace('-', "")).ok().map(Value::Blob),
-            Self::Blob => return Some(Value::Blob(text.into())),
-            Self::Epoch(unit) => return unit.count(text).map(Value::Integer),
+            Self::Blob if kind == TypeKind::Uuid => {
+                return hex::decode(text.replace('-', "")).ok().map(SourceValue::Blob);
+            }
+            Self::Blob => return Some(SourceValue::Blob(text.into())),
+            Self::Epoch(unit) => return unit.count(text).map(SourceValue::Integer),
             Self::Uuid { hyphens, upper } => {
                 let uuid = super::spelling::uuid(text)?;
                 let uuid = if *hyphens { uuid } else { uuid.replace('-', "") };
@@ -47,13 +49,13 @@ impl KeyForm {
                 format!("{}{point}{fraction}{suffix}", whole.replace(' ', &separator.to_string()))
             }
         };
-        Some(Value::Text(spelled.into()))
+        Some(SourceValue::Text(spelled.into()))
     }
 }
 
-impl Codec {
+impl ColumnCodec {
     /// Selects the first form that all `samples` have, starting with the `recorded` one.
-    pub(in crate::destination) fn choose_form(&mut self, recorded: Option<&KeyForm>, samples: &[Value]) {
+    pub(in crate::destination) fn choose_form(&mut self, recorded: Option<&KeyForm>, samples: &[SourceValue]) {
         let others = samples.first().map(|sample| self.forms_of(sample)).unwrap_or_default();
         for form in [recorded.cloned(), None].into_iter().chain(others.into_iter().map(Some)) {
             self.form = form;
@@ -65,16 +67,16 @@ impl Codec {
     }
 
     #[allow(clippy::cast_precision_loss, reason = "only the magnitude matters")]
-    fn forms_of(&self, sample: &Value) -> Vec<KeyForm> {
+    fn forms_of(&self, sample: &SourceValue) -> Vec<KeyForm> {
         match (sample, self.kind) {
-            (Value::Blob(_), Kind::Uuid | Kind::Text { .. }) => vec![KeyForm::Blob],
-            (Value::Text(_), Kind::Uuid) => [(true, false), (false, false), (true, true), (false, true)]
+            (SourceValue::Blob(_), TypeKind::Uuid | TypeKind::Text { .. }) => vec![KeyForm::Blob],
+            (SourceValue::Text(_), TypeKind::Uuid) => [(true, false), (false, false), (true, true), (false, true)]
                 .map(|(hyphens, upper)| KeyForm::Uuid { hyphens, upper })
                 .into(),
-            (Value::Integer(number), Kind::Timestamp { .. } | Kind::Date) => {
-                Vec::from_iter(self.unit.or_else(|| Unit::detect(*number as f64)).map(KeyForm::Epoch))
+            (SourceValue::Integer(number), TypeKind::Timestamp { .. } | TypeKind::Date) => {
+                Vec::from_iter(self.unit.or_else(|| TimeUnit::detect(*number as f64)).map(KeyForm::Epoch))
             }
-            (Value::Text(bytes), Kind::Timestamp { .. } | Kind::Time(_)) => {
+            (SourceValue::Text(bytes), TypeKind::Timestamp { .. } | TypeKind::Time(_)) => {
                 let text = String::from_utf8_lossy(bytes);
                 let separator = if text.get(10..11) == Some("T") { 'T' } else { ' ' };
                 let rest = text.find(':').and_then(|colon| text.get(colon + 6..)).unwrap_or_default();
@@ -86,45 +88,48 @@ impl Codec {
         }
     }
 
-    pub(super) fn check_key(&self, value: &Value, cell: &Cell<'_>) -> Result<(), Misfit> {
+    pub(super) fn check_key(&self, value: &SourceValue, cell: &TargetValue<'_>) -> Result<(), ConversionError> {
         let written = match (value, cell, self.kind) {
-            (Value::Null, ..) => return Err("a primary key cannot be NULL in the target".into()),
-            (_, Cell::Text(text), _) if self.pads_keys && text.ends_with(' ') => {
+            (SourceValue::Null, ..) => return Err("a primary key cannot be NULL in the target".into()),
+            (_, TargetValue::Text(text), _) if self.pads_keys && text.ends_with(' ') => {
                 return Err("the key ends in a space, which the column's collation ignores".into());
             }
-            (_, Cell::Text(text), _) if self.form.is_some() => Some(text.as_ref()),
-            (Value::Blob(_), _, Kind::Bytes { .. }) if self.source == Affinity::Text => None,
-            (Value::Blob(_), _, Kind::Text { .. }) | (Value::Text(_) | Value::Real(_), _, Kind::Interval) => None,
-            (_, _, Kind::Interval) if self.unit.is_some() => None,
-            (_, _, Kind::Native(_) | Kind::Text { .. } | Kind::Bytes { .. } | Kind::Interval) => return Ok(()),
-            (Value::Text(_), Cell::Decimal(text), _) => Some(text.as_str()),
-            (_, Cell::Text(text), _) => Some(text.as_ref()),
+            (_, TargetValue::Text(text), _) if self.form.is_some() => Some(text.as_ref()),
+            (SourceValue::Blob(_), _, TypeKind::Bytes { .. }) if self.source == Affinity::Text => None,
+            (SourceValue::Blob(_), _, TypeKind::Text { .. })
+            | (SourceValue::Text(_) | SourceValue::Real(_), _, TypeKind::Interval) => None,
+            (_, _, TypeKind::Interval) if self.unit.is_some() => None,
+            (_, _, TypeKind::Native(_) | TypeKind::Text { .. } | TypeKind::Bytes { .. } | TypeKind::Interval) => {
+                return Ok(());
+            }
+            (SourceValue::Text(_), TargetValue::Decimal(text), _) => Some(text.as_str()),
+            (_, TargetValue::Text(text), _) => Some(text.as_ref()),
             _ => return Ok(()),
         };
-        if written.is_some_and(|text| self.decode(Value::Text(text.into())) == *value) {
+        if written.is_some_and(|text| self.decode(SourceValue::Text(text.into())) == *value) {
             return Ok(());
         }
         Err("the key is not in the column's standard form, so it could collide with another key".into())
     }
 
     /// The source's key for one that was read from the target.
-    pub(in crate::destination) fn decode(&self, stored: Value) -> Value {
+    pub(in crate::destination) fn decode(&self, stored: SourceValue) -> SourceValue {
         let mut value = self.read(stored);
         let is_local =
             self.form.as_ref().is_none_or(|form| matches!(form, KeyForm::Time { suffix, .. } if suffix.is_empty()));
-        if let (Value::Text(utc), Some(zone), true) = (&value, &self.zone, is_local)
+        if let (SourceValue::Text(utc), Some(zone), true) = (&value, &self.zone, is_local)
             && let Some(local) = super::time::in_zone(&String::from_utf8_lossy(utc), zone)
         {
-            value = Value::Text(local.into());
+            value = SourceValue::Text(local.into());
         }
         let spelled = match (&value, &self.form, self.source) {
-            _ if matches!(self.kind, Kind::Native(_)) => None,
-            (Value::Text(bytes), Some(form), _) => form.spell(&String::from_utf8_lossy(bytes), self.kind),
+            _ if matches!(self.kind, TypeKind::Native(_)) => None,
+            (SourceValue::Text(bytes), Some(form), _) => form.spell(&String::from_utf8_lossy(bytes), self.kind),
             // The column's affinity has converted such keys in the source.
-            (Value::Integer(number), _, Affinity::Text) => Some(Value::Text(number.to_string().into())),
-            (Value::Text(bytes), _, Affinity::Integer | Affinity::Numeric) => {
+            (SourceValue::Integer(number), _, Affinity::Text) => Some(SourceValue::Text(number.to_string().into())),
+            (SourceValue::Text(bytes), _, Affinity::Integer | Affinity::Numeric) => {
                 let text = String::from_utf8_lossy(bytes);
-                text.parse().ok().filter(|number: &i64| number.to_string() == text).map(Value::Integer)
+                text.parse().ok().filter(|number: &i64| number.to_string() == text).map(SourceValue::Integer)
             }
             _ => None,
         };

@@ -2,7 +2,7 @@
 
 use litepost_sql::dialect::Dialect;
 
-use crate::destination::dialect::Engine;
+use crate::destination::dialect::ServerProfile;
 
 /// SQLite's type affinity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(in crate::destination) fn split_type(text: &str) -> (String, Vec<usize>) {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::destination) enum Kind {
+pub(in crate::destination) enum TypeKind {
     Integer {
         min: i64,
         max: i64,
@@ -86,8 +86,8 @@ pub(in crate::destination) enum Kind {
     Lossy,
 }
 
-impl Kind {
-    pub(in crate::destination) fn of(sql_type: &str, engine: &Engine) -> Self {
+impl TypeKind {
+    pub(in crate::destination) fn of(sql_type: &str, engine: &ServerProfile) -> Self {
         if engine.dialect == Dialect::Sqlite {
             return Self::Native(Affinity::of(sql_type));
         }

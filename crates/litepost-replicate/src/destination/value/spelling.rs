@@ -6,7 +6,7 @@ use std::fmt;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::Misfit;
+use super::ConversionError;
 
 /// PostgreSQL's `numeric` has room for any number whose exponent is within this limit.
 const EXPONENT_MAX: u64 = 16_000;
@@ -69,25 +69,26 @@ pub(super) fn uuid(text: &str) -> Option<String> {
         .then(|| [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"))
 }
 
-pub(super) fn check_json(text: &str) -> Result<&RawValue, Misfit> {
+pub(super) fn check_json(text: &str) -> Result<&RawValue, ConversionError> {
     serde_json::from_str(text).map_err(|_| NOT_JSON.into())
 }
 
 /// JSON with sorted keys and plain numbers. Fails for what a binary JSON type refuses, and for a repeated key
 /// unless `keeps_last` is set.
-pub(super) fn json(text: &str, keeps_last: bool) -> Result<String, Misfit> {
+pub(super) fn json(text: &str, keeps_last: bool) -> Result<String, ConversionError> {
     let mut out = String::new();
     write_json(check_json(text)?.get(), 0, keeps_last, &mut out)?;
     Ok(out)
 }
 
-fn write_json(text: &str, depth: usize, keeps_last: bool, out: &mut String) -> Result<(), Misfit> {
+fn write_json(text: &str, depth: usize, keeps_last: bool, out: &mut String) -> Result<(), ConversionError> {
     if depth > DEPTH_MAX {
         return Err(format!("the JSON is nested more than {DEPTH_MAX} levels deep").into());
     }
     match text.as_bytes().first() {
         Some(b'{') => {
-            let members = serde_json::Deserializer::from_str(text).deserialize_map(Members).map_err(|_| NOT_JSON)?;
+            let members =
+                serde_json::Deserializer::from_str(text).deserialize_map(JsonMembersVisitor).map_err(|_| NOT_JSON)?;
             let count = members.len();
             let sorted: BTreeMap<String, &RawValue> = members.into_iter().collect();
             if sorted.len() < count && !keeps_last {
@@ -117,7 +118,7 @@ fn write_json(text: &str, depth: usize, keeps_last: bool, out: &mut String) -> R
     Ok(())
 }
 
-fn write_string(text: &str, out: &mut String) -> Result<(), Misfit> {
+fn write_string(text: &str, out: &mut String) -> Result<(), ConversionError> {
     if text.contains('\0') {
         return Err("the JSON contains \\u0000, which the type cannot hold".into());
     }
@@ -126,9 +127,9 @@ fn write_string(text: &str, out: &mut String) -> Result<(), Misfit> {
 }
 
 /// Reads an object's members, including repeated ones.
-struct Members;
+struct JsonMembersVisitor;
 
-impl<'de> Visitor<'de> for Members {
+impl<'de> Visitor<'de> for JsonMembersVisitor {
     type Value = Vec<(String, &'de RawValue)>;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

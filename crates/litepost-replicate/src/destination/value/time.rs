@@ -7,7 +7,7 @@ use jiff::SignedDuration;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone};
 
-use super::{Misfit, spelling};
+use super::{ConversionError, spelling};
 
 const NOT_A_DATE: &str = "the value is not a date of the form YYYY-MM-DD";
 const NOT_A_TIME: &str = "the value is not a time of the form HH:MM:SS";
@@ -17,14 +17,14 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// The fractional digits of a target type, and whether further ones may be rounded.
 #[derive(Clone, Copy)]
-pub(super) struct Precision {
+pub(super) struct TimePrecision {
     pub(super) digits: usize,
     pub(super) rounds: bool,
 }
 
-impl Precision {
+impl TimePrecision {
     /// The nanoseconds to add to `nanos` so that the type holds it.
-    fn correction(self, nanos: i32) -> Result<SignedDuration, Misfit> {
+    fn correction(self, nanos: i32) -> Result<SignedDuration, ConversionError> {
         let step = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000, 100_000, 10_000, 1_000][self.digits.min(6)];
         match i64::from(nanos).rem_euclid(step) {
             0 => Ok(SignedDuration::ZERO),
@@ -39,14 +39,14 @@ impl Precision {
 /// The unit of a number that stands for a time or a duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(in crate::destination) enum Unit {
+pub(in crate::destination) enum TimeUnit {
     Seconds,
     Millis,
     Micros,
     Nanos,
 }
 
-impl Unit {
+impl TimeUnit {
     const NAMED: [(&str, Self); 4] =
         [("s", Self::Seconds), ("ms", Self::Millis), ("us", Self::Micros), ("ns", Self::Nanos)];
 
@@ -75,7 +75,7 @@ impl Unit {
     }
 
     /// The duration that the decimal `number` stands for.
-    pub(super) fn duration(self, number: &str, rounds: bool) -> Result<SignedDuration, Misfit> {
+    pub(super) fn duration(self, number: &str, rounds: bool) -> Result<SignedDuration, ConversionError> {
         let nanos = spelling::decimal(&format!("{number}e{}", self.exponent())).ok_or(OUT_OF_RANGE)?;
         let (whole, fraction) = nanos.split_once('.').unwrap_or((&nanos, ""));
         if !fraction.is_empty() && !rounds {
@@ -178,7 +178,7 @@ fn write_digits(number: i32, width: u32, out: &mut String) {
     out.extend((0..width).rev().filter_map(digit));
 }
 
-fn write_timestamp(at: DateTime, precision: Precision) -> Result<String, Misfit> {
+fn write_timestamp(at: DateTime, precision: TimePrecision) -> Result<String, ConversionError> {
     let at = match at.subsec_nanosecond() {
         0 => at,
         nanos => at.checked_add(precision.correction(nanos)?).map_err(|_| OUT_OF_RANGE)?,
@@ -197,14 +197,14 @@ fn write_timestamp(at: DateTime, precision: Precision) -> Result<String, Misfit>
 }
 
 /// A date, or midnight of a date.
-pub(super) fn date(text: &str) -> Result<&str, Misfit> {
+pub(super) fn date(text: &str) -> Result<&str, ConversionError> {
     match read_timestamp(text) {
         Some((at, None | Some(0))) if at.time() == Time::midnight() => Ok(&text[..10]),
         _ => Err(NOT_A_DATE.into()),
     }
 }
 
-pub(super) fn time(text: &str, precision: Precision) -> Result<String, Misfit> {
+pub(super) fn time(text: &str, precision: TimePrecision) -> Result<String, ConversionError> {
     // Rails stores a time of day with this date.
     let Some((time, "")) = read_time(text.strip_prefix("2000-01-01 ").unwrap_or(text)) else {
         return Err(NOT_A_TIME.into());
@@ -221,10 +221,10 @@ pub(super) fn time(text: &str, precision: Precision) -> Result<String, Misfit> {
 /// application finds its rows there.
 pub(super) fn timestamp(
     text: &str,
-    precision: Precision,
+    precision: TimePrecision,
     zoned: bool,
     zone: Option<&TimeZone>,
-) -> Result<String, Misfit> {
+) -> Result<String, ConversionError> {
     let (at, minutes) = read_timestamp(text).ok_or(NOT_A_TIMESTAMP)?;
     let offset = match (minutes, zone) {
         (Some(0), _) | (None, None) => return write_timestamp(at, precision),
@@ -243,11 +243,11 @@ pub(super) fn timestamp(
 /// The time in `zone` for a result of [`timestamp`].
 pub(super) fn in_zone(utc: &str, zone: &TimeZone) -> Option<String> {
     let instant = TimeZone::UTC.to_timestamp(read_timestamp(utc)?.0).ok()?;
-    write_timestamp(zone.to_datetime(instant), Precision { digits: 6, rounds: false }).ok()
+    write_timestamp(zone.to_datetime(instant), TimePrecision { digits: 6, rounds: false }).ok()
 }
 
 /// The time that is `elapsed` after the start of 1970.
-pub(super) fn after_epoch(elapsed: SignedDuration, precision: Precision) -> Result<String, Misfit> {
+pub(super) fn after_epoch(elapsed: SignedDuration, precision: TimePrecision) -> Result<String, ConversionError> {
     write_timestamp(EPOCH.checked_add(elapsed).map_err(|_| OUT_OF_RANGE)?, precision)
 }
 
@@ -257,8 +257,8 @@ pub(super) fn since_epoch(text: &str) -> Option<SignedDuration> {
 }
 
 /// The text of a PostgreSQL interval.
-pub(super) fn interval(length: SignedDuration, rounds: bool) -> Result<String, Misfit> {
-    let correction = Precision { digits: 6, rounds }.correction(length.subsec_nanos())?;
+pub(super) fn interval(length: SignedDuration, rounds: bool) -> Result<String, ConversionError> {
+    let correction = TimePrecision { digits: 6, rounds }.correction(length.subsec_nanos())?;
     let micros = i64::try_from((length.as_nanos() + correction.as_nanos()) / 1000);
     Ok(format!("{} microseconds", micros.map_err(|_| "the duration is out of range")?))
 }

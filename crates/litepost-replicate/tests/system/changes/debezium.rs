@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 
 use litepost::lanes::{LaneStore, StartPosition};
 use litepost::limits::{self, ByteLimit};
-use litepost_replicate::changes::snapshot::{self, Step};
-use litepost_replicate::changes::{self, Declaration, Follower, Format};
+use litepost_replicate::changes::snapshot::{self, SnapshotStepOutcome};
+use litepost_replicate::changes::{self, CaptureDeclaration, ChangeFormat, SchemaFollower};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use super::{Shop, body, declaration};
 
 /// Starts the capture of `t` in Debezium's format.
-fn follow(shop: &Shop) -> Follower {
+fn follow(shop: &Shop) -> SchemaFollower {
     let connection = Connection::open(shop.folder.path().join("shop.db")).unwrap();
     connection.execute_batch("PRAGMA synchronous = OFF").unwrap();
-    let mut follower = Follower::new(connection, Declaration { format: Format::Debezium, ..declaration(&[]) });
+    let mut follower =
+        SchemaFollower::new(connection, CaptureDeclaration { format: ChangeFormat::Debezium, ..declaration(&[]) });
     follower.poll().unwrap();
     follower
 }
@@ -31,7 +32,7 @@ fn values_follow_their_columns_type_in_changes_and_snapshots() {
         limits::set(&mut shop.app, ByteLimit::Payload, Some(4_000)).unwrap();
         let mut follower = follow(&shop);
         shop.app.execute_batch(insert).unwrap();
-        assert_eq!(follower.continue_snapshot().unwrap(), Step::Completed("t".into()));
+        assert_eq!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Completed("t".into()));
         let row = |id: i64| {
             json!({
                 "id": id, "yes": true, "no": false, "word": true, "unknown": null, "number": 1, "small": "AP8=",
@@ -46,10 +47,10 @@ fn values_follow_their_columns_type_in_changes_and_snapshots() {
 fn notices_have_their_own_topic_and_a_requested_snapshot_ends_with_one() {
     let mut shop = Shop::new("CREATE TABLE t (id INTEGER PRIMARY KEY, flag BOOLEAN, data BLOB)");
     let mut follower = follow(&shop);
-    assert_eq!(follower.continue_snapshot().unwrap(), Step::Completed("t".into()));
+    assert_eq!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Completed("t".into()));
     shop.app.execute_batch("ALTER TABLE t DROP flag; ALTER TABLE t DROP data; INSERT INTO t VALUES (1)").unwrap();
     follower.poll().unwrap();
-    assert_eq!(follower.continue_snapshot().unwrap(), Step::Idle);
+    assert_eq!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Idle);
     snapshot::request(&mut shop.app, "T").unwrap();
     follower.continue_snapshot().unwrap();
 
@@ -70,8 +71,8 @@ fn a_snapshot_leaves_half_of_the_outbox_to_the_application() {
         Shop::new(&format!("CREATE TABLE t (id INTEGER PRIMARY KEY); {} INSERT INTO t SELECT i FROM n", numbers(30)));
     litepost::schema::set_max_pending(&mut shop.app, Some(20)).unwrap();
     let mut follower = follow(&shop);
-    assert_eq!(follower.continue_snapshot().unwrap(), Step::Appended);
-    assert_eq!(follower.continue_snapshot().unwrap(), Step::Waiting("t".into()));
+    assert_eq!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Appended);
+    assert_eq!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Waiting("t".into()));
     assert_eq!(shop.events("DELETE FROM t WHERE id <= 10").len(), 20);
     assert_eq!(snapshot::unfinished(&shop.app).unwrap(), ["t"]);
     changes::remove(&mut shop.app).unwrap();
@@ -90,7 +91,7 @@ fn a_snapshot_resumes_among_keys_with_null() {
             .unwrap();
         let (mut follower, mut ids) = (follow(&shop), Vec::new());
         while !snapshot::unfinished(&shop.app).unwrap().is_empty() {
-            assert_ne!(follower.continue_snapshot().unwrap(), Step::Waiting("t".into()));
+            assert_ne!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Waiting("t".into()));
             let events = shop.events("UPDATE litepost_cursor SET acked = (SELECT max(seq) FROM litepost_outbox)");
             assert!(events.len() <= 7 && ids.len() <= 60, "{key}: {ids:?}");
             ids.extend(events.iter().map(|event| body(event)["after"]["id"].as_i64().unwrap()));
@@ -119,7 +120,7 @@ fn a_consumer_that_applies_the_log_in_order_ends_with_the_table() {
         };
         let mut shop = Shop::new(&format!("CREATE TABLE t {table}; {}", insert(0, 1_700)));
         let mut round = 0;
-        while follow(&shop).continue_snapshot().unwrap() != Step::Idle {
+        while follow(&shop).continue_snapshot().unwrap() != SnapshotStepOutcome::Idle {
             round += 1;
             let (pick, fresh) = (format!("(id * 31 + {seed} * {round}) % 40"), insert(2_000 * round, 30));
             let moved = format!("UPDATE OR IGNORE t SET a = -id - 100000 * {round} WHERE {pick} = 2");
@@ -169,10 +170,10 @@ fn a_gap_starts_an_unfinished_snapshot_again() {
     let rows = format!("{} INSERT INTO t SELECT i, i FROM n", numbers(501));
     let mut shop = Shop::new(&format!("CREATE TABLE t (id INTEGER PRIMARY KEY, last); {rows}"));
     let mut follower = follow(&shop);
-    assert_eq!(follower.continue_snapshot().unwrap(), Step::Appended);
+    assert_eq!(follower.continue_snapshot().unwrap(), SnapshotStepOutcome::Appended);
     shop.events("ALTER TABLE t DROP last; ALTER TABLE t ADD last");
     follower.poll().unwrap();
-    while follower.continue_snapshot().unwrap() != Step::Idle {}
+    while follower.continue_snapshot().unwrap() != SnapshotStepOutcome::Idle {}
     let events: Vec<Value> = shop.events("").iter().map(body).collect();
     assert_eq!((events.len(), &events[1]["after"]), (503, &json!({"id": 1, "last": null})));
     assert_eq!(events[502]["message"]["since"], 501);

@@ -73,12 +73,17 @@ fn transfers_never_change_the_total_in_the_target() {
 #[cfg(feature = "postgres")]
 #[test]
 fn transfers_never_change_the_total_in_postgres() {
-    use litepost_replicate::destination::Address;
-    use litepost_replicate::{Options, Replication};
+    use litepost_replicate::destination::TargetAddress;
+    use litepost_replicate::{Replication, ReplicationOptions};
 
     let server = litepost_testkit::servers::Postgres::start_with(&["fsync=off"]);
     let replication = |pair: &Pair| {
-        Replication::new(pair.path("app.db"), super::NAME, Address::parse(&server.url()).unwrap(), Options::default())
+        Replication::new(
+            pair.path("app.db"),
+            super::NAME,
+            TargetAddress::parse(&server.url()).unwrap(),
+            ReplicationOptions::default(),
+        )
     };
     transfers_keep_the_total(
         "WAL",

@@ -1,6 +1,6 @@
 //! Tables without a primary key, and tables that are left out.
 
-use litepost_replicate::Options;
+use litepost_replicate::ReplicationOptions;
 
 use super::{NAME, Pair, failure, fill, rows};
 
@@ -64,7 +64,10 @@ fn the_column_of_a_borrowed_key_can_be_renamed_and_dropped() {
 #[test]
 fn excluded_columns_and_tables_stay_out() {
     let pair = Pair::new("CREATE TABLE t (token TEXT NOT NULL UNIQUE, v INT); CREATE TABLE secrets (v)");
-    let options = Options { exclude: ["t.token".to_owned(), "Secrets".to_owned()].into(), ..Options::default() };
+    let options = ReplicationOptions {
+        exclude: ["t.token".to_owned(), "Secrets".to_owned()].into(),
+        ..ReplicationOptions::default()
+    };
     let mut replicator = pair.to(NAME, "copy.db", options).replicator().unwrap();
     replicator.catch_up().unwrap();
     pair.run("INSERT INTO t VALUES ('a', 1); REPLACE INTO t VALUES ('a', 2)");

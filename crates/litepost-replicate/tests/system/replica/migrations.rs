@@ -1,6 +1,6 @@
 //! Schema changes, each made while no replicator looks.
 
-use litepost_replicate::{Capture, Options};
+use litepost_replicate::{ReplicationOptions, SchemaWatcher};
 
 use super::{NAME, Pair, failure, number, only, open, rows};
 
@@ -121,7 +121,7 @@ fn harmless_schema_changes_copy_nothing() {
 #[test]
 fn the_capture_task_reinstalls_triggers_once() {
     let (pair, _) = Pair::replicated(TABLES);
-    let mut capture = Capture::default();
+    let mut capture = SchemaWatcher::default();
     let connection = rusqlite::Connection::open(pair.path("app.db")).unwrap();
     assert!(!capture.poll(&connection).unwrap());
     pair.run("DROP TABLE other; CREATE TABLE other (id INTEGER PRIMARY KEY, v INT)");
@@ -138,7 +138,7 @@ fn the_capture_task_reinstalls_triggers_once() {
 fn an_excluded_column_can_be_dropped_but_does_not_leak_under_a_new_name() {
     let pair =
         Pair::new("CREATE TABLE t (id INTEGER PRIMARY KEY, secret TEXT, pin TEXT); INSERT INTO t VALUES (1, 's', 'p')");
-    let options = Options { exclude: ["t.secret".to_owned(), "t.pin".to_owned()].into(), ..only(&["T"]) };
+    let options = ReplicationOptions { exclude: ["t.secret".to_owned(), "t.pin".to_owned()].into(), ..only(&["T"]) };
     let replication = pair.to(NAME, "copy.db", options);
     replication.replicator().unwrap().catch_up().unwrap();
     pair.run("ALTER TABLE t DROP pin; INSERT INTO t VALUES (2, 's')");
@@ -167,7 +167,7 @@ fn rows_evicted_through_a_short_lived_unique_index_are_deleted() {
 #[test]
 fn an_excluded_column_stays_out_of_a_rebuilds_working_table() {
     let pair = Pair::new("CREATE TABLE users (id INTEGER PRIMARY KEY, secret TEXT)");
-    let options = Options { exclude: ["users.secret".to_owned()].into(), ..Options::default() };
+    let options = ReplicationOptions { exclude: ["users.secret".to_owned()].into(), ..ReplicationOptions::default() };
     let working = ["new_users", "Users_Old", "new__users", "_alembic_tmp_users", "ausers", "__temp__users", "users_v2"];
     for table in working.iter().chain(&["users_notes", "newsusers"]) {
         pair.run(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY, secret TEXT)"));

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 
 use litepost::lanes::{LaneStore, RetentionPolicy, StartPosition};
 use litepost_core::Millis;
-use litepost_replicate::destination::Address;
-use litepost_replicate::{Error, Options, Replication, Replicator};
+use litepost_replicate::destination::TargetAddress;
+use litepost_replicate::{Error, Replication, ReplicationOptions, Replicator};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
@@ -49,13 +49,13 @@ impl Pair {
         self.app.execute_batch(sql).unwrap();
     }
 
-    fn to(&self, destination: &str, file: &str, options: Options) -> Replication {
-        let target = Address::parse(self.path(file).to_str().unwrap()).unwrap();
+    fn to(&self, destination: &str, file: &str, options: ReplicationOptions) -> Replication {
+        let target = TargetAddress::parse(self.path(file).to_str().unwrap()).unwrap();
         Replication::new(self.path("app.db"), destination, target, options)
     }
 
     fn replication(&self) -> Replication {
-        self.to(NAME, "copy.db", Options::default())
+        self.to(NAME, "copy.db", ReplicationOptions::default())
     }
 
     fn replicator(&self) -> Replicator {
@@ -147,6 +147,9 @@ fn failure<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().to_string()
 }
 
-fn only(tables: &[&str]) -> Options {
-    Options { tables: Some(tables.iter().map(|name| (*name).to_owned()).collect()), ..Options::default() }
+fn only(tables: &[&str]) -> ReplicationOptions {
+    ReplicationOptions {
+        tables: Some(tables.iter().map(|name| (*name).to_owned()).collect()),
+        ..ReplicationOptions::default()
+    }
 }

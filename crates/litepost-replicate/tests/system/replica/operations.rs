@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use litepost_replicate::{Options, Uninstalled, progress, remove, stored_options, uninstall};
+use litepost_replicate::{ReplicationOptions, UninstallOutcome, progress, remove, stored_options, uninstall};
 
 use super::{NAME, Pair, failure, fill, number, only, open, rows};
 
@@ -116,7 +116,8 @@ fn a_cutover_fences_its_tables_until_the_replica_is_removed() {
     pair.replicator().catch_up().unwrap();
     assert!(!pair.replication().verify().unwrap().is_verified());
     assert!(failure(pair.replication().cutover(false)).contains("r (it is a virtual table)"));
-    let options = Options { exclude: ["R".to_owned(), "free".to_owned()].into(), ..Options::default() };
+    let options =
+        ReplicationOptions { exclude: ["R".to_owned(), "free".to_owned()].into(), ..ReplicationOptions::default() };
     let replication = pair.to(NAME, "copy.db", options);
     replication.replicator().unwrap().catch_up().unwrap();
     assert!(replication.verify().unwrap().is_verified());
@@ -155,11 +156,15 @@ fn the_outbox_is_dropped_only_if_nothing_else_uses_it() {
         let schema = || rows(&pair.app, "SELECT name, sql FROM sqlite_schema");
         let before = schema();
         pair.replicator().catch_up().unwrap();
-        assert!(matches!(uninstall(&pair.path("app.db"), true).unwrap(), Uninstalled::InUse(_)));
+        assert!(matches!(uninstall(&pair.path("app.db"), true).unwrap(), UninstallOutcome::InUse(_)));
         pair.run(sql);
         remove(&pair.path("app.db"), NAME).unwrap();
         let outcome = uninstall(&pair.path("app.db"), !sql.is_empty()).unwrap();
-        assert_eq!((outcome == Uninstalled::Dropped, schema() == before), (sql.is_empty(), sql.is_empty()), "{sql}");
+        assert_eq!(
+            (outcome == UninstallOutcome::Dropped, schema() == before),
+            (sql.is_empty(), sql.is_empty()),
+            "{sql}"
+        );
     }
 }
 
@@ -168,9 +173,9 @@ fn tables_of_unknown_origin_are_kept_in_a_form_that_xorm_reads() {
     let pair = Pair::new(&format!("{} {}", tables(), litepost::schema::ddl().replace(" default (", " DEFAULT (")));
     let unreadable = || number(&pair.app, "SELECT count(*) FROM sqlite_schema WHERE sql GLOB '* DEFAULT (*'");
     assert_eq!(unreadable(), 1);
-    assert_eq!(uninstall(&pair.path("app.db"), false).unwrap(), Uninstalled::Unclaimed);
+    assert_eq!(uninstall(&pair.path("app.db"), false).unwrap(), UninstallOutcome::Unclaimed);
     assert_eq!(unreadable(), 0);
-    assert_eq!(uninstall(&pair.path("app.db"), true).unwrap(), Uninstalled::Dropped);
+    assert_eq!(uninstall(&pair.path("app.db"), true).unwrap(), UninstallOutcome::Dropped);
 }
 
 #[test]
@@ -181,7 +186,7 @@ fn replicas_with_different_tables_coexist_and_are_removed_one_by_one() {
     let captured =
         || rows(&pair.app, "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE name GLOB 'litepost_replica_*'");
     assert_eq!(captured(), ["'litepost_meta'", "'litepost_relay_changed'", "'t'"]);
-    let mut second = pair.to("app.second", "second.db", Options::default()).replicator().unwrap();
+    let mut second = pair.to("app.second", "second.db", ReplicationOptions::default()).replicator().unwrap();
     pair.follow(&mut first, &["DELETE FROM t WHERE id > 1; INSERT INTO u VALUES ('b')"]);
     second.catch_up().unwrap();
     assert_eq!(

@@ -28,7 +28,7 @@ fn keys_of_every_type_are_logged_exactly() {
         );
         // The same keys as copy positions.
         let mut paged = pair
-            .to("app.paged", "paged.db", litepost_replicate::Options::default())
+            .to("app.paged", "paged.db", litepost_replicate::ReplicationOptions::default())
             .replicator()
             .unwrap()
             .rows_per_read(1);

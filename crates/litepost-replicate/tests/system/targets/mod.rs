@@ -13,8 +13,8 @@ mod values;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-use litepost_replicate::destination::Address;
-use litepost_replicate::{Error, Options, Replication};
+use litepost_replicate::destination::TargetAddress;
+use litepost_replicate::{Error, Replication, ReplicationOptions};
 use litepost_testkit::hrana::{HranaOptions, HranaServer};
 use litepost_testkit::servers::{MariaDb, Postgres};
 use rusqlite::Connection;
@@ -92,14 +92,14 @@ impl Server {
         Self::MySql(server)
     }
 
-    fn address(&self) -> Address {
+    fn address(&self) -> TargetAddress {
         let text = match self {
             Self::Postgres(server) => server.url(),
             Self::MySql(server) => server.url(),
             Self::Sqlite(folder) => folder.path().join("target.db").display().to_string(),
             Self::Libsql(server, _) => format!("{}?authToken=s3cret", server.url()),
         };
-        Address::parse(&text).unwrap()
+        TargetAddress::parse(&text).unwrap()
     }
 
     /// The rows of the last statement, with `|` between values and nothing for NULL.
@@ -172,8 +172,8 @@ fn rows(db: &Connection, sql: &str) -> String {
 struct App {
     db: Connection,
     path: PathBuf,
-    target: Address,
-    options: Options,
+    target: TargetAddress,
+    options: ReplicationOptions,
     _folder: TempDir,
 }
 
@@ -184,7 +184,7 @@ impl App {
         let db = Connection::open(&path).unwrap();
         db.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; PRAGMA foreign_keys = OFF").unwrap();
         db.execute_batch(sql).unwrap();
-        Self { db, path, target: server.address(), options: Options::default(), _folder: folder }
+        Self { db, path, target: server.address(), options: ReplicationOptions::default(), _folder: folder }
     }
 
     fn replication(&self) -> Replication {

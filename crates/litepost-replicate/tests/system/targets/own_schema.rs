@@ -1,6 +1,6 @@
 //! Loading into tables that the application has created in PostgreSQL, as their owner and without further privileges.
 
-use litepost_replicate::destination::Address;
+use litepost_replicate::destination::TargetAddress;
 use litepost_replicate::{Error, Replication};
 
 use super::histories::Random;
@@ -32,7 +32,7 @@ fn app(server: &Server, postgres: &str, sqlite: &str) -> App {
     server
         .sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public AUTHORIZATION app; SET ROLE app; {postgres}"));
     let url = format!("postgres://app@127.0.0.1:{}/postgres", inner.port());
-    App { target: Address::parse(&url).unwrap(), ..App::new(server, sqlite) }
+    App { target: TargetAddress::parse(&url).unwrap(), ..App::new(server, sqlite) }
 }
 
 fn load(replication: &Replication) {

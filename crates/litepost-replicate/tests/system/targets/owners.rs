@@ -1,7 +1,7 @@
 //! A target table has the rows of one source, and no values that the user has left out go unmentioned.
 
 use litepost::operate::{AuditAttribution, Operator};
-use litepost_replicate::{Error, Options, Replication};
+use litepost_replicate::{Error, Replication, ReplicationOptions};
 use rusqlite::backup::Backup;
 
 use super::{App, Server};
@@ -10,7 +10,10 @@ pub(super) fn a_source_that_has_lost_a_table_stops_writing_it(server: &Server) {
     let source = |name: &str| {
         let sql =
             format!("CREATE TABLE owned (id INTEGER PRIMARY KEY, origin TEXT); INSERT INTO owned VALUES (1, '{name}')");
-        App { options: Options { overwrite: true, ..Options::default() }, ..App::new(server, &sql) }
+        App {
+            options: ReplicationOptions { overwrite: true, ..ReplicationOptions::default() },
+            ..App::new(server, &sql)
+        }
     };
     let (first, second) = (source("first"), source("second"));
     let mut running = first.replication().replicator().unwrap();
@@ -52,7 +55,7 @@ pub(super) fn excluded_values_are_named_until_they_are_removed(server: &Server) 
     app.options.exclude.insert("holder.never".into());
     app.sync("");
     app.options.exclude.extend(["Holder.Digest", "token", "shared"].map(String::from));
-    let other = Options { tables: Some(vec!["shared".into()]), ..Options::default() };
+    let other = ReplicationOptions { tables: Some(vec!["shared".into()]), ..ReplicationOptions::default() };
     Replication::new(&app.path, "app.other", app.target.clone(), other).replicator().unwrap().catch_up().unwrap();
     let leftovers = || {
         app.sync("");

@@ -1,31 +1,33 @@
-//! The contract of `Target`: fencing, atomic transactions and verification.
+//! The contract of `ReplicaTarget`: fencing, atomic transactions and verification.
 
 use litepost_core::UnavailableKind;
-use litepost_replicate::destination::{Address, Difference, Owner, Position, Schema, Target};
-use litepost_replicate::table::{Row, Value};
+use litepost_replicate::destination::{
+    ReplicaOwner, ReplicaPosition, ReplicaSchema, ReplicaTarget, RowDifference, TargetAddress,
+};
+use litepost_replicate::table::{SourceRow, SourceValue};
 use litepost_replicate::{Error, catalog};
 use litepost_testkit::proxy::Proxy;
 use litepost_testkit::until;
 
 use super::{App, Server};
 
-fn connect(app: &App, origin: &str) -> Box<dyn Target> {
-    let owner = Owner { origin: origin.into(), epoch: 1, destination: "app.replica".into() };
+fn connect(app: &App, origin: &str) -> Box<dyn ReplicaTarget> {
+    let owner = ReplicaOwner { origin: origin.into(), epoch: 1, destination: "app.replica".into() };
     let mut target = app.target.connect(&app.path, owner).unwrap();
     let tables = catalog::read(&app.db).unwrap().tables;
-    target.plan(&Schema::read(&app.db, tables, &app.options).unwrap()).unwrap();
+    target.plan(&ReplicaSchema::read(&app.db, tables, &app.options).unwrap()).unwrap();
     target
 }
 
-fn at(seq: i64) -> Position {
-    Position { seq, hash: format!("h{seq}"), state: format!("it's \\ {seq}") }
+fn at(seq: i64) -> ReplicaPosition {
+    ReplicaPosition { seq, hash: format!("h{seq}"), state: format!("it's \\ {seq}") }
 }
 
-fn row(id: i64, text: &str) -> Row {
-    vec![Value::Integer(id), Value::Text(text.into())]
+fn row(id: i64, text: &str) -> SourceRow {
+    vec![SourceValue::Integer(id), SourceValue::Text(text.into())]
 }
 
-fn write(target: &mut dyn Target, seq: i64) -> Result<(), UnavailableKind> {
+fn write(target: &mut dyn ReplicaTarget, seq: i64) -> Result<(), UnavailableKind> {
     let done = target
         .begin(&[])
         .and_then(|()| target.upsert("fenced", &[row(seq, "")]))
@@ -61,11 +63,11 @@ pub(super) fn a_large_transaction_is_invisible_until_its_commit(server: &Server)
     target.begin(&["bulk".into()]).unwrap();
     target.append("bulk", &[row(-5, "x")]).unwrap();
     target.commit(&at(1)).unwrap();
-    let rows: Vec<Row> = (1..=1200).map(|id| row(id, &"y".repeat(4000))).collect();
+    let rows: Vec<SourceRow> = (1..=1200).map(|id| row(id, &"y".repeat(4000))).collect();
     for commits in [false, true] {
         target.begin(&["bulk".into()]).unwrap();
         target.append("bulk", &rows[..600]).unwrap();
-        target.delete("bulk", &[vec![Value::Integer(1)], vec![Value::Text("no such key".into())]]).unwrap();
+        target.delete("bulk", &[vec![SourceValue::Integer(1)], vec![SourceValue::Text("no such key".into())]]).unwrap();
         target.upsert("bulk", &[row(2, "zz")]).unwrap();
         target.append("bulk", &rows[600..]).unwrap();
         assert_eq!(server.sql(STATE), "1|-5|1");
@@ -83,7 +85,7 @@ pub(super) fn a_large_transaction_is_invisible_until_its_commit(server: &Server)
 
 pub(super) fn verification_finds_every_kind_of_difference(server: &Server) {
     let app = App::new(server, "CREATE TABLE checked (id INT, t TEXT, r REAL, PRIMARY KEY (t, id))");
-    let source = |id, text| [row(id, text), vec![Value::Real(0.3)]].concat();
+    let source = |id, text| [row(id, text), vec![SourceValue::Real(0.3)]].concat();
     let rows = [source(1, "a"), source(2, "a"), source(1, "b"), source(1, "c")];
     let mut target = connect(&app, "checked");
     target.claim(1).unwrap();
@@ -93,13 +95,13 @@ pub(super) fn verification_finds_every_kind_of_difference(server: &Server) {
     server.sql("UPDATE checked SET r = 0.30000000000000004 WHERE id = 2; UPDATE checked SET id = 9 WHERE t = 'b'");
     assert_eq!(
         target.compare("checked", &rows).unwrap(),
-        [(1, Difference::Columns(vec!["r".into()])), (2, Difference::Missing)]
+        [(1, RowDifference::Columns(vec!["r".into()])), (2, RowDifference::Missing)]
     );
     let mut keys = Vec::new();
     while let Some(key) = target.keys("checked", keys.last(), 1).unwrap().pop() {
         keys.push(key);
     }
-    let key = |text: &str, id| vec![Value::Text(text.into()), Value::Integer(id)];
+    let key = |text: &str, id| vec![SourceValue::Text(text.into()), SourceValue::Integer(id)];
     assert_eq!(keys, [key("a", 1), key("a", 2), key("b", 9), key("c", 1)]);
 }
 
@@ -111,14 +113,14 @@ fn a_connection_lost_during_a_copy_does_not_keep_the_ledger_locked() {
     let proxy = Proxy::start(postgres.port());
     let mut app = App::new(&server, "CREATE TABLE fenced (id INTEGER PRIMARY KEY, t TEXT)");
     app.target =
-        Address::parse(&postgres.url().replace(&postgres.port().to_string(), &proxy.port().to_string())).unwrap();
+        TargetAddress::parse(&postgres.url().replace(&postgres.port().to_string(), &proxy.port().to_string())).unwrap();
     let mut lost = connect(&app, "fenced");
     lost.claim(1).unwrap();
     lost.begin(&["fenced".into()]).unwrap();
     lost.commit(&at(1)).unwrap();
     proxy.lose_after(100_000);
     let copy = std::thread::spawn(move || {
-        let rows: Vec<Row> = (1..=500).map(|id| row(id, &"y".repeat(1_000))).collect();
+        let rows: Vec<SourceRow> = (1..=500).map(|id| row(id, &"y".repeat(1_000))).collect();
         lost.begin(&["fenced".into()]).and_then(|()| lost.append("fenced", &rows)).and_then(|()| lost.commit(&at(2)))
     });
     let copying = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'COPY%' AND wait_event = 'ClientRead'";
@@ -137,12 +139,12 @@ fn an_address_shows_no_secret() {
         ("mysql://u:s3cret@db.invalid/shop", "mysql://db.invalid:3306/shop"),
         ("libsql://db.invalid?authToken=s3cret", "https://db.invalid"),
     ] {
-        assert_eq!(format!("{0} {0:?}", Address::parse(text).unwrap()), format!("{shown} {shown}"));
+        assert_eq!(format!("{0} {0:?}", TargetAddress::parse(text).unwrap()), format!("{shown} {shown}"));
     }
     for text in
         ["postgress://u:s3cret@db.invalid/shop", "oracle:u/s3cret@db.invalid", "mysql://u:s3cret@db.invalid", ""]
     {
-        assert!(!format!("{:?}", Address::parse(text).unwrap_err()).contains("s3cret"), "{text}");
+        assert!(!format!("{:?}", TargetAddress::parse(text).unwrap_err()).contains("s3cret"), "{text}");
     }
 }
 
@@ -155,7 +157,7 @@ fn a_sqlite_target_is_not_the_source_and_is_not_created_by_a_plan() {
     let link = app.path.with_file_name("link.db");
     std::fs::hard_link(&app.path, &link).unwrap();
     for path in [link, app.path.with_file_name("app.db-wal")] {
-        app.target = Address::parse(path.to_str().unwrap()).unwrap();
+        app.target = TargetAddress::parse(path.to_str().unwrap()).unwrap();
         assert!(app.replication().plan().unwrap_err().to_string().contains("the source itself"));
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Instant, SystemTime};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use litepost::location::{PathPattern, beside};
 use litepost_relay::config::Replica;
-use litepost_relay::replica::{self, Progress};
+use litepost_relay::replica::{self, ReplicaProgress};
 
 use super::super::stored::has_content;
 use super::{LINE_INTERVAL, Style};
@@ -22,7 +22,7 @@ const BAR: &str = "{prefix} [{wide_bar}] {human_pos}/{human_len} sources, {msg}"
 struct File {
     /// When the database and its -wal were last written, at the last two reads. A commit can become visible after its write.
     written: [[Option<SystemTime>; 2]; 2],
-    progress: Option<Progress>,
+    progress: Option<ReplicaProgress>,
 }
 
 impl File {
@@ -77,8 +77,11 @@ impl PatternProgress {
 
     fn show(&mut self, style: &Style) {
         let (sources, copied) = (self.files.len(), self.files.values().filter(|file| file.is_copied()).count());
-        let mut total =
-            Progress { destination: self.name.to_string(), copying: copied < sources, ..Progress::default() };
+        let mut total = ReplicaProgress {
+            destination: self.name.to_string(),
+            copying: copied < sources,
+            ..ReplicaProgress::default()
+        };
         self.files.values().filter_map(|file| file.progress.as_ref()).for_each(|progress| total.add(progress));
         let (all, rows) = (output::count(sources, "source"), output::count(total.rows_copied, "row"));
         if let (Style::Bars(bars), true) = (style, total.copying) {
